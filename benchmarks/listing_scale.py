@@ -28,7 +28,7 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 from benchmarks.log_scale import start_store
-from syncpoint.coordinator.admin.sagas import SagaReader, iter_selected_sagas
+from syncpoint._operations.admin.sagas import SagaReader, iter_selected_sagas
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import LogIdentity
 from syncpoint.coordinator.log.codec import pack_transaction

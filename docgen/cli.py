@@ -10,7 +10,7 @@ from typing import Any, Literal, get_args, get_origin
 import typer
 
 from docgen.markdown import code_list, table
-from syncpoint.coordinator.cli import PROGRAM, app
+from syncpoint._operations.cli import PROGRAM, app
 
 COMMON_OPTIONS = ("--config", "--app", "--log-level", "--log-format")
 """Options that nearly every command accepts, which are described in one place."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 
 if __name__ == "__main__":
     raise SystemExit(main())

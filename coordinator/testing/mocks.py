@@ -174,7 +174,7 @@ async def check_replay(
         ConfigurationError: No saga is defined, or the file or the log is missing or invalid.
         LogUnavailable: The log cannot be read.
     """
-    from ..cli.commands.sagas import check
+    from syncpoint._operations.cli.commands.sagas import check
 
     return await check(coordinator, None if journals is None else Path(journals))
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.server.access.tokens import Principal, Role
-from syncpoint.coordinator.server.audit import AuditLog
+from syncpoint._operations.server.access.tokens import Principal, Role
+from syncpoint._operations.server.audit import AuditLog
 from tests.released.daemon import daemon
 from tests.released.processes import Process
 from tests.released.versions import FIRST, leave_shop_unfinished, run, unpack_data

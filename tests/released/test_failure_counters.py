@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from syncpoint._operations.lra import journal
+from syncpoint._operations.lra.model import ParticipantResponded
+from syncpoint._operations.server.monitor.history import TimeSeries
 from syncpoint.coordinator.engine.stats import CoordinatorStats
-from syncpoint.coordinator.lra import journal
-from syncpoint.coordinator.lra.model import ParticipantResponded
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters, SagaCounters
-from syncpoint.coordinator.server.monitor.history import TimeSeries
 from syncpoint.participants.lra.protocol import ParticipantStatus
 from tests.released.versions import run
 

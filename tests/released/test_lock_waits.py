@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from syncpoint import Coordinator, Settings
-from syncpoint.coordinator.admin.check import run_checks
+from syncpoint._operations.admin.check import run_checks
 from syncpoint.coordinator.description import CycleMember
 from syncpoint.participants.http.messages import MessageSigner, VotesMessage
 from tests.released.versions import command, environment, run

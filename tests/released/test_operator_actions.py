@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.admin.interventions import Intervention, apply_intervention
+from syncpoint._operations.admin.interventions import Intervention, apply_intervention
 from tests.released.lra_scenario import Daemon, serve_participants
 from tests.released.versions import run
 from tests.support.waiting import until

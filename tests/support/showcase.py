@@ -16,7 +16,7 @@ import psycopg
 from playwright.sync_api import Page
 
 from syncpoint._demo.environment import DemoEnvironment
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access.tokens import Role
 from tests.support.browser import log_in
 from tests.support.coordinator.orphans import leave_prepared, resolve_manually
 from tests.support.saga import showcase_shop as shop

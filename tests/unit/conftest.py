@@ -10,7 +10,7 @@ import pytest
 import typer.main
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.server.access import pages
+from syncpoint._operations.server.access import pages
 from syncpoint.participants.memory import Memory
 
 

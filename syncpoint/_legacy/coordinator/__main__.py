@@ -1,6 +1,6 @@
 """`python -m coordinator` is the command `syncpoint`."""
 
-from syncpoint.coordinator.cli import main
+from syncpoint._operations.cli import main
 
 if __name__ == "__main__":
     raise SystemExit(main())

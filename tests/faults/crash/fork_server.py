@@ -20,7 +20,7 @@ from types import TracebackType
 
 import msgspec
 
-from syncpoint.coordinator import cli
+from syncpoint._operations import cli
 from tests.faults.crash.fault_injection import ControlChannel
 from tests.faults.crash.process import Plan, run
 

@@ -25,7 +25,7 @@ from collections.abc import Iterator
 import msgspec
 
 from syncpoint import AlreadyDecided, Coordinator, OutcomeUnknown, Settings, TransactionAborted
-from syncpoint.coordinator import cli
+from syncpoint._operations import cli
 from syncpoint.coordinator.errors import HeuristicOutcome
 from syncpoint.coordinator.log import base
 from syncpoint.coordinator.transaction.context import active_transaction

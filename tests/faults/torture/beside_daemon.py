@@ -24,7 +24,7 @@ import httpx
 from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
 from syncpoint._bench.workload import BenchDatabases, measure
 from syncpoint._demo.environment import run_two_servers
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access.tokens import Role
 from tests.faults.timing import pace_blocking
 from tests.support.servers.daemon import daemon
 

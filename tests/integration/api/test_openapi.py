@@ -23,8 +23,8 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from syncpoint.coordinator.server.access.tokens import Role
-from syncpoint.coordinator.server.openapi import build_openapi_document
+from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.openapi import build_openapi_document
 from tests.support.coordinator.dashboard import API, DashboardHarness
 from tests.support.marks import long
 

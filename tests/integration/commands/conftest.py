@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 import typer.main
 
-from syncpoint.coordinator.cli.commands import drain, recover
+from syncpoint._operations.cli.commands import drain, recover
 
 _get_command = cache(typer.main.get_command)
 

@@ -17,7 +17,7 @@ import pytest
 
 from syncpoint._demo.apps.transfer import BETWEEN_COMMITS, build_service
 from syncpoint._demo.environment import DemoDatabase
-from syncpoint.coordinator import cli
+from syncpoint._operations import cli
 from syncpoint.testing import crash_at
 from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT
 from tests.support.tools import ROOT

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from syncpoint import Coordinator, LockLost, TransactionAborted
-from syncpoint.coordinator.server.api.transactions import (
+from syncpoint._operations.server.api.transactions import (
     ActionRequest,
     free_lock,
     list_locks,
     show_lock,
 )
-from syncpoint.coordinator.server.errors import HTTPProblem
+from syncpoint._operations.server.errors import HTTPProblem
 from tests.integration.commands.running import run_in_thread
 from tests.support.waiting import PATIENCE, until
 

@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 
 import pytest
 
-from syncpoint.coordinator.admin import resolve as resolving
-from syncpoint.coordinator.admin.resolve import parse_order
-from syncpoint.coordinator.cli.commands import recover
-from syncpoint.coordinator.cli.identity import operator_name
+from syncpoint._operations.admin import resolve as resolving
+from syncpoint._operations.admin.resolve import parse_order
+from syncpoint._operations.cli.commands import recover
+from syncpoint._operations.cli.identity import operator_name
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import TransactionError

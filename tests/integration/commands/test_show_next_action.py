@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from syncpoint.coordinator.admin.next_action import (
+from syncpoint._operations.admin.next_action import (
     NextActor,
     NextTransactionAction,
     predict_next_action,
 )
-from syncpoint.coordinator.admin.snapshot import (
+from syncpoint._operations.admin.snapshot import (
     BranchView,
     ClusterSnapshot,
     TransactionView,

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from aiokafka import AIOKafkaProducer
 
-from syncpoint.coordinator.admin.check import run_checks
+from syncpoint._operations.admin.check import run_checks
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.coordinator import Coordinator

@@ -11,11 +11,11 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from syncpoint import Coordinator, Sagas, Settings
-from syncpoint.coordinator.admin import sagas as stuck_sagas
+from syncpoint._operations.admin import sagas as stuck_sagas
+from syncpoint._operations.lra import driver
+from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.lra import driver
 from syncpoint.coordinator.metrics import Metrics
-from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.encryption import NEW_KEY, aes_codec
 from tests.support.coordinator.lra.harness import MockParticipants, lra_coordinator
 from tests.support.coordinator.server_app import ServerHarness

@@ -14,7 +14,7 @@ from pydantic import PostgresDsn
 from sqlalchemy import create_engine, make_url
 
 from syncpoint import ConfigurationError, Coordinator, LogUnavailable
-from syncpoint.coordinator.admin.check import run_checks
+from syncpoint._operations.admin.check import run_checks
 from syncpoint.postgres import PostgreSQL
 from tests.support.coordinator.leaks import describe_error, find_leaks, generate_password
 from tests.support.servers.postgres import query

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, Sagas
-from syncpoint.coordinator.admin.check import run_checks
+from syncpoint._operations.admin.check import run_checks
 from syncpoint.coordinator.barrier import OperationAlreadyFinished
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError

@@ -15,7 +15,7 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.admin.check import run_checks
+from syncpoint._operations.admin.check import run_checks
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId, Xid
 from syncpoint.coordinator.participant import Finding, Level

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.admin.check import run_checks
+from syncpoint._operations.admin.check import run_checks
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from syncpoint import Coordinator, Status, TransactionAborted
-from syncpoint.coordinator.admin.check import run_checks
+from syncpoint._operations.admin.check import run_checks
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, Proposal

@@ -10,7 +10,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from syncpoint.coordinator import cli
+from syncpoint._operations import cli
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogFull, LogUnavailable
 from syncpoint.coordinator.log import open_log

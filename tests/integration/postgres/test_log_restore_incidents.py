@@ -9,16 +9,17 @@ from types import SimpleNamespace
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator import cli, metrics
-from syncpoint.coordinator.admin.collect import take_snapshot
+from syncpoint._operations import cli
+from syncpoint._operations.admin.collect import take_snapshot
+from syncpoint._operations.server.api.overview import list_attention_items
+from syncpoint._operations.server.monitor.poller import PollResult
+from syncpoint.coordinator import metrics
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal, Recorded
 from syncpoint.coordinator.log.incidents import pending_promotions
 from syncpoint.coordinator.log.postgresql.log import find_recovery_target
 from syncpoint.coordinator.model import ABORT, Xid
-from syncpoint.coordinator.server.api.overview import list_attention_items
-from syncpoint.coordinator.server.monitor.poller import PollResult
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.rollbacks import assert_fenced, decide
 from tests.support.marks import long

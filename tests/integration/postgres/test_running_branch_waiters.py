@@ -11,8 +11,8 @@ import psycopg
 import pytest
 
 from syncpoint import Coordinator, Settings
-from syncpoint.coordinator.admin.collect import take_snapshot
-from syncpoint.coordinator.admin.detail import describe_transaction, find_waiters
+from syncpoint._operations.admin.collect import take_snapshot
+from syncpoint._operations.admin.detail import describe_transaction, find_waiters
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.model import BranchId, BranchSession
 from syncpoint.postgres import PostgreSQL
@@ -144,7 +144,7 @@ async def test_database_enlisted_after_listing_is_checked_or_unknown(
             waiter = sessions.wait(ADVISORY)
             # The owner must not count as silent, however long the setup has taken.
             listed_ms = snapshot.members[view.owner].clock_ms
-            monkeypatch.setattr("syncpoint.coordinator.admin.detail.now_ms", lambda: listed_ms)
+            monkeypatch.setattr("syncpoint._operations.admin.detail.now_ms", lambda: listed_ms)
             async with asyncio.timeout(30):  # the next heartbeat may be late
                 while not (report := await find_waiters(observer.engine(), view, snapshot)).waiters:
                     assert "ledger" in report.unknown

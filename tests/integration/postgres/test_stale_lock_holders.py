@@ -14,7 +14,7 @@ from psycopg.conninfo import make_conninfo
 from sqlalchemy import text
 
 from syncpoint import Coordinator, LockLost, LogUnavailable, TransactionAborted
-from syncpoint.coordinator.admin.locks import force_release, list_held_locks
+from syncpoint._operations.admin.locks import force_release, list_held_locks
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.participants.postgres import fencing
 from syncpoint.participants.postgres.sql import fence_table

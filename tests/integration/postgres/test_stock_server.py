@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator, OutcomeUnknown, Sagas, TransactionAborted
-from syncpoint.coordinator.admin.check import run_checks
+from syncpoint._operations.admin.check import run_checks
 from syncpoint.coordinator.description import decode_description
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.log.base import Proposal

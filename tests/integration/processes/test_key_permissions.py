@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint._operations.server.access.check import check_serve_config
+from syncpoint._operations.server.access.state_dir import StateDirectory
 from syncpoint.coordinator.config import ServerConfig
-from syncpoint.coordinator.server.access.check import check_serve_config
-from syncpoint.coordinator.server.access.state_dir import StateDirectory
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,7 @@ def run_without(module, config, *commands):
     """Run commands in a process in which `module` cannot be imported."""
     code = (
         f"import sys; sys.modules[{module!r}] = None\n"
-        "from syncpoint.coordinator.cli import main\n"
+        "from syncpoint._operations.cli import main\n"
         f"for command in {commands!r}: main([*command.split(), '--config', {str(config)!r}])"
     )
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -9,8 +9,8 @@ from urllib.parse import quote
 import pytest
 
 from syncpoint import CompensationFailed, Coordinator, Sagas
-from syncpoint.coordinator.cli.commands import sagas as saga_show
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.cli.commands import sagas as saga_show
+from syncpoint._operations.server.access.tokens import Role
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.saga.child_sagas import ParentChildSagas
 from tests.support.saga.journals import JournalFile

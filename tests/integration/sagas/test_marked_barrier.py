@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from syncpoint import Coordinator, Sagas
-from syncpoint.coordinator.admin.interventions import Intervention, apply_intervention
+from syncpoint._operations.admin.interventions import Intervention, apply_intervention
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import QUICK
 from tests.support.waiting import PATIENCE, until

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from syncpoint._operations.cli.commands import sagas as saga_list
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.cli.commands import sagas as saga_list
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import RunId

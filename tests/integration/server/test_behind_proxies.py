@@ -12,7 +12,7 @@ import pytest
 import trustme
 from playwright.sync_api import expect, sync_playwright
 
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access.tokens import Role
 from tests.support.browser import chromium, open_page
 from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon
 from tests.support.servers.reverse_proxies import Caddy, Nginx, ReverseProxy

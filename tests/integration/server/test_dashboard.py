@@ -15,7 +15,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION
 from syncpoint._demo.kill import stopped_at
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access.tokens import Role
 from tests.integration.server.pages import start_session, trigger_live_update
 from tests.support.browser import browser, open_page, switch_user
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service

@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import expect
 from starlette.routing import compile_path
 
-from syncpoint.coordinator.server.access.tokens import Role
-from syncpoint.coordinator.server.api.endpoints import QUERY_ENDPOINTS
+from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.api.endpoints import QUERY_ENDPOINTS
 from tests.integration.server.pages import start_session
 from tests.support.browser import browser, log_in, open_page
 from tests.support.saga.showcase_shop import FAILING_PIVOT

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access.tokens import Role
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.saga.clinic import Clinic, stored_values

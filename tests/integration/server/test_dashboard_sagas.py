@@ -12,13 +12,13 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from syncpoint.coordinator.admin.snapshot import ClusterSnapshot
+from syncpoint._operations.admin.snapshot import ClusterSnapshot
+from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.api.members import list_members
+from syncpoint._operations.server.api.schemas import MemberWorkState
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
-from syncpoint.coordinator.server.access.tokens import Role
-from syncpoint.coordinator.server.api.members import list_members
-from syncpoint.coordinator.server.api.schemas import MemberWorkState
 from syncpoint.saga.core.model import (
     CancelRequested,
     EventAwaited,

@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 from syncpoint import Coordinator, Settings, TransactionAborted
-from syncpoint.coordinator.admin.detail import describe_transaction
-from syncpoint.coordinator.cli.commands import transactions
+from syncpoint._operations.admin.detail import describe_transaction
+from syncpoint._operations.cli.commands import transactions
+from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.engine import engine
-from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.postgres import PostgreSQL
 from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.coordinator.server_app import ServerHarness

@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access.tokens import Role
 from tests.support.coordinator.remote_service import remote_service
 from tests.support.marks import long
 from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon

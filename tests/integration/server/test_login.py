@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser, Route, expect
 
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access.tokens import Role
 from tests.integration.server.pages import start_session
 from tests.support.browser import browser, chromium, log_in, open_page
 from tests.support.marks import long

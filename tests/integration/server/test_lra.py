@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.cli.commands import sagas, transactions
-from syncpoint.coordinator.lra import manager
-from syncpoint.coordinator.lra.callbacks import MAX_CALLS_PER_HOST
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.cli.commands import sagas, transactions
+from syncpoint._operations.lra import manager
+from syncpoint._operations.lra.callbacks import MAX_CALLS_PER_HOST
+from syncpoint._operations.server.access.tokens import Role
 from tests.support.coordinator.lra.harness import (
     BASE,
     LRATestClient,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.coordinator.admin.interventions import Intervention, apply_intervention
-from syncpoint.coordinator.admin.sagas import SagaReader
-from syncpoint.coordinator.lra import driver
-from syncpoint.coordinator.lra.manager import parse_run_id
+from syncpoint._operations.admin.interventions import Intervention, apply_intervention
+from syncpoint._operations.admin.sagas import SagaReader
+from syncpoint._operations.lra import driver
+from syncpoint._operations.lra.manager import parse_run_id
 from tests.support.coordinator.lra.harness import MockParticipants, lra_coordinator
 from tests.support.participants.http.services import serving
 from tests.support.waiting import until

@@ -13,14 +13,13 @@ import pytest
 import trustme
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint.coordinator.admin.interventions import Intervention
-from syncpoint.coordinator.cli.commands import sagas
-from syncpoint.coordinator.config import ServerConfig
-from syncpoint.coordinator.lra import journal, rules
-from syncpoint.coordinator.lra.callbacks import MAX_LINK_BYTES
-from syncpoint.coordinator.lra.journal import LRAJournalState
-from syncpoint.coordinator.lra.manager import parse_run_id
-from syncpoint.coordinator.lra.model import (
+from syncpoint._operations.admin.interventions import Intervention
+from syncpoint._operations.cli.commands import sagas
+from syncpoint._operations.lra import journal, rules
+from syncpoint._operations.lra.callbacks import MAX_LINK_BYTES
+from syncpoint._operations.lra.journal import LRAJournalState
+from syncpoint._operations.lra.manager import parse_run_id
+from syncpoint._operations.lra.model import (
     LRAOutcome,
     LRAParticipantState,
     LRAStarted,
@@ -28,9 +27,10 @@ from syncpoint.coordinator.lra.model import (
     ParticipantJoined,
     ParticipantResponded,
 )
-from syncpoint.coordinator.server.access.check import check_serve_config
-from syncpoint.coordinator.server.access.tokens import Role
-from syncpoint.coordinator.server.daemon import DaemonHTTPServer
+from syncpoint._operations.server.access.check import check_serve_config
+from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.daemon import DaemonHTTPServer
+from syncpoint.coordinator.config import ServerConfig
 from syncpoint.participants.lra.protocol import Links, ParticipantStatus
 from syncpoint.participants.lra.tls import create_tls_context
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec

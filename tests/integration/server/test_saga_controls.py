@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.admin.formatting import InvalidResult, parse_step_result
+from syncpoint._operations.admin.formatting import InvalidResult, parse_step_result
+from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.saga.core.model import (
     AttemptFailed,
     JournalEntry,

@@ -17,9 +17,9 @@ import httpx
 import pytest
 import trustme
 
-from syncpoint.coordinator.server.access import limits
-from syncpoint.coordinator.server.access.tokens import Role
-from syncpoint.coordinator.server.daemon import DaemonHTTPServer, is_loopback, listen
+from syncpoint._operations.server.access import limits
+from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.daemon import DaemonHTTPServer, is_loopback, listen
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon

@@ -123,8 +123,8 @@ def test_serve_rejects_unreadable_token_file(
 def test_serve_reports_missing_package(
     directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delitem(sys.modules, "syncpoint.coordinator.server.daemon", raising=False)
-    monkeypatch.delattr("syncpoint.coordinator.server.daemon", raising=False)
+    monkeypatch.delitem(sys.modules, "syncpoint._operations.server.daemon", raising=False)
+    monkeypatch.delattr("syncpoint._operations.server.daemon", raising=False)
     monkeypatch.setitem(sys.modules, "uvicorn", None)
     assert install_command("serve") in startup_error(directory, capsys)
 
@@ -141,7 +141,7 @@ def test_systemd_unit_has_valid_command(
 
 def test_other_commands_do_not_import_server_packages() -> None:
     code = (
-        "import sys, syncpoint.coordinator.cli, syncpoint.coordinator.cli.commands.recover\n"
+        "import sys, syncpoint._operations.cli, syncpoint._operations.cli.commands.recover\n"
         "print(*{'uvicorn', 'starlette', 'prometheus_client'} & sys.modules.keys())"
     )
     result = subprocess.run(

@@ -15,8 +15,8 @@ import apsw
 import pytest
 
 from syncpoint import Coordinator, Settings, TransactionAborted
-from syncpoint.coordinator.admin.collect import take_snapshot
-from syncpoint.coordinator.admin.snapshot import TransactionViewState, iter_all_views
+from syncpoint._operations.admin.collect import take_snapshot
+from syncpoint._operations.admin.snapshot import TransactionViewState, iter_all_views
 from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import (

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from syncpoint import Coordinator, LogUnavailable, Sagas
-from syncpoint.coordinator.cli.log import restored
+from syncpoint._operations.cli.log import restored
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.recovery import RecoveryLoop
 from syncpoint.coordinator.locks.acquire import build_renewal, ticket_after

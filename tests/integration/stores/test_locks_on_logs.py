@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint import Coordinator, LockTimeout
-from syncpoint.coordinator.admin.locks import list_held_locks
+from syncpoint._operations.admin.locks import list_held_locks
 from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.coordinator.lock_holder import NAME, FencedCounter
 from tests.support.marks import long_except

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from syncpoint.coordinator import cli
+from syncpoint._operations import cli
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Incident, Word

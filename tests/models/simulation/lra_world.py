@@ -17,12 +17,12 @@ import msgspec
 from uuid_utils import uuid7
 
 from syncpoint import Settings
+from syncpoint._operations.lra import rules
+from syncpoint._operations.lra.manager import LRAManager, parse_run_id
+from syncpoint._operations.lra.model import LongRunningAction, LRAOutcome
+from syncpoint._operations.lra.rules import LRARequestError, ParticipantResponse
 from syncpoint.coordinator.engine.stats import CoordinatorStats
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.lra import rules
-from syncpoint.coordinator.lra.manager import LRAManager, parse_run_id
-from syncpoint.coordinator.lra.model import LongRunningAction, LRAOutcome
-from syncpoint.coordinator.lra.rules import LRARequestError, ParticipantResponse
 from syncpoint.coordinator.model import MemberId, TransactionId
 from syncpoint.participants.lra.protocol import Links
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.lra import driver, journal, manager, model, rules
-from syncpoint.coordinator.lra.rules import SUCCESS_STATUS, CallbackResult
+from syncpoint._operations.lra import driver, journal, manager, model, rules
+from syncpoint._operations.lra.rules import SUCCESS_STATUS, CallbackResult
 from tests.models.simulation.lra_world import simulate
 
 SEEDS = range(100)

@@ -8,13 +8,13 @@ from typing import Any
 import httpx
 from starlette.applications import Starlette
 
+from syncpoint._operations.server.access.authenticator import Authenticator
+from syncpoint._operations.server.access.state_dir import StateDirectory
+from syncpoint._operations.server.access.tokens import Principal, Role
+from syncpoint._operations.server.api.endpoints import APIContext
+from syncpoint._operations.server.app import create_app
+from syncpoint._operations.server.health import HealthMonitor
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.server.access.authenticator import Authenticator
-from syncpoint.coordinator.server.access.state_dir import StateDirectory
-from syncpoint.coordinator.server.access.tokens import Principal, Role
-from syncpoint.coordinator.server.api.endpoints import APIContext
-from syncpoint.coordinator.server.app import create_app
-from syncpoint.coordinator.server.health import HealthMonitor
 
 TERMINAL = Principal("tests", Role.ADMIN, "terminal")
 

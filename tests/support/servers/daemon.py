@@ -16,13 +16,13 @@ from typing import Any
 
 import httpx
 
-from syncpoint.coordinator.server.access.state_dir import StateDirectory
-from syncpoint.coordinator.server.access.tokens import Principal, Role
+from syncpoint._operations.server.access.state_dir import StateDirectory
+from syncpoint._operations.server.access.tokens import Principal, Role
 from tests.support.waiting import until_blocking
 
 DAEMON_TIMEOUT = 100.0
 _AS_PUBLIC = (
-    "import runpy; from syncpoint.coordinator.server import listener; "
+    "import runpy; from syncpoint._operations.server import listener; "
     "listener.is_loopback = lambda _: False; runpy.run_module('syncpoint', run_name='__main__')"
 )
 

@@ -20,13 +20,13 @@ from syncpoint import (
     TransactionAborted,
     TransactionError,
 )
+from syncpoint._operations.admin.resolve import parse_reason
+from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator import description, tracing
-from syncpoint.coordinator.admin.resolve import parse_reason
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.passwords import SecretMasker, mask_passwords, redacted_repr
 from syncpoint.coordinator.runtime.log_setup import log_event
-from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.coordinator.transaction.labels import check_labels
 from syncpoint.testing import QUICK, Memory, vote_no
 from tests.support.coordinator.server_app import ServerHarness

@@ -13,14 +13,14 @@ import httpx
 import msgspec
 
 from syncpoint import Coordinator, Settings
-from syncpoint.coordinator.lra.manager import LRAManager
-from syncpoint.coordinator.server.access.authenticator import Authenticator
-from syncpoint.coordinator.server.access.state_dir import StateDirectory
-from syncpoint.coordinator.server.access.tokens import Principal, Role
-from syncpoint.coordinator.server.api.endpoints import APIContext
-from syncpoint.coordinator.server.api.lra import LRACoordinatorAPI
-from syncpoint.coordinator.server.app import create_app
-from syncpoint.coordinator.server.health import HealthMonitor
+from syncpoint._operations.lra.manager import LRAManager
+from syncpoint._operations.server.access.authenticator import Authenticator
+from syncpoint._operations.server.access.state_dir import StateDirectory
+from syncpoint._operations.server.access.tokens import Principal, Role
+from syncpoint._operations.server.api.endpoints import APIContext
+from syncpoint._operations.server.api.lra import LRACoordinatorAPI
+from syncpoint._operations.server.app import create_app
+from syncpoint._operations.server.health import HealthMonitor
 
 SETTINGS = Settings(sweep_interval=0.05, beat_interval=0.05)
 BASE = "http://127.0.0.1:7979/lra-coordinator"

@@ -12,7 +12,7 @@ from flask import Flask
 from werkzeug.serving import make_server
 
 from syncpoint import lra
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access.tokens import Role
 from tests.support.coordinator.lra.harness import MockParticipants, lra_coordinator
 from tests.support.participants.http.services import serving
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.coordinator.admin import snapshot
-from syncpoint.coordinator.admin.snapshot import iter_finished_records
+from syncpoint._operations.admin import snapshot
+from syncpoint._operations.admin.snapshot import iter_finished_records
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog

@@ -20,13 +20,13 @@ from syncpoint import (
     TransactionError,
     Unknown,
 )
-from syncpoint.coordinator.admin.interventions import (
+from syncpoint._operations.admin.interventions import (
     VERBS,
     Intervention,
     apply_intervention,
     list_choices,
 )
-from syncpoint.coordinator.admin.sagas import SagaReader, build_saga_view
+from syncpoint._operations.admin.sagas import SagaReader, build_saga_view
 from syncpoint.coordinator.model import SagaStart
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.saga.core.model import SagaFinished

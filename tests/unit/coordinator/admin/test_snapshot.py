@@ -9,18 +9,18 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint._operations.admin.collect import take_snapshot
+from syncpoint._operations.admin.detail import describe_transaction
+from syncpoint._operations.admin.next_action import NextActor
+from syncpoint._operations.admin.resolve import parse_order, resolve
+from syncpoint._operations.admin.snapshot import ClusterSnapshot, TransactionViewState
+from syncpoint._operations.server.monitor import poller
+from syncpoint._operations.server.monitor.poller import PollResult
 from syncpoint.coordinator import testing
-from syncpoint.coordinator.admin.collect import take_snapshot
-from syncpoint.coordinator.admin.detail import describe_transaction
-from syncpoint.coordinator.admin.next_action import NextActor
-from syncpoint.coordinator.admin.resolve import parse_order, resolve
-from syncpoint.coordinator.admin.snapshot import ClusterSnapshot, TransactionViewState
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
-from syncpoint.coordinator.server.monitor import poller
-from syncpoint.coordinator.server.monitor.poller import PollResult
 from syncpoint.testing import Memory
 from tests.support.coordinator.dashboard import DEAD, DashboardHarness
 from tests.support.marks import long_except

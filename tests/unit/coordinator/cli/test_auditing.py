@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import typer
 
+from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.api.endpoints import ACTION_ENDPOINTS
 from syncpoint.coordinator.cli import app, main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.log.sqlite import SQLiteLog
-from syncpoint.coordinator.server.access.tokens import Role
-from syncpoint.coordinator.server.api.endpoints import ACTION_ENDPOINTS
 from tests.support.coordinator.server_app import ServerHarness
 
 UNKNOWN = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"

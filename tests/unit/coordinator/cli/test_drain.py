@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from syncpoint.coordinator.cli.commands.drain import EXIT_PENDING, run
+from syncpoint._operations.cli.commands.drain import EXIT_PENDING, run
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import Branch, BranchId, MemberId, TransactionId, Xid, id_floor

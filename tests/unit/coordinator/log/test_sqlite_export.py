@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from syncpoint.coordinator.cli.log import _copy_log
+from syncpoint._operations.cli.log import _copy_log
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import PERMANENT_TIMEOUT_MS, KeyAttempt
 from syncpoint.coordinator.model import Claim, MemberId, id_time_ms

@@ -7,10 +7,9 @@ from collections.abc import Callable
 
 import pytest
 
-from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.lra import rules
-from syncpoint.coordinator.lra.callbacks import CallbackAllowlist
-from syncpoint.coordinator.lra.model import (
+from syncpoint._operations.lra import rules
+from syncpoint._operations.lra.callbacks import CallbackAllowlist
+from syncpoint._operations.lra.model import (
     AfterDelivered,
     CallbackType,
     ForgetDelivered,
@@ -23,13 +22,14 @@ from syncpoint.coordinator.lra.model import (
     ParticipantMoved,
     ParticipantResponded,
 )
-from syncpoint.coordinator.lra.rules import (
+from syncpoint._operations.lra.rules import (
     CallbackResult,
     LRARequestError,
     ParticipantResponse,
     classify_callback,
     classify_status,
 )
+from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.lra.protocol import Links, ParticipantStatus, parse_links
 
 CLOSE, CANCEL = LRAOutcome.CLOSE, LRAOutcome.CANCEL

@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from docgen import log_events
+from syncpoint._operations.cli.log import log_app
+from syncpoint._operations.cli.outbox import outbox_app
 from syncpoint.coordinator.cli import app, main
-from syncpoint.coordinator.cli.log import log_app
-from syncpoint.coordinator.cli.outbox import outbox_app
 from syncpoint.coordinator.runtime import log_setup
 from tests.support.coordinator.log_records import recording
 from tests.support.coordinator.recording_shop import RecordingShop

@@ -11,12 +11,12 @@ import httpx
 import pytest
 from starlette.datastructures import Headers
 
+from syncpoint._operations.server.access.check import check_serve_config
+from syncpoint._operations.server.access.origins import TrustedProxies, normalize_authority
+from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.server.access.check import check_serve_config
-from syncpoint.coordinator.server.access.origins import TrustedProxies, normalize_authority
-from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.virtual_time import virtual_clock
 
@@ -30,7 +30,7 @@ PROXY_HEADERS = {"Host": "sync.example", "Origin": "https://sync.example"}
 
 @pytest.fixture(autouse=True)
 def no_login_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
+    monkeypatch.setattr("syncpoint._operations.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
 
 
 async def login(house: ServerHarness, role: Role = Role.READER, **headers: str) -> httpx.Response:

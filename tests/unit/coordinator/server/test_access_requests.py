@@ -11,11 +11,11 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
-from syncpoint.coordinator.server.access import authenticator, limits
-from syncpoint.coordinator.server.access.limits import INITIAL_LOGIN_DELAY
-from syncpoint.coordinator.server.access.origins import get_csrf_token, read_form
-from syncpoint.coordinator.server.access.pages import require_principal, route
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access import authenticator, limits
+from syncpoint._operations.server.access.limits import INITIAL_LOGIN_DELAY
+from syncpoint._operations.server.access.origins import get_csrf_token, read_form
+from syncpoint._operations.server.access.pages import require_principal, route
+from syncpoint._operations.server.access.tokens import Role
 from tests.support.coordinator.server_app import TERMINAL, ServerHarness
 from tests.support.virtual_time import virtual_clock
 
@@ -40,7 +40,7 @@ async def fail(request: Request) -> Response:
 
 @pytest.fixture
 def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerHarness:
-    monkeypatch.setattr("syncpoint.coordinator.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
+    monkeypatch.setattr("syncpoint._operations.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
     house = ServerHarness(tmp_path)
     house.app.router.routes += [
         route("/who", whoami, role=Role.READER),

@@ -11,9 +11,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from syncpoint.coordinator.server.access import limits
-from syncpoint.coordinator.server.access.pages import GuardedMount, GuardedRoute, route
-from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint._operations.server.access import limits
+from syncpoint._operations.server.access.pages import GuardedMount, GuardedRoute, route
+from syncpoint._operations.server.access.tokens import Role
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.virtual_time import virtual_clock
 

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint._operations.server.access import authenticator, tokens
+from syncpoint._operations.server.access.authenticator import SessionManager
+from syncpoint._operations.server.access.state_dir import KEY_BYTES, StateDirectory
+from syncpoint._operations.server.access.tokens import Principal, Role
+from syncpoint._operations.server.errors import HTTPProblem
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.server.access import authenticator, tokens
-from syncpoint.coordinator.server.access.authenticator import SessionManager
-from syncpoint.coordinator.server.access.state_dir import KEY_BYTES, StateDirectory
-from syncpoint.coordinator.server.access.tokens import Principal, Role
-from syncpoint.coordinator.server.errors import HTTPProblem
 
 ROOT = Principal("root", Role.ADMIN, "terminal")
 

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 import pytest
 
+from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
 from syncpoint.coordinator.model import (
@@ -21,7 +22,6 @@ from syncpoint.coordinator.model import (
     id_floor,
 )
 from syncpoint.coordinator.sanitize import escape_text
-from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.dashboard import DEAD, DashboardHarness
 from tests.support.coordinator.server_app import TERMINAL
 from tests.support.virtual_time import virtual_clock

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint._operations.server.access.tokens import Principal, Role
+from syncpoint._operations.server.audit import MAX_TEXT_LENGTH, AuditLog
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError
-from syncpoint.coordinator.server.access.tokens import Principal, Role
-from syncpoint.coordinator.server.audit import MAX_TEXT_LENGTH, AuditLog
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -89,7 +89,7 @@ async def test_action_does_not_run_if_audit_write_fails(
 async def test_pages_list_each_entry_once_newest_first(
     audit: AuditLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.server.audit.READ_BLOCK_SIZE", 1_000)  # some lines
+    monkeypatch.setattr("syncpoint._operations.server.audit.READ_BLOCK_SIZE", 1_000)  # some lines
     assert (await audit.page()).entries == ()
     fill(audit, 70)
     numbers, older = [], None

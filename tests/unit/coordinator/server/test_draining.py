@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.api import members
 from syncpoint.coordinator.engine.engine import DrainState
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.model import MemberId
-from syncpoint.coordinator.server.access.tokens import Role
-from syncpoint.coordinator.server.api import members
 from tests.support.coordinator.dashboard import DashboardHarness
 from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import virtual_clock

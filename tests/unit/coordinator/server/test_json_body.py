@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.server.access import limits
-from syncpoint.coordinator.server.access.tokens import Role
-from syncpoint.coordinator.server.api.endpoints import ACTION_ENDPOINTS
-from syncpoint.coordinator.server.api.routes import parse_json_body
+from syncpoint._operations.server.access import limits
+from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.api.endpoints import ACTION_ENDPOINTS
+from syncpoint._operations.server.api.routes import parse_json_body
 from tests.support.coordinator.dashboard import API, DashboardHarness
 from tests.support.virtual_time import virtual_clock
 

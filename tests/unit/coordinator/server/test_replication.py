@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint._operations.server.access import replication
+from syncpoint._operations.server.access.replication import synchronize
+from syncpoint._operations.server.access.state_dir import StateDirectory
+from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.registers import RegisterSpace
-from syncpoint.coordinator.server.access import replication
-from syncpoint.coordinator.server.access.replication import synchronize
-from syncpoint.coordinator.server.access.state_dir import StateDirectory
-from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.server_app import TERMINAL, ServerHarness
 from tests.support.virtual_time import virtual_clock
 

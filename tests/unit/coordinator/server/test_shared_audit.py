@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from syncpoint._operations.server import shared_audit
+from syncpoint._operations.server.access.tokens import Principal, Role
+from syncpoint._operations.server.audit import AuditLog, decode_line, encode_line
+from syncpoint._operations.server.shared_audit import ClusterAuditLog, DaemonAuditLog
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.registers import RegisterSpace
-from syncpoint.coordinator.server import shared_audit
-from syncpoint.coordinator.server.access.tokens import Principal, Role
-from syncpoint.coordinator.server.audit import AuditLog, decode_line, encode_line
-from syncpoint.coordinator.server.shared_audit import ClusterAuditLog, DaemonAuditLog
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock

@@ -7,10 +7,10 @@ import signal
 import socket
 
 from syncpoint import Coordinator
+from syncpoint._operations.server import daemon
+from syncpoint._operations.server.access.authenticator import Authenticator
+from syncpoint._operations.server.access.state_dir import StateDirectory
 from syncpoint.coordinator.runtime import scheduling
-from syncpoint.coordinator.server import daemon
-from syncpoint.coordinator.server.access.authenticator import Authenticator
-from syncpoint.coordinator.server.access.state_dir import StateDirectory
 from tests.support.lost_cancellation import LosesCancellation
 from tests.support.waiting import until
 

@@ -13,16 +13,16 @@ from opentelemetry.sdk.trace import TracerProvider
 from pydantic import SecretStr
 
 from syncpoint import ConfigurationError, Coordinator, Sagas, TransactionAborted
-from syncpoint.coordinator.admin.collect import take_snapshot
-from syncpoint.coordinator.admin.resolve import parse_order, resolve
-from syncpoint.coordinator.admin.snapshot import iter_all_views
+from syncpoint._operations.admin.collect import take_snapshot
+from syncpoint._operations.admin.resolve import parse_order, resolve
+from syncpoint._operations.admin.snapshot import iter_all_views
+from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.description import NOT_DECODED, NOT_RECORDED, UNNAMED, decode_description
 from syncpoint.coordinator.engine import driver, names
 from syncpoint.coordinator.engine import engine as engine_module
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.model import Status
-from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.coordinator.transaction.labels import check_labels
 from syncpoint.testing import QUICK, Memory, crash_at, vote_no
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec

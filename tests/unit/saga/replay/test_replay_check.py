@@ -10,8 +10,8 @@ import sys
 import pytest
 
 from syncpoint import Coordinator, Sagas
+from syncpoint._operations.cli.commands.sagas import read_log
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.cli.commands.sagas import read_log
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.saga.journal.export import write_export
 from syncpoint.testing import assert_replays, assert_replays_blocking, check_replay

@@ -9,8 +9,8 @@ import ssl
 import pytest
 
 from syncpoint import LogUnavailable
-from syncpoint.coordinator.lra.callbacks import CallbackAllowlist, CallbackClient
-from syncpoint.coordinator.lra.manager import LRAManager
+from syncpoint._operations.lra.callbacks import CallbackAllowlist, CallbackClient
+from syncpoint._operations.lra.manager import LRAManager
 from tests.support.saga.ordering import Shop
 from tests.support.virtual_time import virtual_clock
 

@@ -1,4 +1,0 @@
-"""A MicroProfile LRA (long running action) coordinator backed by the decision log.
-
-In this package an *action* is an LRA, and a *daemon* is a process of `coordinator.server`.
-"""

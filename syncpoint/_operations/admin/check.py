@@ -1,0 +1,258 @@
+"""Check the configuration of every participant and of the decision log.
+
+Used by `syncpoint check` and the dashboard. The log is neither opened nor joined and nothing is
+modified, so the checks can run alongside services or before the first one starts. Participants are
+checked concurrently and independently.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from syncpoint.coordinator.barrier import BarrierProvider
+from syncpoint.coordinator.config import Settings
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import generate_member_id
+from syncpoint.coordinator.engine.participants import ensure_distinct_resource
+from syncpoint.coordinator.engine.prepare_support import MOVE_LOG, ModeAdvisor
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
+from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log.base import Log
+from syncpoint.coordinator.members.base import Membership
+from syncpoint.coordinator.model import LogId, LogLocation
+from syncpoint.coordinator.participant import (
+    Checkable,
+    CheckableLog,
+    Finding,
+    Level,
+    LogCheck,
+    LoggingLastResource,
+    OptionalPrepare,
+    Participant,
+    ParticipantBinding,
+)
+from syncpoint.saga import Sagas
+
+_ALWAYS_AVAILABLE = (
+    "transactions that write only here, reads in any transaction, barrier steps, fenced locks, the "
+    "Kafka outbox and its relay"
+)
+_NEEDS_LOG = (
+    "idempotency keys, transactional saga steps, sagas started in a transaction, atomic commit "
+    "with participants that can prepare"
+)
+_NEEDS_PREPARE = (
+    "writes here in a called service, or in one transaction with Kafka as a last resource or with "
+    "writes to another database that cannot prepare"
+)
+_AVOID_PREPARE = "use a saga or the outbox, or raise max_prepared_transactions"
+_MAX_LISTED = 5
+
+
+class CheckResult(msgspec.Struct, frozen=True):
+    """The findings for one participant or the decision log."""
+
+    name: str
+    findings: Sequence[Finding]
+
+
+class CheckReport(msgspec.Struct, frozen=True):
+    """The results of all checks. `daemon` covers `[serve]`, if the caller has loaded it."""
+
+    log: CheckResult
+    participants: Sequence[CheckResult]
+    daemon: CheckResult | None = None
+
+    def count(self, level: Level) -> int:
+        return sum(finding.level is level for result in self.all for finding in result.findings)
+
+    @property
+    def all(self) -> Sequence[CheckResult]:
+        return (self.log, *self.participants, *([self.daemon] if self.daemon else ()))
+
+
+async def run_checks(coordinator: Coordinator) -> CheckReport:
+    """Check the log and all participants. The coordinator need not be open."""
+    log, members = open_log(coordinator.log_url)
+    log_check = await _check_log(log, coordinator.settings)
+    identity_findings: dict[str, list[Finding]] = {}
+    engine = coordinator._engine
+    if engine is None:  # an open coordinator has already compared them
+        log_id, member = log_check.log or LogId("0" * 16), generate_member_id()
+        binding = ParticipantBinding(log_id, member, coordinator.cluster, is_check=True)
+        identity_findings, unable = await _compare_identities(coordinator, binding, log_check)
+    else:
+        unable = engine.prepare_support.unable_with_log
+    barrier_names = _barrier_participants(coordinator)
+    checks = [
+        _check_participant(
+            item,
+            log_check.log,
+            coordinator.settings,
+            unable,
+            has_barriers=item.name in barrier_names,
+        )
+        for item in coordinator.participants
+    ]
+    results = [
+        CheckResult(item.name, [*item.findings, *identity_findings.get(item.name, ())])
+        for item in await asyncio.gather(*checks)
+    ]
+    hidden = await _check_hidden_waits(members) if log_check.log else []
+    return CheckReport(CheckResult("decision log", [*log_check.findings, *hidden]), results)
+
+
+async def _check_hidden_waits(members: Membership) -> list[Finding]:
+    """Report the live processes that do not publish their lock waits."""
+    try:
+        alive = await members.alive(promptly=True)
+    except TransactionError as error:
+        message = f"it is unknown whether all processes report their lock waits: {one_line(error)}"
+        return [Finding("deadlocks", Level.NOTE, message)]
+    hiding = [
+        f"{member} (pid {heartbeat.process} on {heartbeat.host})"
+        for member, heartbeat in sorted(alive.items())
+        if not (heartbeat.reports_waits or heartbeat.is_daemon)
+    ]
+    if not hiding:
+        return []
+    more = f" and {len(hiding) - _MAX_LISTED} more" if len(hiding) > _MAX_LISTED else ""
+    message = (
+        "a deadlock ends only by a timeout if it involves one of these members, which hide their "
+        f"lock waits: {', '.join(hiding[:_MAX_LISTED])}{more}"
+    )
+    fix = "run them on release 0.4.0 or later, with deadlock_timeout above 0"
+    return [Finding("deadlocks", Level.NOTE, message, fix)]
+
+
+async def _compare_identities(
+    coordinator: Coordinator, binding: ParticipantBinding, log_check: LogCheck
+) -> tuple[dict[str, list[Finding]], dict[str, bool]]:
+    """Return findings for participants that share a resource with an earlier one or the log.
+
+    Also return, for each participant that cannot prepare, whether the log is in its database.
+    """
+    unable: dict[str, bool] = {}
+    log_location = log_check.home if log_check.log else None  # rights need an existing log
+    timeout, participants = coordinator.settings.scan_timeout, coordinator.participants
+    identities = (_read_identity(member, binding, timeout) for member in participants)
+    by_identity: dict[str, list[Participant]] = {}
+    findings: dict[str, list[Finding]] = {member.name: [] for member in participants}
+    try:
+        for participant, identity in zip(
+            participants, await asyncio.gather(*identities), strict=True
+        ):
+            others = by_identity.setdefault(identity, [])
+            try:
+                await ensure_distinct_resource(participant, others if identity else (), identity)
+            except ConfigurationError as error:
+                message, _, fix = str(error).partition(". Fix: ")
+                findings[participant.name].append(
+                    Finding("identity", Level.MUST_CHANGE, message, fix)
+                )
+            others.append(participant)
+            has_log = log_check.home is not None and identity == log_check.home.identity
+            if isinstance(participant, OptionalPrepare) and not participant.can_prepare:
+                unable[participant.name] = has_log
+                findings[participant.name] += await _list_without_prepare(
+                    participant, log_location if has_log else None
+                )
+            elif log_location and has_log and isinstance(participant, LoggingLastResource):
+                findings[participant.name].append(
+                    await _check_colocated_log(participant, log_location)
+                )
+    finally:
+        await asyncio.gather(*(member.close() for member in participants), return_exceptions=True)
+    return findings, unable
+
+
+async def _list_without_prepare(
+    participant: Participant, log_location: LogLocation | None
+) -> list[Finding]:
+    """List the work that a database without prepared transactions supports, given the log there."""
+    if log_location is None or not isinstance(participant, LoggingLastResource):
+        return [
+            Finding("available", Level.OK, _ALWAYS_AVAILABLE),
+            Finding("unavailable", Level.NOTE, f"writes here with {_NEEDS_LOG}", MOVE_LOG),
+            Finding("unavailable", Level.NOTE, _NEEDS_PREPARE, _AVOID_PREPARE),
+        ]
+    access = await _check_colocated_log(participant, log_location)
+    if access.level is not Level.OK:
+        message = "the decision log is in this database, but the role may not record decisions"
+        return [Finding(access.subject, Level.MUST_CHANGE, message, access.fix)]
+    return [
+        access,
+        Finding("available", Level.OK, f"{_ALWAYS_AVAILABLE}; {_NEEDS_LOG}"),
+        Finding("unavailable", Level.NOTE, _NEEDS_PREPARE, _AVOID_PREPARE),
+    ]
+
+
+async def _check_colocated_log(
+    participant: LoggingLastResource, log_location: LogLocation
+) -> Finding:
+    if await participant.may_carry(log_location):
+        message = "the decision log is in this database: its own commits record the decisions"
+        return Finding("decision log", Level.OK, message)
+    message = (
+        "the decision log is in this database, but its commits cannot record the decisions, which "
+        "would save a write and a prepared branch each time"
+    )
+    fix = "grant its role write access: run `syncpoint log create --role ROLE` as a privileged role"
+    return Finding("decision log", Level.NOTE, message, fix)
+
+
+async def _read_identity(
+    participant: Participant, binding: ParticipantBinding, timeout: float
+) -> str:
+    """Open a participant to get its resource identity; return an empty string on failure."""
+    try:
+        async with asyncio.timeout(timeout):
+            return await participant.open(binding)
+    except Exception:
+        return ""  # the participant's own check reports the cause
+
+
+def _barrier_participants(coordinator: Coordinator) -> set[str]:
+    """Return the names of the participants that saga steps use as a barrier."""
+    sagas = [item for item in coordinator.companions if isinstance(item, Sagas)]
+    barriers = [step.options.barrier for item in sagas for step in item.steps.values()]
+    return {item.name for item in barriers if item is not None}
+
+
+async def _check_log(log: Log, settings: Settings) -> LogCheck:
+    if isinstance(log, CheckableLog):
+        return await log.check(settings)
+    return LogCheck(None, [_no_check_finding()])
+
+
+async def _check_participant(
+    participant: Participant,
+    log: LogId | None,
+    settings: Settings,
+    unable: Mapping[str, bool],
+    *,
+    has_barriers: bool,
+) -> CheckResult:
+    if not isinstance(participant, Checkable):
+        return CheckResult(participant.name, [_no_check_finding()])
+    try:
+        findings = [*await participant.check(log, settings)]
+        if isinstance(participant, ModeAdvisor):
+            findings = [
+                msgspec.structs.replace(item, fix=participant._recommend_mode(item.fix, unable))
+                for item in (*findings, *participant._check_mode(unable))
+            ]
+        if has_barriers and isinstance(participant, BarrierProvider):
+            findings += filter(None, [await participant.barriers.check()])
+    except Exception as error:
+        message = f"the check itself failed with {type(error).__name__}: {one_line(error)}"
+        fix = "report it to the author of the adapter"
+        findings = [Finding("check", Level.MUST_CHANGE, message, fix)]
+    return CheckResult(participant.name, findings)
+
+
+def _no_check_finding() -> Finding:
+    return Finding("check", Level.NOTE, "this kind has no check: nothing is known of its settings")

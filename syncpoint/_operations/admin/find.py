@@ -1,0 +1,357 @@
+"""Find transactions, sagas, long running actions, locks and members by any id or key.
+
+Used by `syncpoint find` and the dashboard's search box. Nothing is modified.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import unicodedata
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from urllib.parse import quote
+from uuid import UUID
+
+import msgspec
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.description import TransactionDescription, decode_description
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.log.base import KEY_SPACE, RecordUnreadable
+from syncpoint.coordinator.log.journal import Journal, RunSearch, SagaRun, get_run
+from syncpoint.coordinator.model import (
+    LOCKS,
+    Claim,
+    MemberId,
+    RunId,
+    TransactionId,
+    Xid,
+    id_time_ms,
+    parse_transaction_id,
+)
+from syncpoint.saga.journal.envelopes import with_payload_codec
+from syncpoint.saga.listing.selection import get_service_label
+
+from ..lra.journal import extract_lra_id, is_lra
+from .locks import list_held_locks
+from .sagas import SagaReader, build_saga_view
+from .snapshot import TransactionView, TransactionViewState, iter_finished_records, view_from_record
+
+# Recognize the ids in text that was pasted into the search box. No I/O.
+
+MAX_SEARCH_BYTES = 2000
+
+_WRAPPING = "\"'`\u2018\u2019\u201c\u201d\u00ab\u00bb<>"
+_INVISIBLE = "\u200b\u2060\ufeff"
+_PUNCTUATION = ".,;:()[]{}|"
+_TRACE_ID = re.compile("([0-9a-f]{32})|[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}")
+_SHORT_ID = re.compile("[0-9a-f]{16}")
+_UUID_PREFIX = re.compile("[0-9a-f]{8}(-[0-9a-f]{0,12}){0,4}")
+
+
+class SearchTerms(msgspec.Struct, frozen=True):
+    """The readings of a search. A field is empty if the text cannot be read that way.
+
+    Attributes:
+        text: The text without surrounding whitespace and quotes.
+        spellings: The forms to look up as a name or key, which may itself have quotes or spaces.
+        prefix: The form to look up as the beginning of a saga id.
+        uuid: A transaction or run id, also from a gid or the URL of a long running action.
+        short_id: A branch or member id.
+        trace_id: A trace id, also from a `traceparent` header.
+    """
+
+    text: str
+    spellings: tuple[str, ...]
+    prefix: str
+    uuid: str
+    is_gid: bool
+    short_id: str
+    trace_id: str
+
+
+def parse_search(typed: str) -> SearchTerms:
+    """Return the readings of a search. Raises `ConfigurationError` if it is too long."""
+    if len(typed.encode(errors="replace")) > MAX_SEARCH_BYTES:
+        raise ConfigurationError(
+            f"the search is longer than {MAX_SEARCH_BYTES} bytes: give one id, key or name"
+        )
+    stripped = _strip(typed, _INVISIBLE)
+    text = _strip(stripped, _WRAPPING) or stripped
+    bare = _strip(text, _WRAPPING + _PUNCTUATION).lower()
+    xid, uuid, any_uuid = Xid.parse(bare), "", ""
+    with suppress(ValueError):
+        any_uuid = str(UUID(xid.transaction if xid else extract_lra_id(bare)))
+        uuid = parse_transaction_id(any_uuid)
+    forms = (typed, stripped, text, unicodedata.normalize("NFC", text), any_uuid)
+    trace = _TRACE_ID.fullmatch(bare)
+    return SearchTerms(
+        text=text,
+        spellings=tuple(dict.fromkeys(filter(None, forms))) if text else (),
+        prefix=bare if _UUID_PREFIX.fullmatch(bare) and "-" in bare else text,
+        uuid=uuid,
+        is_gid=xid is not None,
+        short_id=bare if _SHORT_ID.fullmatch(bare) else "",
+        trace_id=(trace[1] or trace[2]) if trace else "",
+    )
+
+
+def _strip(text: str, characters: str) -> str:
+    """Remove whitespace and these characters from both ends."""
+    while (shorter := text.strip().strip(characters)) != text:
+        text = shorter
+    return text
+
+
+# Find transactions, sagas, long running actions, locks and members by any id or key.
+
+MAX_MATCHES = 50
+MAX_RECORDS_SCANNED = 20_000
+"""The newest finished transactions that are searched for a label, a trace id or a branch id."""
+
+SEARCHED = (
+    "transactions by id, branch id, gid, idempotency key, trace id, label and function",
+    "sagas by id, the beginning of the id and run id",
+    "long running actions by id and URL",
+    "held locks by name",
+    "live members by id",
+)
+
+
+class SearchMatch(msgspec.Struct, frozen=True):
+    """A transaction, saga, action, lock or member that a search found.
+
+    `matched` names the field that matched. `page` is its path in the dashboard and under
+    `/api/v1`, or empty if the log has purged its details.
+    """
+
+    kind: str
+    id: str
+    matched: str
+    summary: str
+    page: str
+    began_ms: int | None = None
+
+
+class SearchResult(msgspec.Struct, frozen=True):
+    """The matches of `query`. `more` is true if there are others.
+
+    `searched` lists the kinds of ids that are looked up, and `incomplete` what could not be.
+    """
+
+    query: str
+    matches: Sequence[SearchMatch] = ()
+    more: bool = False
+    searched: Sequence[str] = SEARCHED
+    incomplete: Sequence[str] = ()
+
+    @property
+    def only_page(self) -> str:
+        """The page of the only match; empty unless there is exactly one."""
+        return self.matches[0].page if len(self.matches) == 1 else ""
+
+
+async def find(
+    coordinator: Coordinator,
+    text: str,
+    views: Sequence[TransactionView],
+    gaps: Sequence[str] = (),
+    *,
+    reveals_encoded: bool = True,
+) -> SearchResult:
+    """Search an open coordinator's log, and the unfinished transactions in `views`.
+
+    `gaps` explains why `views` may be incomplete. Labels that are stored through a payload codec
+    are searched and shown only with `reveals_encoded`.
+
+    Raises:
+        ConfigurationError: The text is too long.
+        LogUnavailable: The log did not respond.
+    """
+    terms = parse_search(text)
+    if not terms.spellings:
+        return SearchResult("")
+    search = _Search(coordinator, terms, views, reveals_encoded=reveals_encoded)
+    await search.find_sagas()
+    await search.find_locks_and_members()
+    await search.find_transactions()
+    await search.find_saga_prefix()
+    matches = list(search.matches.values())
+    incomplete = [*gaps, *search.gaps]
+    more = len(matches) > MAX_MATCHES
+    return SearchResult(terms.text, matches[:MAX_MATCHES], more, SEARCHED, incomplete)
+
+
+def get_saga_page(saga: str, run: str) -> str:
+    """Return the path of a saga's page. Browsers drop the path segments `.` and `..`."""
+    return f"/sagas/{run if saga in ('.', '..') else quote(saga, safe='')}"
+
+
+class _Search:
+    """One search, which collects each match once."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        terms: SearchTerms,
+        views: Sequence[TransactionView],
+        *,
+        reveals_encoded: bool,
+    ) -> None:
+        self.matches: dict[tuple[str, str], SearchMatch] = {}
+        self.gaps: list[str] = []
+        self._engine = coordinator.engine()
+        self._configured = {participant.name for participant in coordinator.participants}
+        self._terms = terms
+        self._views = {view.transaction: view for view in views}
+        self._reveals_encoded = reveals_encoded
+        self._has_saga = False
+
+    def _add(self, match: SearchMatch) -> None:
+        self.matches.setdefault((match.kind, match.id), match)
+
+    async def find_sagas(self) -> None:
+        log = self._engine.log
+        if not isinstance(log, Journal):
+            return
+        for text in self._terms.spellings:
+            if run := await log.find_saga(text):
+                await self._add_saga(log, run, "id")
+            elif run := await log.forgotten_saga(text):
+                summary = f"{run.start.definition}, ended; its journal has been purged"
+                self._add(SearchMatch("saga", text, "id", summary, "", _began_ms(run)))
+        if self._terms.uuid and (run := await get_run(log, RunId(self._terms.uuid))):
+            await self._add_saga(log, run, "run id")
+        self._has_saga = bool(self.matches)
+
+    async def find_saga_prefix(self) -> None:
+        """Add the sagas of other services with the same id or, failing all else, by prefix."""
+        log = self._engine.log
+        if not isinstance(log, Journal) or (self.matches and self._terms.uuid):
+            return
+        prefix = f"{self._terms.text}@" if self.matches else self._terms.prefix
+        runs = await log.search_sagas(RunSearch(prefix=prefix, newest_first=True), MAX_MATCHES + 1)
+        for run in runs:
+            await self._add_saga(log, run, "beginning of the id")
+
+    async def _add_saga(self, log: Journal, run: SagaRun, matched: str) -> None:
+        reader = SagaReader(with_payload_codec(log, self._engine.payloads), {})
+        view = await build_saga_view(reader, run)
+        service = get_service_label(run)
+        state = "parked" if view.parked else view.state.lower().replace("_", " ")
+        summary = (
+            f"{view.function} ({service}), {state}" if service else f"{view.function}, {state}"
+        )
+        kind, page = "action" if is_lra(run.start) else "saga", get_saga_page(view.saga, view.run)
+        self._add(SearchMatch(kind, view.saga, matched, summary, page, _began_ms(run)))
+
+    async def find_locks_and_members(self) -> None:
+        engine = self._engine
+        states = [await engine.log.read_key(Claim(LOCKS, name)) for name in self._terms.spellings]
+        if any(state.attempt and state.attempt.timeout_ms for state in states):
+            for lock in await list_held_locks(engine.log, engine.members):
+                if lock.name in self._terms.spellings:
+                    page, summary = f"/locks/{quote(lock.name, safe='')}", f"held by {lock.holder}"
+                    self._add(SearchMatch("lock", lock.name, "name", summary, page, lock.since_ms))
+        member = MemberId(self._terms.short_id)
+        if member and (heartbeat := (await engine.members.alive()).get(member)):
+            summary = f"process {heartbeat.process} of {heartbeat.host}"
+            self._add(SearchMatch("member", member, "id", summary, f"/members/{member}"))
+
+    async def find_transactions(self) -> None:
+        terms = self._terms
+        if terms.uuid and (view := await self._get_view(TransactionId(terms.uuid))):
+            self._add_transaction(view, "gid" if terms.is_gid else "id")
+        for key in terms.spellings:
+            await self._find_key(key)
+        if terms.uuid and self.matches and not terms.trace_id:
+            return
+        is_member = ("member", terms.short_id) in self.matches
+        for view in self._views.values():
+            branches = [branch.branch for branch in view.branches]
+            if matched := self._match(view.description, branches):
+                self._add_transaction(view, matched)
+            elif terms.short_id and view.owner == terms.short_id and not is_member:
+                self._add_transaction(view, "owner")
+        await self._scan_finished()
+
+    async def _find_key(self, key: str) -> None:
+        state = await self._engine.log.read_key(Claim(KEY_SPACE, key))
+        transaction = state.holder or (state.attempt and state.attempt.transaction)
+        if not transaction:
+            return
+        if view := await self._get_view(transaction):
+            self._add_transaction(view, "key")
+            return
+        summary = (
+            "committed; its record has been purged"
+            if state.holder
+            else "the last attempt under this key; it has not committed and has no record"
+        )
+        self._add(
+            SearchMatch("transaction", transaction, "key", summary, "", id_time_ms(transaction))
+        )
+
+    async def _get_view(self, transaction: TransactionId) -> TransactionView | None:
+        if transaction in self._views:
+            return self._views[transaction]
+        try:
+            record = (await self._engine.log.read(transaction)).record
+        except RecordUnreadable as error:
+            self.gaps.append(str(error))
+            return None
+        if record is None:
+            return None
+        return view_from_record(record, self._configured, {}, self._engine.payloads)
+
+    async def _scan_finished(self) -> None:
+        payloads, scanned = self._engine.payloads, 0
+        async for record in iter_finished_records(self._engine.log, None):
+            if len(self.matches) > MAX_MATCHES:
+                return
+            if scanned == MAX_RECORDS_SCANNED:
+                self.gaps.append(
+                    f"Only the newest {scanned:,} finished transactions were searched by label, "
+                    "trace id and branch id."
+                )
+                return
+            scanned += 1
+            description = decode_description(record.description, payloads.decode)
+            if matched := self._match(description, [b.id for b in record.decision.named]):
+                view = view_from_record(record, self._configured, {}, payloads)
+                self._add_transaction(view, matched)
+            if scanned % 500 == 0:
+                await asyncio.sleep(0)  # let the daemon serve other requests
+
+    def _match(self, description: TransactionDescription, branches: Sequence[str]) -> str:
+        """Return the field by which a transaction matches, or an empty string."""
+        if self._terms.short_id and self._terms.short_id in branches:
+            return "branch id"
+        description = self._visible(description)
+        fields = map(description.matches, (*self._terms.spellings, self._terms.trace_id))
+        # The saga's own page shows its steps.
+        return next((f for f in fields if f and not (f == "saga" and self._has_saga)), "")
+
+    def _visible(self, description: TransactionDescription) -> TransactionDescription:
+        is_hidden = description.encoded and not self._reveals_encoded
+        return msgspec.structs.replace(description, labels={}) if is_hidden else description
+
+    def _add_transaction(self, view: TransactionView, matched: str) -> None:
+        id = view.transaction
+        state = view.phase if view.state is TransactionViewState.FINISHED else view.state
+        state = "needs attention" if state == "needs-person" else state.replace("-", " ")
+        summary = ", ".join(filter(None, (self._visible(view.description).summary(), state)))
+        page = f"/transactions/{id}"
+        self._add(SearchMatch("transaction", id, matched, summary, page, id_time_ms(id)))
+
+
+def describe_unreachable(unreachable: Mapping[str, str]) -> list[str]:
+    """Explain that the branches of these participants were not searched."""
+    return [
+        f"The branches in {name} were not searched: it cannot be reached." for name in unreachable
+    ]
+
+
+def _began_ms(run: SagaRun) -> int:
+    return id_time_ms(TransactionId(run.start.run))

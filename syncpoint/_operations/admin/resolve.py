@@ -1,0 +1,571 @@
+"""Manual resolution of transactions and quarantined branches.
+
+Used by `syncpoint resolve` and the dashboard. A whole transaction can only be proposed for abort,
+and an existing decision always wins. A quarantined branch is resolved by an operator decision,
+which is recorded irrevocably before the branch is touched. A dry run performs the same checks and
+changes nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from logging import WARNING
+
+import msgspec
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.description import AbortCause, AbortReason
+from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
+from syncpoint.coordinator.engine.recovery import read_record, scan_participants
+from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
+from syncpoint.coordinator.log.base import (
+    DecisionRecord,
+    Incident,
+    Log,
+    Proposal,
+    Recorded,
+    UndecodableRecord,
+    Word,
+)
+from syncpoint.coordinator.log.incidents import (
+    acknowledge_promotion,
+    incident_kind,
+    is_restore,
+    is_server_incident,
+    pending_promotions,
+)
+from syncpoint.coordinator.model import (
+    ABORT,
+    Branch,
+    BranchId,
+    BranchOutcome,
+    BranchOutcomeKind,
+    Phase,
+    Status,
+    TransactionId,
+    Verdict,
+    Xid,
+)
+from syncpoint.coordinator.participant import Participant
+from syncpoint.coordinator.passwords import mask_passwords
+from syncpoint.coordinator.runtime.log_setup import log_event, log_transaction
+
+from .collect import take_snapshot
+from .detail import parse_id
+from .next_action import forget_command, incident_commands
+from .snapshot import ClusterSnapshot, format_age
+
+# Validation, recording and formatting of operator decisions.
+
+logger = logging.getLogger("syncpoint.commands")
+
+MAX_REASON_LENGTH = 1_000
+"""Reasons are stored indefinitely, and a drain order's reason is in every heartbeat."""
+
+
+class InvalidReason(ConfigurationError):
+    """An operator's reason is invalid. `problem` says why, and `fix` how to correct it."""
+
+    def __init__(self, problem: str, fix: str) -> None:
+        super().__init__(f"--reason {problem}: {fix}")
+        self.problem = problem
+        self.fix = fix
+
+
+def parse_reason(text: str) -> str:
+    """Return a reason as one masked line; raise `InvalidReason` if it is empty or too long."""
+    reason = one_line(text)
+    if not reason:
+        raise InvalidReason("is empty", "say why: the reason is recorded")
+    if len(reason) > MAX_REASON_LENGTH:
+        raise InvalidReason(
+            f"has {len(reason)} characters",
+            f"use at most {MAX_REASON_LENGTH}, and link to the rest",
+        )
+    return mask_passwords(reason)
+
+
+async def record_decision(
+    log: Log, subject: str, verdict: Verdict | None, reason: str, by: str
+) -> Word:
+    """Record an operator's decision, and log it so that it appears next to its effects.
+
+    Args:
+        log: The decision log.
+        subject: A transaction id or a branch gid.
+        verdict: The outcome to apply, or None to acknowledge an incident.
+        reason: The operator's reason.
+        by: The operator's name.
+
+    Returns:
+        The stored decision, which is an earlier one if the subject already had one.
+    """
+    proposed = Word(subject, verdict, reason, by, now_ms())
+    recorded = await log.give_word(proposed)
+    if recorded == proposed:
+        _log_decision(proposed)
+    return recorded
+
+
+def _log_decision(decision: Word) -> None:
+    xid = Xid.parse(decision.subject)
+    transaction = TransactionId(decision.subject) if xid is None else xid.transaction
+    branch = None if xid is None else xid.branch
+    fields = {
+        "branch": branch,
+        "verdict": decision.verdict,
+        "by": decision.by,
+        "reason": decision.reason,
+    }
+    arguments = (_describe_action(decision), decision.by, decision.reason)
+    log_transaction(
+        logger,
+        WARNING,
+        transaction,
+        "word",
+        "operator decision: %s, by %s: %s",
+        *arguments,
+        **fields,
+    )
+
+
+def format_decision(decision: Word) -> str:
+    """Format an operator decision with its author, age and reason on one line."""
+    ago = format_age(max(now_ms() - decision.given_ms, 0) / 1000)
+    return f"{_describe_action(decision)}, by {decision.by} {ago} ago: {one_line(decision.reason)}"
+
+
+def _describe_action(decision: Word) -> str:
+    """Describe a decision in a few words, such as "roll back branch 7f3a"."""
+    xid = Xid.parse(decision.subject)
+    about = "" if xid is None else f" branch {xid.branch}"
+    verb = {None: "acknowledge", Verdict.COMMIT: "commit"}.get(decision.verdict, "roll back")
+    return f"{verb}{about}"
+
+
+# Manual resolution of transactions and quarantined branches.
+
+_BRANCH_ID = re.compile("[0-9a-f]{16}")
+_BRANCH_VERDICTS = {"commit": Verdict.COMMIT, "rollback": Verdict.ABORT}
+
+
+class ResolveOrder(msgspec.Struct, frozen=True):
+    """An operator's request to resolve a transaction or one of its branches.
+
+    If `branch` is None, it applies to the whole transaction, which can only be aborted.
+    """
+
+    transaction: TransactionId
+    verb: str
+    branch: BranchId | None
+    reason: str
+    by: str
+    dry_run: bool = False
+
+    @property
+    def verdict(self) -> Verdict:
+        return _BRANCH_VERDICTS.get(self.verb, Verdict.ABORT)
+
+
+class Resolution(msgspec.Struct, frozen=True):
+    """Result of a resolve order: `said` is what was or would be done, `left` what remains."""
+
+    said: str
+    branches: list[Branch] = []
+    left: str = ""
+    ending: BranchOutcome | None = None
+    word: Word | None = None
+
+
+class ResolveRejected(Exception):
+    """The order conflicts with the recorded state. Nothing was done."""
+
+
+def parse_order(
+    transaction: str,
+    verb: str,
+    branch: str | None,
+    reason: str,
+    *,
+    by: str,
+    dry_run: bool = False,
+) -> ResolveOrder:
+    """Validate an operator's input and build an order, or raise `ConfigurationError`."""
+    transaction_id = parse_id(transaction)
+    reason = parse_reason(reason)
+    if branch is None and verb != "abort":
+        raise ConfigurationError(
+            f"resolve {verb}: a transaction can only be proposed for abort, since a commit needs "
+            "the votes of all its branches; to end one quarantined branch, add --branch B"
+        )
+    if branch is not None and verb not in _BRANCH_VERDICTS:
+        raise ConfigurationError(f"resolve --branch {branch} {verb}: write commit or rollback")
+    if branch is not None and not _BRANCH_ID.fullmatch(branch):
+        raise ConfigurationError(
+            f"--branch {branch}: write its sixteen hexadecimal digits, as shown by `syncpoint "
+            f"show {transaction_id}`"
+        )
+    branch_id = None if branch is None else BranchId(branch)
+    return ResolveOrder(transaction_id, verb, branch_id, reason, by, dry_run)
+
+
+async def resolve(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
+    """Carry out an order on an open coordinator.
+
+    Raises:
+        ResolveRejected: The order conflicts with the recorded state.
+        TransactionError: The log or a participant did not respond. The message says whether
+            anything was recorded.
+    """
+    if order.branch is None:
+        return await _abort(coordinator, order)
+    return await _resolve_branch(coordinator, order)
+
+
+async def _read_record(log: Log, transaction: TransactionId) -> DecisionRecord | None:
+    record = await read_record(log, transaction)
+    if isinstance(record, UndecodableRecord):
+        raise ResolveRejected(
+            f"the record of {transaction} cannot be read: {record.reason}; run a version of "
+            "syncpoint that can, or restore the log from its backup"
+        )
+    return record
+
+
+# A whole transaction.
+
+
+async def _abort(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
+    engine = coordinator.engine()
+    record = await _read_record(engine.log, order.transaction)
+    decision = None
+    if record is None:
+        await _check_above_horizon(engine.log, order.transaction)
+        if not order.dry_run:
+            description = await _describe_abort(engine, order)
+            proposal = Proposal(order.transaction, ABORT, description=description)
+            decision = await record_decision(
+                engine.log, order.transaction, Verdict.ABORT, order.reason, order.by
+            )
+            record = await _propose_abort(engine.log, proposal)
+    if record is not None:
+        _ensure_aborted(record)
+    scans, unreachable = await scan_participants(engine)
+    unreachable = {**coordinator.unreachable, **unreachable}
+    held = [
+        branch
+        for branches in scans.values()
+        for branch in branches
+        if branch.xid.transaction == order.transaction
+    ]
+    pending = "" if order.dry_run else await _roll_back(engine, order.transaction, held)
+    for name, cause in sorted(unreachable.items()):
+        pending = pending or (
+            f"participant {name} cannot be reached: {cause}; its branches of {order.transaction} "
+            "are rolled back by the sweep of a service, or by `syncpoint recover`"
+        )
+    names = ", ".join(sorted(branch.participant for branch in held))
+    abort = "would be proposed" if record is None else "is recorded"
+    done = "to be rolled back" if order.dry_run or pending else "rolled back"
+    ended = f"{done} in {names}" if names else "nothing of it is prepared"
+    ended += await _owner_locks_note(engine, order.transaction)
+    summary = f"transaction {order.transaction}: abort {abort}; {ended}"
+    return Resolution(summary, held, pending, word=decision)
+
+
+async def _owner_locks_note(engine: TransactionEngine, transaction: TransactionId) -> str:
+    """Return a note that the owner still holds locks, for operators who abort to unblock others."""
+    for heartbeat in (await engine.members.alive()).values():
+        for flight in heartbeat.in_flight:
+            if flight.transaction == transaction and flight.phase == Phase.ACTIVE:
+                return (
+                    "; its owner keeps its locks until its function returns, for at most "
+                    f"{flight.seconds_left:.0f} s"
+                )
+    return ""
+
+
+async def _check_above_horizon(log: Log, transaction: TransactionId) -> None:
+    if transaction < (await log.read(transaction)).horizon:
+        raise ResolveRejected(
+            f"the log has purged transactions as old as {transaction}, so its outcome cannot be "
+            "decided any more: compare the databases, then resolve each branch that `syncpoint "
+            f"show {transaction}` lists with --branch B commit, or --branch B rollback"
+        )
+
+
+async def _describe_abort(engine: TransactionEngine, order: ResolveOrder) -> bytes:
+    """Return the description for the abort's record, which outlasts branches and heartbeats."""
+    engine.names.observe(await engine.members.alive(promptly=True))
+    scans, _ = await scan_participants(engine)
+    held = (branch.xid for branches in scans.values() for branch in branches)
+    xids = [xid for xid in held if xid.transaction == order.transaction]
+    reason = AbortReason(AbortCause.OPERATOR, message=f"{order.by}: {order.reason}")
+    return await engine.names.describe_abort(order.transaction, reason, xids)
+
+
+async def _propose_abort(log: Log, proposal: Proposal) -> DecisionRecord:
+    transaction, result = proposal.transaction, await log.propose(proposal)
+    if isinstance(result, Recorded):
+        return result.record
+    await _check_above_horizon(log, transaction)
+    raise TransactionError(f"the log returned {result} for an abort of {transaction}")
+
+
+def _ensure_aborted(record: DecisionRecord) -> None:
+    if record.unresolved:
+        last = record.decision.last_resource
+        raise ResolveRejected(
+            f"the decision on {record.transaction} is delegated to its last resource, "
+            f"{last and last.participant}, which has not answered yet: the sweep asks it, or "
+            "`syncpoint recover`"
+        )
+    if (record.answer or record.decision.verdict) is Verdict.COMMIT:
+        raise ResolveRejected(
+            f"{record.transaction} is committed, which cannot be undone: the sweep of a service "
+            "commits it everywhere, or `syncpoint recover` does it now"
+        )
+
+
+async def _roll_back(
+    engine: TransactionEngine, transaction: TransactionId, held: list[Branch]
+) -> str:
+    """Roll back branches through recovery; return what remains, or an empty string."""
+    if not held:
+        return ""
+    # This process's sweep may already be recovering it.
+    driver = engine.drivers.get(transaction)
+    if driver is None:
+        driver = await engine.recover(RecoveryCase(transaction, tuple(held), None))
+    else:
+        await driver.wait_done(engine.settings.max_timeout)
+    if driver.core.phase is Phase.ENDED:
+        return ""
+    cause = (
+        "; ".join(driver.abandoned_reasons)
+        or driver.fatal_error
+        or f"left while {driver.core.phase}"
+    )
+    return f"{cause}; the sweep of a service tries again, or `syncpoint recover`"
+
+
+# One quarantined branch.
+
+
+async def _resolve_branch(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
+    engine = coordinator.engine()
+    record = await _read_record(engine.log, order.transaction)
+    incident = await _find_quarantined(engine.log, order)
+    xid = Xid.parse(incident.gid)
+    assert xid is not None
+    if record is not None:
+        _check_against_record(record, order)
+    participant = _get_participant(coordinator, incident.participant)
+    await _ensure_prepared(engine, xid, participant.name)
+    conflicts = await _check_earlier_decisions(engine.log, incident.gid, order)
+    label = f"branch {xid.branch} of {participant.name}"
+    branch = Branch(xid, participant.name)
+    if order.dry_run:
+        return Resolution(f"{label} would be resolved by {order.verb}{conflicts}", [branch])
+    decision = await record_decision(
+        engine.log, incident.gid, order.verdict, order.reason, order.by
+    )
+    _check_against_decision(decision, order)
+    outcome = await _complete_branch(participant, branch, order)
+    await engine.log.acknowledge(incident.gid)
+    how = f"resolved by {order.verb}, as {decision.by} ordered"
+    if outcome.kind is not BranchOutcomeKind.FINISHED:
+        how = f"{order.verb} was ordered by {decision.by}, and it ended otherwise: {outcome.kind}"
+    evidence = f" ({outcome.evidence})" if outcome.evidence else ""
+    return Resolution(f"{label}: {how}{evidence}{conflicts}", [branch], "", outcome, decision)
+
+
+async def _check_earlier_decisions(log: Log, gid: str, order: ResolveOrder) -> str:
+    """Reject a conflicting decision on this branch; describe conflicts with other branches."""
+    conflicts = ""
+    for decision in await log.words():
+        xid = Xid.parse(decision.subject)
+        if xid is None or xid.transaction != order.transaction:
+            continue
+        if decision.subject == gid:
+            _check_against_decision(decision, order)
+        elif decision.verdict not in (None, order.verdict):
+            conflicts += (
+                f"; it conflicts with an earlier operator decision: {format_decision(decision)}"
+            )
+    return conflicts
+
+
+async def _find_quarantined(log: Log, order: ResolveOrder) -> Incident:
+    label = f"branch {order.branch} of transaction {order.transaction}"
+    for incident in await log.incidents():
+        xid = Xid.parse(incident.gid)
+        if xid is None or (xid.transaction, xid.branch) != (order.transaction, order.branch):
+            continue
+        if incident.kind is None:
+            return incident
+        raise ResolveRejected(
+            f"{label} has ended already, a {incident.kind}: repair the databases manually, then "
+            f"acknowledge it with `{forget_command(order.transaction)}`"
+        )
+    raise ResolveRejected(
+        f"{label} is not quarantined: as long as the log can decide, only the log does. `syncpoint "
+        f"show {order.transaction}` shows what happens next"
+    )
+
+
+def _check_against_record(record: DecisionRecord, order: ResolveOrder) -> None:
+    verdict = record.answer or record.decision.verdict
+    named = any(branch.id == order.branch for branch in record.decision.branches)
+    allowed = Verdict.ABORT if verdict is Verdict.COMMIT and not named else verdict
+    if allowed is not order.verdict:
+        recorded = str(verdict) if named or verdict is not Verdict.COMMIT else "commit without it"
+        raise ResolveRejected(
+            f"{order.verb} of branch {order.branch} contradicts the record of "
+            f"{order.transaction}, which says {recorded}; ask for that"
+        )
+
+
+def _check_against_decision(decision: Word, order: ResolveOrder) -> None:
+    if decision.verdict is not order.verdict:
+        raise ResolveRejected(
+            f"a different decision is already recorded for branch {order.branch}: "
+            f"{format_decision(decision)}; a decision is final, and can only be repeated"
+        )
+
+
+def _get_participant(coordinator: Coordinator, name: str) -> Participant:
+    participant = coordinator.engine().participants.get(name)
+    if participant is not None:
+        return participant
+    cause = coordinator.unreachable.get(name)
+    problem = "is not configured here" if cause is None else f"cannot be reached: {one_line(cause)}"
+    raise TransactionError(
+        f"participant {name} {problem}; nothing was recorded: run it again where it can be reached"
+    )
+
+
+async def _ensure_prepared(engine: TransactionEngine, xid: Xid, name: str) -> None:
+    scans, unreachable = await scan_participants(engine)
+    if name in unreachable:
+        raise TransactionError(
+            f"participant {name} cannot be reached: {one_line(unreachable[name])}; nothing "
+            "was recorded: "
+            "run it again once it can"
+        )
+    if all(branch.xid != xid for branch in scans[name]):
+        raise ResolveRejected(
+            f"branch {xid.branch} is not prepared in {name} any more: compare the databases, then "
+            f"acknowledge it with `{forget_command(xid.transaction)}`"
+        )
+
+
+async def _complete_branch(
+    participant: Participant, branch: Branch, order: ResolveOrder
+) -> BranchOutcome:
+    end = participant.commit if order.verdict is Verdict.COMMIT else participant.rollback
+    try:
+        return await end(branch)
+    except Exception as error:
+        raise TransactionError(
+            f"could not resolve branch {branch.id} on {participant.name}: {one_line(error)}. Your "
+            "decision has been recorded; run the same command again to retry"
+        ) from error
+
+
+# Acknowledge incidents that an operator has dealt with, such as heuristic outcomes.
+#
+# Used by `syncpoint forget` and the dashboard. A branch that is still prepared cannot be
+# acknowledged; it must be resolved. The operator's decision is recorded before the incident is
+# deleted, so its author can be traced.
+
+
+class AcknowledgeResult(msgspec.Struct):
+    """Result of acknowledging a transaction's incidents.
+
+    Attributes:
+        known: False if there is no such transaction; `status` then says why.
+        forgotten: The acknowledged incidents.
+        left: For each other incident's gid, why it cannot be acknowledged.
+    """
+
+    known: bool = True
+    status: Status | None = None
+    forgotten: list[Incident] = msgspec.field(default_factory=list)
+    left: dict[str, str] = msgspec.field(default_factory=dict)
+
+
+async def acknowledge(
+    coordinator: Coordinator,
+    transaction: TransactionId,
+    reason: str,
+    by: str,
+    *,
+    dry_run: bool = False,
+) -> AcknowledgeResult:
+    """Acknowledge every incident of a transaction whose branch is no longer prepared.
+
+    The coordinator must be open. With `dry_run`, nothing is changed.
+
+    Raises:
+        LogUnavailable: The log did not respond.
+    """
+    snapshot = await take_snapshot(coordinator, only=transaction)
+    if snapshot.view(transaction) is None:
+        return AcknowledgeResult(known=False, status=await coordinator.status(transaction))
+    result = AcknowledgeResult()
+    log = coordinator.engine().log
+    for incident in snapshot.incidents.get(transaction, ()):
+        if problem := _blocking_reason(incident, snapshot):
+            result.left[incident.gid] = problem
+            continue
+        if not dry_run:
+            await record_decision(log, incident.gid, None, reason, by)
+            await log.acknowledge(incident.gid)
+        result.forgotten.append(incident)
+    return result
+
+
+async def acknowledge_server_incident(log: Log, gid: str, reason: str, by: str) -> Incident | None:
+    """Acknowledge a restore or a promotion. Returns None if there is no such incident.
+
+    The reason is logged, not stored: earlier releases expect a stored one to name a transaction.
+    """
+    incidents = [*await log.incidents(), *pending_promotions(await log.remembered())]
+    incident = next((incident for incident in incidents if incident.gid == gid), None)
+    if incident is None:
+        return None
+    if is_restore(incident):
+        await log.acknowledge(gid)
+    else:
+        await acknowledge_promotion(log, incident)
+    fields = {"incident": gid, "by": by, "reason": reason}
+    message = "%s acknowledged by %s: %s"
+    log_event(logger, logging.WARNING, "acknowledged", message, *fields.values(), **fields)
+    return incident
+
+
+def _blocking_reason(incident: Incident, snapshot: ClusterSnapshot) -> str:
+    """Return why an incident cannot be acknowledged yet, or an empty string if it can."""
+    xid = Xid.parse(incident.gid)
+    if incident.kind is not None or xid is None:
+        return ""
+    if not snapshot.was_scanned(incident.participant):
+        problem = snapshot.unreachable.get(incident.participant, "it is not configured here")
+        return (
+            f"{format_incident(incident)} may still be prepared: {incident.participant}: {problem}"
+        )
+    if all(str(branch.xid) != incident.gid for branch in snapshot.held.get(xid.transaction, ())):
+        return ""
+    commands = " or ".join(f"`{command}`" for command in incident_commands(incident))
+    return f"{format_incident(incident)} is still prepared: resolve it with {commands}"
+
+
+def format_incident(incident: Incident) -> str:
+    """Describe an incident: the branch or server, and what happened to it."""
+    if is_server_incident(incident.gid):
+        return f"{incident.participant}, {incident_kind(incident)}"
+    branch = incident.gid.rpartition(":")[2]
+    return f"branch {branch} of {incident.participant}, {incident.kind or 'quarantined'}"

@@ -1,0 +1,488 @@
+"""Snapshots of in-flight and in-doubt transactions, and the views derived from them.
+
+`admin.collect` gathers the data.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence, Set
+from enum import StrEnum
+from hashlib import blake2s
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+
+from syncpoint.coordinator.description import (
+    UNNAMED,
+    AbortCause,
+    AbortReason,
+    TransactionDescription,
+    decode_description,
+)
+from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS, now_ms
+from syncpoint.coordinator.log.base import (
+    PAGE_SIZE,
+    DecisionRecord,
+    Incident,
+    LogMaintenance,
+    UndecodableRecord,
+    Word,
+    scan_all_records,
+)
+from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
+from syncpoint.coordinator.model import (
+    Branch,
+    MemberId,
+    Phase,
+    TransactionId,
+    Verdict,
+    Xid,
+    id_floor,
+    id_time_ms,
+)
+from syncpoint.coordinator.runtime.payloads import Payloads
+
+COMPLETED_BRANCH_STATES = frozenset({"ended", "gone"})
+
+
+class TransactionViewState(StrEnum):
+    """A transaction's state, by who must act next: its owner, recovery, an operator or no one."""
+
+    IN_FLIGHT = "in-flight"
+    IN_DOUBT = "in-doubt"
+    NEEDS_PERSON = "needs-person"
+    FINISHED = "finished"
+
+
+class BranchView(msgspec.Struct, frozen=True, gc=False):
+    """A branch as reported by its participant and the log record.
+
+    `state` is one of: working (according to its owner), prepared (held by the participant), open
+    (held, but not known to have voted), ended (according to the record), gone (no longer held, but
+    not yet recorded as ended), unreachable, not configured, undecided (a last resource),
+    quarantined, or a heuristic outcome.
+    """
+
+    participant: str
+    state: str
+    branch: str = ""
+    evidence: str = ""
+
+
+class TransactionView(msgspec.Struct, frozen=True, gc=False):
+    """An operator's view of one transaction.
+
+    `owner` is the member that started it, or empty if unknown. `seconds_left` (until its deadline)
+    and `locks` (under which it commits) are set only if the owner has published them.
+
+    While the owner runs the transaction, it reports the phase. Otherwise the phase is prepared
+    (nothing is recorded), open (the same, but the branches may not have voted), committing, rolling
+    back, delegated (its last resource decides), committed, aborted, unreadable, or forgotten
+    (neither a record nor a branch is left).
+    """
+
+    transaction: TransactionId
+    state: TransactionViewState
+    phase: str
+    branches: tuple[BranchView, ...]
+    owner: str
+    owner_alive: bool
+    seconds_left: float | None = None
+    why_unreadable: str = ""
+    locks: tuple[str, ...] = ()
+    description: TransactionDescription = UNNAMED
+
+    @property
+    def age_seconds(self) -> float:
+        """Seconds since the transaction started, according to the timestamp in its id."""
+        return max(now_ms() - id_time_ms(self.transaction), 0) / 1000
+
+    @property
+    def ended(self) -> int:
+        return sum(branch.state in COMPLETED_BRANCH_STATES for branch in self.branches)
+
+    @property
+    def unresolved_participants(self) -> Set[str]:
+        """The participants with unresolved branches, if the transaction is in doubt."""
+        if self.state is not TransactionViewState.IN_DOUBT:
+            return frozenset()
+        return {
+            branch.participant
+            for branch in self.branches
+            if branch.state not in COMPLETED_BRANCH_STATES
+        }
+
+    @property
+    def state_key(self) -> tuple[object, ...]:
+        """The fields that do not change merely with the passage of time."""
+        branches = tuple(
+            (branch.participant, branch.branch, branch.state) for branch in self.branches
+        )
+        return self.state, self.phase, self.owner_alive, branches
+
+    @property
+    def version(self) -> str:
+        """A hash of `state_key`, with which actions detect concurrent changes."""
+        encoded = repr((self.transaction, *self.state_key)).encode()
+        return blake2s(encoded, digest_size=6).hexdigest()
+
+    @property
+    def is_transient(self) -> bool:
+        """True for a young in-flight transaction, which will normally finish by itself."""
+        return (
+            self.state is TransactionViewState.IN_FLIGHT
+            and self.age_seconds < PUBLISH_AFTER_SECONDS
+        )
+
+    def as_plain(self) -> dict[str, Any]:
+        """Return a JSON-compatible dict that includes the derived fields."""
+        plain: dict[str, Any] = msgspec.to_builtins(self)
+        return plain | {"age_seconds": self.age_seconds, "ended": self.ended}
+
+
+class ClusterSnapshot(msgspec.Struct):
+    """The data collected from the participants, the log and the members.
+
+    Attributes:
+        configured: The names of all configured participants.
+        unreachable: The participants that could not be scanned, with the reason.
+        unclear: The participants whose scan cannot distinguish open from prepared branches.
+        changed: The transactions whose data changed since the previous snapshot.
+        generation: The length of the chain of incremental snapshots.
+        services: The number of members that run recovery: all others, plus this process if it
+            sweeps.
+        incidents: Incidents by transaction.
+        server_incidents: Unacknowledged restores and promotions.
+        decisions: Operator decisions by transaction.
+    """
+
+    configured: Collection[str] = frozenset()
+    unreachable: Mapping[str, str] = msgspec.field(default_factory=dict)
+    unclear: Collection[str] = frozenset()
+    changed: Set[TransactionId] = frozenset()
+    generation: int = 0
+    services: int = 0
+    members: Mapping[MemberId, Heartbeat] = msgspec.field(default_factory=dict)
+    scanned: Set[Branch] = frozenset()
+    held: dict[TransactionId, tuple[Branch, ...]] = msgspec.field(default_factory=dict)
+    records: dict[TransactionId, DecisionRecord] = msgspec.field(default_factory=dict)
+    unreadable: dict[TransactionId, str] = msgspec.field(default_factory=dict)
+    incidents: dict[TransactionId, list[Incident]] = msgspec.field(default_factory=dict)
+    server_incidents: list[Incident] = msgspec.field(default_factory=list)
+    decisions: dict[TransactionId, list[Word]] = msgspec.field(default_factory=dict)
+    in_flight: dict[TransactionId, tuple[MemberId, InFlightTransaction]] = msgspec.field(
+        default_factory=dict
+    )
+    views: list[TransactionView] = msgspec.field(default_factory=list)
+
+    def was_scanned(self, participant: str) -> bool:
+        """Return whether a participant reported its branches."""
+        return participant in self.configured and participant not in self.unreachable
+
+    @property
+    def sources(self) -> tuple[Mapping[TransactionId, object], ...]:
+        """The data from each source, keyed by transaction."""
+        return (
+            self.held, self.records, self.unreadable, self.incidents, self.in_flight, self.decisions
+        )  # fmt: skip
+
+    def knows(self, transaction: TransactionId) -> bool:
+        """Return whether any source reports the transaction."""
+        return any(transaction in source for source in self.sources)
+
+    def acknowledged(self, transaction: TransactionId) -> dict[str, Word]:
+        """Return the operator acknowledgements of a transaction's incidents, by branch id."""
+        decisions = self.decisions.get(transaction, ())
+        return {
+            decision.subject.rpartition(":")[2]: decision
+            for decision in decisions
+            if decision.verdict is None
+        }
+
+    def view(self, transaction: TransactionId) -> TransactionView | None:
+        return find_view(self.views, transaction)
+
+
+_id = attrgetter("transaction")
+
+
+def bisect_views(views: Sequence[TransactionView], transaction: str) -> int:
+    """Return the index of the first view whose id is at least `transaction`."""
+    return bisect_left(views, transaction, key=_id)
+
+
+def find_view(
+    views: Sequence[TransactionView], transaction: TransactionId
+) -> TransactionView | None:
+    """Find a transaction in a sequence of views sorted by id."""
+    index = bisect_views(views, transaction)
+    if index < len(views) and views[index].transaction == transaction:
+        return views[index]
+    return None
+
+
+def view_from_record(
+    record: DecisionRecord | UndecodableRecord,
+    configured: Collection[str],
+    members: Mapping[MemberId, Heartbeat],
+    payloads: Payloads | None = None,
+) -> TransactionView:
+    """Build a view from a finished record alone. Abort records have no owner or branches."""
+    snapshot = ClusterSnapshot(configured, members=members)
+    if isinstance(record, UndecodableRecord):
+        snapshot.unreadable[record.transaction] = record.reason
+        return build_view(record.transaction, snapshot)
+    snapshot.records[record.transaction] = record
+    description = decode_description(record.description, payloads.decode if payloads else None)
+    return build_view(record.transaction, snapshot, description)
+
+
+def build_view(
+    transaction: TransactionId,
+    snapshot: ClusterSnapshot,
+    description: TransactionDescription = UNNAMED,
+) -> TransactionView:
+    """Build a transaction's view from all sources in a snapshot."""
+    record = snapshot.records.get(transaction)
+    incidents = {item.gid: item for item in snapshot.incidents.get(transaction, ())}
+    driver, flight = snapshot.in_flight.get(transaction, (None, None))
+    recorded = () if record is None else record.decision.named
+    held = snapshot.held.get(transaction, ())
+    members = [branch.xid.member for branch in (*recorded, *held)]
+    members += [xid.member for xid in map(Xid.parse, incidents) if xid is not None]
+    owner = members[0] if members else driver
+    owner_alive = owner in snapshot.members
+    # A transaction known only from an operator decision finished long ago.
+    ended = record.finished if record else not (held or incidents or flight)
+    # A branch listed in a finished record was scanned just before it completed.
+    recorded_ids = {item.id for item in recorded}
+    remaining = [item for item in held if not ended or item.id not in recorded_ids]
+    if incidents or transaction in snapshot.unreadable:
+        state = TransactionViewState.NEEDS_PERSON
+    elif ended and not remaining and not _is_running_after_abort(record, flight):
+        state = TransactionViewState.FINISHED
+    else:
+        state = (
+            TransactionViewState.IN_FLIGHT
+            if driver or owner_alive
+            else TransactionViewState.IN_DOUBT
+        )
+    return TransactionView(
+        transaction,
+        state,
+        _phase(transaction, snapshot, remaining),
+        _branch_views(record, remaining, incidents, flight, snapshot),
+        owner or "",
+        owner_alive,
+        None if flight is None else flight.seconds_left,
+        snapshot.unreadable.get(transaction, ""),
+        () if flight is None else flight.locks,
+        _match_outcome(description, record),
+    )
+
+
+def _match_outcome(
+    description: TransactionDescription, record: DecisionRecord | None
+) -> TransactionDescription:
+    """Add the abort reason that a delegated record implies, or drop one that lost to a commit."""
+    if record is None or record.decision.verdict is Verdict.ABORT:
+        return description
+    last = record.decision.last_resource
+    if last is not None and record.answer is Verdict.ABORT:
+        message = f"{last.participant}, whose commit was the decision, did not commit"
+        return description.with_abort(AbortReason(AbortCause.VOTE, message=message))
+    return msgspec.structs.replace(description, abort=None) if description.abort else description
+
+
+def _is_running_after_abort(
+    record: DecisionRecord | None, flight: InFlightTransaction | None
+) -> bool:
+    """Return whether an aborted transaction's function is still running and holding locks."""
+    if record is None or flight is None or flight.phase != Phase.ACTIVE:
+        return False
+    return Verdict.ABORT in (record.decision.verdict, record.answer)
+
+
+def _phase(
+    transaction: TransactionId, snapshot: ClusterSnapshot, remaining: Sequence[Branch]
+) -> str:
+    if transaction in snapshot.unreadable:
+        return "unreadable"
+    record = snapshot.records.get(transaction)
+    if record is None:
+        flight = snapshot.in_flight.get(transaction)
+        if flight is not None:
+            return flight[1].phase
+        if remaining and all(branch.participant in snapshot.unclear for branch in remaining):
+            return "open"
+        return "prepared" if remaining or transaction in snapshot.incidents else "forgotten"
+    verdict = record.answer or record.decision.verdict
+    if verdict is Verdict.DELEGATED:
+        return "delegated"
+    if verdict is Verdict.COMMIT:
+        return "committed" if record.finished and not remaining else "committing"
+    return "rolling back" if remaining else "aborted"
+
+
+def _branch_views(
+    record: DecisionRecord | None,
+    held: Sequence[Branch],
+    incidents: dict[str, Incident],
+    flight: InFlightTransaction | None,
+    snapshot: ClusterSnapshot,
+) -> tuple[BranchView, ...]:
+    views: dict[str, BranchView] = {}
+    for branch in () if record is None else record.decision.named:
+        assert record is not None
+        state = _recorded_branch_state(branch, record, snapshot)
+        views[str(branch.xid)] = BranchView(branch.participant, state, branch.id)
+    last = None if record is None or record.answer else record.decision.last_resource
+    for branch in held:
+        if last is not None and branch.id == last.id:
+            continue  # a last resource is open and undecided, but never prepared
+        voted = branch.participant not in snapshot.unclear or str(branch.xid) in views
+        state = "prepared" if voted else "open"
+        views[str(branch.xid)] = BranchView(branch.participant, state, branch.id)
+    for gid, incident in incidents.items():
+        xid = Xid.parse(gid)
+        state = "quarantined" if incident.kind is None else str(incident.kind)
+        branch_id = "" if xid is None else xid.branch
+        views[gid] = BranchView(incident.participant, state, branch_id, incident.evidence)
+    known = {view.participant for view in views.values()}
+    working = [] if flight is None else [name for name in flight.branches if name not in known]
+    # A branch missing from an existing record was read-only and ended when it voted.
+    default_state = (
+        "working" if record is None or _is_running_after_abort(record, flight) else "ended"
+    )
+    all_views = [*views.values(), *(BranchView(name, default_state) for name in working)]
+    return tuple(sorted(all_views, key=lambda view: (view.participant, view.branch)))
+
+
+def _recorded_branch_state(
+    branch: Branch, record: DecisionRecord, snapshot: ClusterSnapshot
+) -> str:
+    if branch.id in record.ended:
+        return "ended"
+    if branch == record.decision.last_resource:
+        return "ended" if record.answer else "undecided"
+    if branch.participant not in snapshot.configured:
+        return "not configured"
+    return "unreachable" if branch.participant in snapshot.unreachable else "gone"
+
+
+def format_owner(view: TransactionView) -> str:
+    """Format a transaction's owner and whether it is alive."""
+    if not view.owner:
+        return "owner unknown"
+    return f"owner {view.owner} {'alive' if view.owner_alive else 'dead'}"
+
+
+def format_age(seconds: float) -> str:
+    """Format an age in the largest unit for which the value is at least 2."""
+    for unit, length in (("d", 86_400), ("h", 3_600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{seconds:.1f} s"
+
+
+# Lazy iteration over the finished transactions that the decision log retains.
+
+INITIAL_WINDOW_MS = 1_000
+INITIAL_PAGE_SIZE = 100
+"""Most callers need only one screen of results."""
+
+
+class StateFilter(StrEnum):
+    """Filter value: a transaction state, or the outcome of a finished transaction."""
+
+    IN_FLIGHT = "in-flight"
+    IN_DOUBT = "in-doubt"
+    NEEDS_PERSON = "needs-person"
+    FINISHED = "finished"
+    COMMITTED = "committed"
+    ABORTED = "aborted"
+
+    @property
+    def selects_finished(self) -> bool:
+        """True if the filter selects finished transactions, which are listed newest first."""
+        return self in (StateFilter.FINISHED, StateFilter.COMMITTED, StateFilter.ABORTED)
+
+    def matches(self, view: TransactionView) -> bool:
+        """Return whether a transaction matches this filter."""
+        outcome = view.phase if view.state is TransactionViewState.FINISHED else ""
+        return self.value in (view.state.value, outcome)
+
+
+async def iter_all_views(
+    log: LogMaintenance,
+    snapshot: ClusterSnapshot,
+    *,
+    backwards: bool,
+    payloads: Payloads | None = None,
+) -> AsyncIterator[TransactionView]:
+    """Yield a snapshot's transactions merged with the log's finished ones, in id order.
+
+    `backwards` yields the newest first. The log is read page by page on demand.
+    """
+    pending = deque(reversed(snapshot.views) if backwards else snapshot.views)
+    records: AsyncIterator[DecisionRecord | UndecodableRecord]
+    records = (
+        iter_finished_records(log, None)
+        if backwards
+        else scan_all_records(log, unfinished_only=False)
+    )
+    async for record in records:
+        id = record.transaction
+        while pending and (
+            pending[0].transaction > id if backwards else pending[0].transaction < id
+        ):
+            yield pending.popleft()
+        is_in_snapshot = bool(pending) and pending[0].transaction == id
+        if not is_in_snapshot and (isinstance(record, UndecodableRecord) or record.finished):
+            yield view_from_record(record, snapshot.configured, snapshot.members, payloads)
+    for view in pending:
+        yield view
+
+
+async def iter_finished_records(
+    log: LogMaintenance, before: TransactionId | None
+) -> AsyncIterator[DecisionRecord]:
+    """Yield finished records newest first, only those older than `before` if it is given.
+
+    A log can only be scanned forwards, so this reads time windows from the latest to the earliest.
+    A window is halved if it overflows a page and doubled if it is sparse.
+
+    Raises:
+        LogUnavailable: The log did not respond.
+    """
+    oldest = (await log.scan(None, 1, unfinished_only=False)).records
+    if not oldest:
+        return
+    until = await _upper_bound(log) if before is None else before
+    window_ms, limit = INITIAL_WINDOW_MS, min(INITIAL_PAGE_SIZE, PAGE_SIZE)
+    while until > oldest[0].transaction:
+        since = id_floor(id_time_ms(until) - window_ms)
+        page = await log.scan(since, limit, unfinished_only=False)
+        records = [candidate for candidate in page.records if candidate.transaction < until]
+        if len(records) == limit and window_ms > 1:  # there may be more
+            window_ms //= 2
+            continue
+        for record in reversed(records):
+            if isinstance(record, DecisionRecord) and record.finished:
+                yield record
+        until = since
+        if len(records) < limit / 4:
+            window_ms *= 2
+        elif limit < PAGE_SIZE:  # the caller keeps reading, so use larger pages
+            limit, window_ms = min(2 * limit, PAGE_SIZE), 2 * window_ms
+
+
+async def _upper_bound(log: LogMaintenance) -> TransactionId:
+    """Return an id above all recorded ones, including those of members with fast clocks."""
+    at_ms, ahead_ms = now_ms(), INITIAL_WINDOW_MS
+    while (await log.scan(id_floor(at_ms), 1, unfinished_only=False)).records:
+        at_ms, ahead_ms = at_ms + ahead_ms, 2 * ahead_ms
+    return id_floor(at_ms)

@@ -1,0 +1,88 @@
+"""`syncpoint locks list` and `locks free`. Both open only the log, not the participants."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import msgspec
+from rich import box
+from rich.table import Table
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log.base import Log
+
+from ...admin.locks import LockView, force_release, list_held_locks
+from ...admin.snapshot import format_age
+from ..auditing import set_outcome
+from ..output import notify, print_json, stdout_console
+
+EXIT_DONE = 0
+EXIT_CHANGED = 4
+EXIT_NOT_FOUND = 5
+
+
+def print_locks(coordinator: Coordinator, *, as_json: bool) -> int:
+    """Print every held lock and return the exit code."""
+
+    async def look() -> list[LockView]:
+        async with _read_locks(coordinator) as (_, locks):
+            return locks
+
+    locks = asyncio.run(look())
+    if as_json:
+        print_json([msgspec.to_builtins(lock) for lock in locks])
+        return EXIT_DONE
+    if not locks:
+        stdout_console().print("No lock is held.")
+        return EXIT_DONE
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
+    for heading in ("lock", "held by", "for", "token", "waiting"):
+        table.add_column(heading, overflow="fold")
+    for lock in locks:
+        held = format_age(max(now_ms() - lock.since_ms, 0) / 1000)
+        waiting = ", ".join(
+            f"{waiter.process} for {format_age(waiter.seconds)}" for waiter in lock.waiting
+        )
+        table.add_row(lock.name, lock.holder, held, str(lock.token), waiting or "none")
+    stdout_console().print(table)
+    return EXIT_DONE
+
+
+def free_lock(coordinator: Coordinator, name: str, *, as_json: bool) -> int:
+    """Force the lock's release and return the exit code."""
+
+    async def act() -> tuple[int, str]:
+        async with _read_locks(coordinator) as (log, locks):
+            view = next((lock for lock in locks if lock.name == name), None)
+            if view is None:
+                return (
+                    EXIT_NOT_FOUND,
+                    f"lock {name} is not held: `syncpoint locks list` shows the held locks",
+                )
+            if not await force_release(log, view):
+                set_outcome("it has changed hands")
+                return EXIT_CHANGED, f"lock {name} has just changed hands: check its new holder"
+            return EXIT_DONE, f"Lock {name} is free. {view.holder} cannot commit under it any more."
+
+    code, message = asyncio.run(act())
+    if as_json:
+        print_json({"lock": name, "told": message, "exit_code": code})
+    elif code:
+        notify(message)
+    else:
+        stdout_console().print(message, soft_wrap=True)
+    return code
+
+
+@asynccontextmanager
+async def _read_locks(coordinator: Coordinator) -> AsyncIterator[tuple[Log, list[LockView]]]:
+    log, members = open_log(coordinator.log_url)
+    await log.open()
+    try:
+        yield log, await list_held_locks(log, members)
+    finally:
+        await log.close()

@@ -1,0 +1,492 @@
+"""`syncpoint sagas show ID`: a saga's timeline and the commands available for it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from rich import box
+from rich.console import Console, Group
+from rich.table import Table
+from rich.tree import Tree
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    PayloadCodecError,
+    TransactionError,
+    one_line,
+)
+from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log.journal import Journal
+from syncpoint.coordinator.sanitize import shell_quote
+from syncpoint.saga.child_sagas.relatives import Relative
+from syncpoint.saga.core import interventions
+from syncpoint.saga.core.failing import FailureThreshold
+from syncpoint.saga.core.interventions import InterventionResult
+from syncpoint.saga.core.model import EventSent
+from syncpoint.saga.core.protocol import DEADLINE
+from syncpoint.saga.core.timeline import FailureGroup, StepLine, Work
+from syncpoint.saga.journal import store
+from syncpoint.saga.journal.envelopes import with_payload_codec
+from syncpoint.saga.journal.export import StoredJournal, read_export, read_unfinished, write_export
+from syncpoint.saga.listing.selection import ALL_LRAS, FINAL_STATES, SagaSelection
+from syncpoint.saga.replay_check import ReplayReport, check_journals
+
+from ...admin.formatting import format_arguments, format_clock, format_inline
+from ...admin.interventions import Intervention, SagaChoice, apply_intervention
+from ...admin.sagas import (
+    SagaDetail,
+    SagaReader,
+    SagaView,
+    describe_saga,
+    find_last_failure,
+    iter_selected_sagas,
+    name_operation,
+)
+from ...admin.snapshot import format_age
+from ...lra.journal import extract_lra_id, is_lra, select_journal
+from ..loader import require_log
+from ..output import MAX_ROWS, notify, print_json, print_json_list, stdout_console
+
+# Access to saga journals for commands. Only the log is opened, not the participants.
+
+
+@asynccontextmanager
+async def open_journals(
+    coordinator: Coordinator, *, decode: bool = True
+) -> AsyncIterator[SagaReader]:
+    """Open the coordinator's log for reading and writing saga journals.
+
+    Raises:
+        ConfigurationError: The log does not support journals.
+        LogUnavailable: The log cannot be reached.
+    """
+    log, members = open_log(coordinator.log_url)
+    await log.open()
+    try:
+        if not isinstance(log, Journal):
+            scheme = coordinator.log_url.partition(":")[0]
+            raise ConfigurationError(f"a log of the kind {scheme}: does not support sagas yet")
+        journal = with_payload_codec(log, coordinator.payloads) if decode else log
+        yield SagaReader(
+            journal, await members.alive(), FailureThreshold.from_settings(coordinator.settings)
+        )
+    finally:
+        await log.close()
+
+
+async def intervene(
+    coordinator: Coordinator, saga: str, request: Intervention, *, dry_run: bool
+) -> InterventionResult | None:
+    """Record or preview an operator's action; return None if there is no such saga."""
+    async with open_journals(coordinator) as sagas:
+        try:
+            return await apply_intervention(sagas.journal, saga, request, dry_run=dry_run)
+        except PayloadCodecError:
+            raise
+        except ValueError as error:
+            raise TransactionError(
+                f"the journal of saga {saga} cannot be read ({error}): use a version of syncpoint "
+                "that can, or `syncpoint sagas terminate`"
+            ) from error
+
+
+async def send(coordinator: Coordinator, saga: str, sent: EventSent) -> InterventionResult | None:
+    """Send an event to a saga; return None if there is no such saga."""
+    async with open_journals(coordinator) as sagas:
+        journal = await select_journal(sagas.journal, saga)
+        return await store.intervene(journal, saga, lambda state: interventions.send(state, sent))
+
+
+# `syncpoint sagas show ID`: a saga's timeline and the commands available for it.
+
+EXIT_FOUND = 0
+EXIT_NOT_FOUND = 5
+
+MAX_VALUE_LENGTH = 200
+MAX_STEPS = 100
+"""A longer saga is shown by its first and last steps, and the latest that failed or still run."""
+
+
+def show_saga(coordinator: Coordinator, saga: str, *, as_json: bool) -> int:
+    """Print the saga and return the exit code. Raise `TransactionError` for a damaged journal."""
+    if print_if_exists(coordinator, saga, as_json=as_json):
+        return EXIT_FOUND
+    report_not_found(saga, as_json=as_json)
+    return EXIT_NOT_FOUND
+
+
+def print_if_exists(coordinator: Coordinator, saga: str, *, as_json: bool) -> bool:
+    """Print the saga or LRA with this id. If there is none, print nothing and return False."""
+    detail = asyncio.run(_load_saga(coordinator, extract_lra_id(saga)))
+    if detail is None:
+        return False
+    if as_json:
+        print_json(_to_json(detail))
+    else:
+        _print_saga(detail, stdout_console())
+    return True
+
+
+def report_not_found(saga: str, *, as_json: bool) -> None:
+    """Report that the saga does not exist, with the possible reasons."""
+    reason = "it was never started, or has finished and was purged"
+    if as_json:
+        print_json({"saga": saga, "why": reason, "exit_code": EXIT_NOT_FOUND})
+    notify(f"no saga {saga}: {reason}; `syncpoint sagas list --all` shows the ids")
+
+
+async def _load_saga(coordinator: Coordinator, saga: str) -> SagaDetail | None:
+    async with open_journals(coordinator) as sagas:
+        return await describe_saga(sagas, saga)
+
+
+def _list_commands(detail: SagaDetail) -> list[str]:
+    """Return the commands that an operator can run for this saga."""
+    return [_format_command(detail.run.start.saga, choice) for choice in detail.choices]
+
+
+def _format_command(saga: str, choice: SagaChoice) -> str:
+    step = f" {shell_quote(choice.step)}" if choice.step else ""
+    result = " --result JSON" if (choice.verb, choice.operation) == ("succeed", "step") else ""
+    return f"syncpoint sagas {choice.verb} {shell_quote(saga)}{step}{result} --reason TEXT"
+
+
+def _print_saga(detail: SagaDetail, console: Console) -> None:
+    timeline, started_ms = detail.line, detail.began_ms
+    duration = (timeline.ended_ms or now_ms()) - started_ms
+    state = f"{timeline.state}, parked" if timeline.parked else str(timeline.state)
+    summary = detail.summarize()
+    fields = {
+        "saga": detail.run.start.saga,
+        "function": detail.run.start.definition,
+        "run": detail.run.start.run,
+        "state": f"{state} {'after' if timeline.ended_ms else 'for'} {format_age(duration / 1000)}",
+        "status": summary.status,
+        "next": summary.next,
+        "started": format_clock(started_ms),
+        "arguments": format_arguments(timeline.arguments, 5 * MAX_VALUE_LENGTH),
+        "owner": f"{timeline.owner or 'none yet'}{_format_liveness(detail)}",
+        "service": detail.service.display_name if detail.service else "",
+        "parent": _describe_relative(detail.parent) if detail.parent else "",
+        "locks": ", ".join(detail.locks),
+        "waiting for": _describe_missing_service(detail),
+        "now": ", ".join(timeline.doing())
+        if timeline.awaits or timeline.until_ms or timeline.encoded or timeline.awaited_children
+        else "",
+        "progress": "" if timeline.progress is None else format_progress(timeline.progress),
+        "parked": one_line(timeline.parked),
+        "undo reason": one_line(timeline.cause),
+        "result": _truncate(timeline.result) if timeline.result is not None else "",
+    }
+    for name, value in fields.items():
+        if value:
+            console.print(f"{name:13} {value}", soft_wrap=True)
+    for child in detail.children:
+        console.print(f"{'child':13} {_describe_relative(child)}", soft_wrap=True)
+    if detail.omitted_children:
+        console.print(f"{'child':13} ... and {detail.omitted_children} earlier ones")
+    _print_inputs(detail, console)
+    for command in _list_commands(detail):
+        console.print(f"{'command':13} {command}", soft_wrap=True)
+    console.print(_build_tree(detail))
+    if failed := find_last_failure(timeline):
+        _print_traceback(console, name_operation(*failed), failed[1].traceback)
+    _print_traceback(console, "the saga function", timeline.traceback)
+
+
+def _build_tree(detail: SagaDetail) -> Tree:
+    tree, steps = Tree(detail.run.start.definition), detail.line.steps
+    shown = set(range(len(steps)))
+    if len(steps) > MAX_STEPS:
+        works = [step.compensation or step for step in steps]
+        failed = [index for index, work in enumerate(works) if work.failures]
+        running = [index for index, work in enumerate(works) if work.ended_ms is None]
+        part = MAX_STEPS // 4
+        shown = {*range(part), *failed[-part:], *running[-part:]}
+        shown.update(range(len(steps) - part, len(steps)))
+    previous = -1
+    for index in sorted(shown):
+        if omitted := index - previous - 1:
+            tree.add(f"... {omitted} more steps; --json shows them all")
+        _add_step(tree, steps[index], detail.began_ms)
+        previous = index
+    return tree
+
+
+def _print_traceback(console: Console, subject: str, traceback: str) -> None:
+    if traceback:
+        console.print(f"Last failure of {subject}:", soft_wrap=True)
+        for line in traceback.split("\n"):  # indented, so that it cannot pass for other output
+            console.print(f"  {line}", soft_wrap=True)
+
+
+def _describe_relative(relative: Relative) -> str:
+    details = [relative.function, relative.state, f"step {relative.step}"]
+    if relative.detached:
+        details.append("detached")
+    return f"{relative.saga} ({', '.join(filter(None, details))})"
+
+
+def _print_inputs(detail: SagaDetail, console: Console) -> None:
+    """Print the operators' interventions and the events sent to the saga."""
+    timeline, started_ms = detail.line, detail.began_ms
+    for intervention in timeline.said:
+        at = _format_offset(intervention.at_ms, started_ms)
+        label = "timed out" if intervention.by == DEADLINE else "operator"
+        text = f"{label:13} {intervention.what}, by {intervention.by} {at}: {intervention.reason}"
+        console.print(text, soft_wrap=True)
+    for event in timeline.events:
+        by = f", by {event.by}" if event.by else ""
+        description = (
+            f"{event.name} {_truncate(event.value)}{by} {_format_offset(event.at_ms, started_ms)}"
+        )
+        state = "not yet received" if event.state == "waiting" else event.state
+        reason = f": {one_line(event.error)}" if event.error else ""
+        console.print(f"{'event':13} {description}: {state}{reason}", soft_wrap=True)
+
+
+def _describe_missing_service(detail: SagaDetail) -> str:
+    """Return a hint if the saga is waiting for a process of its service."""
+    if not detail.waits_for or detail.service is None:
+        return ""
+    return (
+        "a process of its service: start one. If the service was renamed or moved, use "
+        f"Sagas(coordinator, formerly=[{detail.service.short_name!r}])"
+    )
+
+
+def _add_step(tree: Tree, step: StepLine, started_ms: int) -> None:
+    call = f"{step.name}({format_arguments(step.arguments, MAX_VALUE_LENGTH)})"
+    branch = tree.add(f"{call}  {_format_timing(step, started_ms)}{', pivot' * step.pivot}")
+    _add_failures(branch, step)
+    if step.state == "succeeded":
+        branch.add(f"returned {_truncate(step.result)}")
+    elif step.error:
+        branch.add(one_line(step.error))
+    if step.compensation is not None:
+        compensation_node = branch.add(
+            f"compensation  {_format_timing(step.compensation, started_ms)}"
+        )
+        _add_failures(compensation_node, step.compensation)
+
+
+def _add_failures(tree: Tree, operation: Work) -> None:
+    for group in operation.failure_groups:
+        tree.add(f"{_describe_attempts(group)}: {one_line(group.error)}")
+
+
+def _describe_attempts(group: FailureGroup) -> str:
+    last = format_clock(group.last_ms, now_ms())
+    if group.count == 1:
+        return f"attempt {group.last_attempt} failed at {last}"
+    first = format_clock(group.first_ms, now_ms())
+    return f"failed {group.count} times, first at {first}, last at {last}"
+
+
+def _format_timing(operation: Work, started_ms: int) -> str:
+    duration = (
+        ""
+        if operation.ended_ms is None
+        else f" in {(operation.ended_ms - operation.began_ms) / 1000:.3f} s"
+    )
+    return f"{operation.state}{duration}, started {_format_offset(operation.began_ms, started_ms)}"
+
+
+def _format_offset(at_ms: int, started_ms: int) -> str:
+    return f"at {max(at_ms - started_ms, 0) / 1000:.3f} s"
+
+
+def _format_liveness(detail: SagaDetail) -> str:
+    if not detail.line.owner or detail.line.ended_ms is not None:
+        return ""
+    return " alive" if detail.owner_alive else " dead"
+
+
+def format_progress(progress: Any) -> str:
+    """Format a saga's published progress: strings verbatim, other values as JSON."""
+    return _truncate(progress, quoted=not isinstance(progress, str))
+
+
+def _truncate(value: Any, *, quoted: bool = True) -> str:
+    text = format_inline(value, MAX_VALUE_LENGTH) if quoted else str(value)
+    return text if len(text) <= MAX_VALUE_LENGTH else f"{text[: MAX_VALUE_LENGTH - 1]}…"
+
+
+def _to_json(detail: SagaDetail) -> dict[str, object]:
+    document: dict[str, object] = msgspec.to_builtins(detail.line)
+    start = detail.run.start
+    return {
+        "saga": start.saga,
+        "run": start.run,
+        "function": start.definition,
+        "began_ms": detail.began_ms,
+        "owner_alive": detail.owner_alive,
+        "service": detail.service.display_name if detail.service else "",
+        "waits_for": detail.waits_for,
+        "parent": msgspec.to_builtins(detail.parent),
+        "children": msgspec.to_builtins(detail.children),
+        "omitted_children": detail.omitted_children,
+        "summary": msgspec.to_builtins(detail.summarize()),
+        "locks": detail.locks,
+        "commands": _list_commands(detail),
+        **document,
+    }
+
+
+# `syncpoint sagas list`: sagas that are running, compensating or parked.
+
+
+def print_saga_list(
+    coordinator: Coordinator, selection: SagaSelection, limit: int | None, *, as_json: bool
+) -> int:
+    """Print up to `limit` sagas and return the exit code, which is always 0."""
+    if as_json:
+        asyncio.run(_print_json(coordinator, selection, limit))
+        return 0
+    limit = limit or MAX_ROWS
+    views = asyncio.run(_read_views(coordinator, selection, limit + 1))
+    print_sagas(views, stdout_console(), limit, newest_first=selection.newest_first)
+    is_filtered = selection != SagaSelection(newest_first=selection.newest_first)
+    if not views and is_filtered and not (selection.include_ended or selection.state):
+        stdout_console().print("Only unfinished sagas were searched: add --all for the others.")
+    return 0
+
+
+async def _print_json(
+    coordinator: Coordinator, selection: SagaSelection, limit: int | None
+) -> None:
+    async with open_journals(coordinator) as sagas:
+        views = _iter_views(sagas, selection, limit)
+        await print_json_list("sagas", (msgspec.to_builtins(view) async for view in views))
+
+
+async def _read_views(
+    coordinator: Coordinator, selection: SagaSelection, limit: int | None
+) -> list[SagaView]:
+    async with open_journals(coordinator) as sagas:
+        return [view async for view in _iter_views(sagas, selection, limit)]
+
+
+async def _iter_views(
+    sagas: SagaReader, selection: SagaSelection, limit: int | None
+) -> AsyncIterator[SagaView]:
+    """Yield the first `limit` views, or all if it is None, reading journals lazily."""
+    count = 0
+    async for _, view in iter_selected_sagas(sagas, selection):
+        yield view
+        count += 1
+        if count == limit:
+            return
+
+
+async def list_unfinished_lras(coordinator: Coordinator, limit: int | None) -> list[SagaView]:
+    """Return up to `limit` unfinished long running actions, or all if it is None."""
+    return await _read_views(coordinator, SagaSelection(function=ALL_LRAS), limit)
+
+
+def print_sagas(
+    views: list[SagaView], console: Console, limit: int = MAX_ROWS, *, newest_first: bool = False
+) -> None:
+    if not views:
+        console.print("There is no saga to show.")
+        return
+    table = Table(box=box.SIMPLE, pad_edge=False, collapse_padding=True)
+    table.add_column("saga, function", overflow="fold")
+    table.add_column("age", no_wrap=True)
+    table.add_column("state, owner", overflow="fold")
+    table.add_column("activity", overflow="fold")
+    for view in views[:limit]:
+        table.add_row(
+            Group(view.saga, view.function),
+            format_age(view.age_seconds),
+            Group(_describe_state(view), *_describe_owner(view)),
+            Group(*_describe_activity(view)),
+            end_section=True,
+        )
+    console.print(table)
+    if len(views) > limit:
+        console.print(
+            f"... and {'older' if newest_first else 'younger'} ones; --json shows them all"
+        )
+        console.print(f"Next page: --after {views[limit - 1].run}", soft_wrap=True)
+    if any(view.parked for view in views):
+        console.print("A parked saga needs attention: `syncpoint sagas show ID` shows what to run.")
+
+
+def _describe_state(view: SagaView) -> str:
+    if view.terminated:
+        return "terminated"
+    note = "parked" if view.parked else "keeps failing" if view.failing else ""
+    return f"{view.state}, {note}" if note else view.state
+
+
+def _describe_activity(view: SagaView) -> list[str]:
+    waits = [f"waiting for a process of {view.waits_for}"] if view.waits_for else []
+    progress = [] if view.progress is None else [format_progress(view.progress)]
+    return [view.parked] if view.parked else waits + (view.doing or [view.cause]) + progress
+
+
+def _describe_owner(view: SagaView) -> list[str]:
+    if view.state in FINAL_STATES and not view.parked:
+        return []
+    return [f"owner {'alive' if view.owner_alive else 'dead'}" if view.owner else "no owner yet"]
+
+
+# `syncpoint sagas export` and `syncpoint sagas replay`. Both only read the log.
+
+EXIT_PROBLEMS = 4
+
+
+async def read_log(coordinator: Coordinator) -> AsyncGenerator[StoredJournal, None]:
+    """Yield the unfinished sagas of the coordinator's log, as stored, without LRAs."""
+    async with open_journals(require_log(coordinator), decode=False) as sagas:
+        async for journal in read_unfinished(sagas.journal, lambda start: not is_lra(start)):
+            yield journal
+
+
+async def check(coordinator: Coordinator, export_file: Path | None) -> ReplayReport:
+    """Replay the sagas of an export, or else those of the coordinator's log."""
+    journals = read_log(coordinator) if export_file is None else read_export(export_file)
+    async with aclosing(journals):
+        return await check_journals(coordinator, journals)
+
+
+async def _export(coordinator: Coordinator, path: Path) -> int:
+    async with aclosing(read_log(coordinator)) as journals:
+        return await write_export(journals, path)
+
+
+def export(coordinator: Coordinator, path: Path, *, as_json: bool) -> int:
+    """Write the export, print its size, and return the exit code."""
+    count = asyncio.run(_export(coordinator, path))
+    if as_json:
+        print_json({"file": str(path), "sagas": count})
+    else:
+        stdout_console().print(f"Unfinished sagas exported to {path}: {count}.", soft_wrap=True)
+    return 0
+
+
+def replay(
+    coordinator: Coordinator, export_file: Path | None, *, as_json: bool, allow_moved: bool = False
+) -> int:
+    """Run the check, print its report, and return the exit code."""
+    report = asyncio.run(check(coordinator, export_file))
+    is_accepted = all(allow_moved and problem.kind == "moved" for problem in report.problems)
+    code = 0 if is_accepted else EXIT_PROBLEMS
+    if as_json:
+        print_json({**msgspec.to_builtins(report), "exit_code": code})
+        return code
+    console = stdout_console()
+    for problem in report.problems:
+        console.print(str(problem), soft_wrap=True)
+    for service, count in report.skipped.items():
+        console.print(f"Sagas of service {service}, not checked: {count}.", soft_wrap=True)
+    console.print(f"Sagas checked: {report.checked}. Problems: {len(report.problems)}.")
+    return code

@@ -1,0 +1,491 @@
+"""`syncpoint list`: transactions that are in flight or in doubt."""
+
+from __future__ import annotations
+
+import asyncio
+import textwrap
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+
+import msgspec
+from rich import box
+from rich.console import Console, Group
+from rich.table import Table
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.description import TransactionDescription
+from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.errors import ConfigurationError, one_line
+from syncpoint.coordinator.log.base import Incident
+from syncpoint.coordinator.log.incidents import acknowledge_command, incident_kind
+from syncpoint.coordinator.model import Status, TransactionId
+from syncpoint.coordinator.sanitize import escape_text, shell_quote
+from syncpoint.saga.core.failing import FailingOperation
+from syncpoint.saga.journal.monitor import SagaMonitor
+
+from ...admin.collect import take_snapshot
+from ...admin.detail import (
+    BranchDetail,
+    TransactionDetail,
+    TransactionLookup,
+    describe_transaction,
+    explain_missing,
+    parse_id,
+)
+from ...admin.find import SearchMatch, SearchResult, describe_unreachable, find, parse_search
+from ...admin.resolve import format_decision
+from ...admin.sagas import classify_stuck, explain_stuck, list_locks_by_run, survey_sagas
+from ...admin.snapshot import (
+    ClusterSnapshot,
+    StateFilter,
+    TransactionView,
+    TransactionViewState,
+    format_age,
+    format_owner,
+    iter_all_views,
+)
+from ...lra.journal import extract_lra_id
+from ..output import MAX_ROWS, notify, print_json, print_json_list, stdout_console
+from . import sagas
+
+# Output of restores and promotions, shared by `syncpoint recover` and `syncpoint list`.
+
+
+def print_server_incident(incident: Incident, console: Console) -> None:
+    """Print the incident with the command that acknowledges it."""
+    for line in (
+        f"{incident.participant}: {incident_kind(incident)}",
+        f"  {one_line(incident.evidence)}",
+        f"  run: {acknowledge_command(incident)}",
+    ):
+        console.print(line, soft_wrap=True)
+
+
+def server_incident_json(incident: Incident) -> dict[str, object]:
+    """Return the incident as `--json` prints it."""
+    document: dict[str, object] = msgspec.to_builtins(incident)
+    return document | {"kind": incident_kind(incident), "commands": [acknowledge_command(incident)]}
+
+
+# The stuck sagas and long running actions in the output of `syncpoint list`.
+
+
+class StuckSagaRow(msgspec.Struct, frozen=True):
+    """A saga that needs an operator, as `--json` prints it."""
+
+    saga: str
+    function: str
+    kind: str
+    evidence: str
+    failing: Sequence[FailingOperation]
+    locks: Sequence[str]
+
+
+async def list_stuck_sagas(
+    coordinator: Coordinator, snapshot: ClusterSnapshot
+) -> list[StuckSagaRow]:
+    """Return the stuck sagas in the log of an open coordinator, oldest first."""
+    stuck = (await survey_sagas(coordinator, SagaMonitor(), snapshot.members)).stuck
+    locks = await list_locks_by_run(coordinator) if stuck else {}
+    return [
+        StuckSagaRow(
+            saga.status.saga,
+            saga.status.function,
+            classify_stuck(saga),
+            explain_stuck(saga),
+            saga.failing,
+            locks.get(saga.status.run, ()),
+        )
+        for saga in stuck
+    ]
+
+
+def print_stuck_sagas(rows: Sequence[StuckSagaRow], console: Console) -> None:
+    """Print each saga with its evidence and the command that shows the available actions."""
+    for row in rows[:MAX_ROWS]:
+        lines = [f"saga {row.saga} ({row.function}): {row.kind}", f"  {one_line(row.evidence)}"]
+        if row.failing:
+            since_ms = min(operation.since_ms for operation in row.failing)
+            lines.append(f"  first failure: {format_age(max(now_ms() - since_ms, 0) / 1000)} ago")
+        if row.locks:
+            lines.append(f"  holds locks: {', '.join(row.locks)}")
+        lines.append(f"  run: syncpoint sagas show {shell_quote(row.saga)}")
+        for line in lines:
+            console.print(escape_text(line), soft_wrap=True, markup=False)
+    if len(rows) > MAX_ROWS:
+        console.print(f"... and {len(rows) - MAX_ROWS} more sagas; --json shows them all")
+
+
+# `syncpoint list`: transactions that are in flight or in doubt.
+
+MAX_SCANNED = 20_000
+"""Maximum number of transactions to read for one table when a filter matches few of them."""
+
+
+def parse_state(text: str | None) -> StateFilter | None:
+    """Parse `--state`; raise `ConfigurationError` listing the valid states."""
+    try:
+        return None if text is None else StateFilter(text)
+    except ValueError as error:
+        raise ConfigurationError(f"--state {text}: use one of {', '.join(StateFilter)}") from error
+
+
+def list_transactions(
+    coordinator: Coordinator, *, everything: bool, state: StateFilter | None, as_json: bool
+) -> int:
+    """Print the transactions and return the exit code, which is always 0."""
+    snapshot = asyncio.run(_list_transactions(coordinator, everything, state, as_json))
+    report_unreachable(snapshot)
+    return 0
+
+
+async def _list_transactions(
+    coordinator: Coordinator, everything: bool, state: StateFilter | None, as_json: bool
+) -> ClusterSnapshot:
+    # A user who filters for finished transactions is usually looking for a recent one.
+    newest_first = state is not None and state.selects_finished
+    finished_too = newest_first or (everything and state is None)
+
+    def matches(view: TransactionView) -> bool:
+        return (state is None or state.matches(view)) and (everything or not view.is_transient)
+
+    await coordinator.open(sweep=False, tolerate_unreachable=True)
+    try:
+        snapshot = await take_snapshot(coordinator, include_finished=finished_too)
+        limit = None if as_json else MAX_ROWS + 1
+        actions = [] if state else await sagas.list_unfinished_lras(coordinator, limit)
+        has_sagas = state in (None, StateFilter.NEEDS_PERSON)
+        stuck = await list_stuck_sagas(coordinator, snapshot) if has_sagas else []
+        views = _iterate_async(snapshot.views)
+        if finished_too:
+            log = coordinator.engine().log
+            views = iter_all_views(
+                log, snapshot, backwards=newest_first, payloads=coordinator.payloads
+            )
+        if as_json:
+            rows = (entry.as_plain() async for entry in views if matches(entry))
+            rest = {"lras": msgspec.to_builtins(actions), "unreachable": snapshot.unreachable}
+            if snapshot.server_incidents:
+                rest["incidents"] = list(map(server_incident_json, snapshot.server_incidents))
+            if stuck:
+                rest["stuck_sagas"] = msgspec.to_builtins(stuck)
+            await print_json_list("transactions", rows, **rest)
+        else:
+            others = "older" if newest_first else "younger"
+            await _print_first_page(views, matches, others, is_long=finished_too)
+            if snapshot.unreachable:
+                stdout_console().print("This covers only the log and the reachable participants.")
+            for incident in snapshot.server_incidents:
+                print_server_incident(incident, stdout_console())
+            print_stuck_sagas(stuck, stdout_console())
+    finally:
+        await coordinator.close()
+    if actions and not as_json:
+        sagas.print_sagas(actions, stdout_console())
+    return snapshot
+
+
+async def _iterate_async(views: list[TransactionView]) -> AsyncIterator[TransactionView]:
+    for view in views:
+        yield view
+
+
+async def _print_first_page(
+    views: AsyncIterator[TransactionView],
+    matches: Callable[[TransactionView], bool],
+    others: str,
+    *,
+    is_long: bool,
+) -> None:
+    """Print one table of matching views. If `is_long`, stop at a full table or `MAX_SCANNED`."""
+    page: list[TransactionView] = []
+    read = matching = 0
+    async for view in views:
+        read += 1
+        if matches(view):
+            page += [view] if len(page) < MAX_ROWS else []
+            matching += 1
+        if is_long and (matching > MAX_ROWS or read == MAX_SCANNED):
+            break
+    matching -= len(page)
+    _print_table(
+        page, "" if not matching else f"{others} ones" if is_long else f"{matching} {others}"
+    )
+    if is_long and read == MAX_SCANNED:
+        stdout_console().print(f"Only the newest {MAX_SCANNED} were searched; --json searches all.")
+
+
+def report_unreachable(snapshot: ClusterSnapshot) -> None:
+    """Print a line on stderr for each participant whose branches could not be read."""
+    for name, reason in sorted(snapshot.unreachable.items()):
+        notify(f"participant {name} cannot be reached, so its branches are not shown: {reason}")
+
+
+def _print_table(views: list[TransactionView], others: str) -> None:
+    console = stdout_console()
+    if not views:
+        console.print("There is no transaction to show.")
+        return
+    table = Table(box=box.SIMPLE, pad_edge=False, collapse_padding=True)
+    for heading in ("transaction, owner", "age", "state, phase"):
+        table.add_column(heading, no_wrap=True)
+    table.add_column("branches", overflow="fold")
+    for view in views:
+        table.add_row(
+            Group(
+                view.transaction, format_owner(view), *_format_description_cells(view.description)
+            ),
+            format_age(view.age_seconds),
+            Group(view.state, view.phase),
+            Group(*_format_branches(view)),
+            end_section=True,
+        )
+    console.print(table)
+    if others:
+        console.print(f"... and {others}; --json shows them all")
+    if any(view.state is TransactionViewState.NEEDS_PERSON for view in views):
+        console.print(
+            "Needs attention: `syncpoint show ID` shows the reason and the command to run."
+        )
+
+
+def _format_description_cells(description: TransactionDescription) -> list[str]:
+    """Return the names and the abort reason in lines that fit below the id."""
+    abort = description.abort
+    paragraphs = (
+        description.summary(),
+        description.trace_id and f"trace {description.trace_id}",
+        f"reason: {abort.summary}" if abort else "",
+    )
+    lines = []
+    for text in paragraphs:
+        lines += textwrap.wrap(escape_text(text), 38, max_lines=6, break_on_hyphens=False)
+    return lines
+
+
+def _format_branches(view: TransactionView) -> list[str]:
+    lines = [f"{branch.participant} {branch.state}" for branch in view.branches]
+    return [*lines, f"{view.ended} of {len(lines)} ended"] if lines else ["none known"]
+
+
+# `syncpoint show ID`: a transaction's state, its lock waits in both directions, and its next step.
+#
+# Each branch's recorded state is printed next to its actual state at the participant, followed by
+# the resource's own details. The id of a saga or a long running action is handled as by `syncpoint
+# sagas show`.
+
+EXIT_FOUND = 0
+EXIT_NOT_FOUND = 5
+
+
+def show_transaction(coordinator: Coordinator, transaction: str, *, as_json: bool) -> int:
+    """Print the transaction and return the exit code. Raise `ConfigurationError` for a bad id."""
+    transaction_id = parse_id(extract_lra_id(transaction))
+    lookup = asyncio.run(_load_transaction(coordinator, transaction_id))
+    if lookup.detail is None:
+        if sagas.print_if_exists(coordinator, transaction_id, as_json=as_json):
+            return EXIT_FOUND
+        unreachable = lookup.snapshot.unreachable
+        report_not_found(transaction_id, lookup.status, as_json=as_json, unreachable=unreachable)
+        report_unreachable(lookup.snapshot)
+        return EXIT_NOT_FOUND
+    if as_json:
+        print_json(_to_json(lookup.detail, lookup.snapshot))
+    else:
+        _print_transaction(lookup.detail, stdout_console())
+    report_unreachable(lookup.snapshot)
+    return EXIT_FOUND
+
+
+def report_not_found(
+    transaction: TransactionId,
+    status: Status | None,
+    *,
+    as_json: bool,
+    unreachable: Collection[str] = (),
+) -> None:
+    """Report that the transaction does not exist, with the possible reasons."""
+    reason = explain_missing(status, unreachable)
+    if as_json:
+        print_json({"transaction": transaction, "why": reason, "exit_code": EXIT_NOT_FOUND})
+    notify(f"no transaction {transaction}: {reason}")
+
+
+async def _load_transaction(
+    coordinator: Coordinator, transaction: TransactionId
+) -> TransactionLookup:
+    await coordinator.open(sweep=False, tolerate_unreachable=True)
+    try:
+        return await describe_transaction(coordinator, transaction)
+    finally:
+        await coordinator.close()
+
+
+def _print_transaction(detail: TransactionDetail, console: Console) -> None:
+    view = detail.view
+    fields = {
+        "transaction": view.transaction,
+        **_format_description(view.description),
+        "started": f"{format_age(view.age_seconds)} ago",
+        "state": f"{view.state}, {view.phase}",
+        "owner": format_owner(view).removeprefix("owner "),
+        "decision": detail.decision,
+        **({"under locks": ", ".join(view.locks)} if view.locks else {}),
+        "attachment": f"{detail.attachment_bytes} bytes",
+        "next": detail.next.text,
+    }
+    if detail.words and view.description.abort and view.description.abort.cause == "operator":
+        fields["abort reason"] = "an operator's decision"  # printed below
+    lines = [f"{name:13} {value}" for name, value in fields.items()]
+    waiting = detail.answers.waiting
+    for heading, waits in (("cycle", detail.answers.cycle), ("waits for", waiting.blockers)):
+        for wait in waits:
+            parts = wait.name, wait.transaction, f"in {wait.participant}", wait.statement
+            lines.append(f"{heading:13} {', '.join(filter(None, parts))}")
+    lines += [f"{'waits for':13} unknown in {n}: {x}" for n, x in waiting.blockers_unknown.items()]
+    lines += [f"{'blocks':13} {item.transaction}" for item in waiting.waiters if item.transaction]
+    lines += [f"{'command':13} {command}" for command in detail.next.commands]
+    lines += [f"{'operator':13} {format_decision(decision)}" for decision in detail.words]
+    for line in lines:
+        console.print(line, soft_wrap=True)
+    _print_branches(detail.branches, console)
+    _print_details(detail, console)
+    _print_blocked_sessions(detail, console)
+
+
+def _format_description(description: TransactionDescription) -> dict[str, str]:
+    fields = {
+        "function": description.name,
+        "service": description.service,
+        "saga": description.saga,
+        "step": description.step,
+        "key": description.key,
+        "labels": ", ".join(f"{name}={value}" for name, value in description.labels.items()),
+        "trace id": description.trace_id,
+        "abort reason": description.abort.summary if description.abort else "",
+        "note": description.missing,
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+def _print_branches(branches: list[BranchDetail], console: Console) -> None:
+    if not branches:
+        return
+    table = Table(box=box.SIMPLE, pad_edge=False)
+    for heading in ("participant", "branch", "recorded state", "actual state"):
+        table.add_column(heading, overflow="fold")
+    for branch in branches:
+        table.add_row(branch.participant, branch.branch, branch.recorded, branch.holds)
+    console.print(table)
+    for branch in branches:
+        if branch.evidence:
+            console.print(f"{branch.participant}: {branch.evidence}", soft_wrap=True)
+
+
+def _print_details(detail: TransactionDetail, console: Console) -> None:
+    for name, reason in detail.answers.told.unknown.items():
+        console.print(f"{name} returned no details: {reason}", soft_wrap=True)
+    for branch in detail.branches:
+        if not branch.details:
+            continue
+        lines = [f"{branch.participant}, branch {branch.branch}:"]
+        width = max(map(len, branch.details))
+        lines += [f"  {heading:{width}}  {value}" for heading, value in branch.details.items()]
+        console.print(Group(*lines), soft_wrap=True)
+
+
+def _print_blocked_sessions(detail: TransactionDetail, console: Console) -> None:
+    waiting = detail.answers.waiting
+    for name, reason in waiting.unknown.items():
+        console.print(
+            f"Unknown: {name} did not report its blocked sessions: {reason}", soft_wrap=True
+        )
+    if not waiting.waiters:
+        if not waiting.unknown and waiting.asked:
+            names = ", ".join(sorted(waiting.asked))
+            console.print(
+                f"No session is blocked by this transaction. Checked: {names}.", soft_wrap=True
+            )
+        return
+    table = Table(box=box.SIMPLE, pad_edge=False, title="Blocked sessions", title_justify="left")
+    table.add_column("participant", overflow="fold")
+    for heading in ("pid", "waiting", "blocked by"):
+        table.add_column(heading, no_wrap=True)
+    table.add_column("query", overflow="fold")
+    for waiter in waiting.waiters:
+        table.add_row(
+            waiter.participant,
+            str(waiter.session),
+            "?" if waiter.seconds is None else format_age(waiter.seconds),
+            "the branch" if waiter.behind is None else str(waiter.behind),
+            waiter.query or f"({waiter.note})",
+        )
+    console.print(table)
+
+
+def _to_json(detail: TransactionDetail, snapshot: ClusterSnapshot) -> dict[str, object]:
+    """Return the fields of `list --json` plus the details. `next` is text; its parts follow it."""
+    return detail.view.as_plain() | {
+        "decision": detail.decision,
+        "attachment_bytes": detail.attachment_bytes,
+        "branches": msgspec.to_builtins(detail.branches),
+        "waiters": msgspec.to_builtins(detail.answers.waiting.waiters),
+        "waiters_unknown": detail.answers.waiting.unknown,
+        "waits_for": msgspec.to_builtins(detail.answers.waiting.blockers),
+        "waits_for_unknown": detail.answers.waiting.blockers_unknown,
+        "cycle": msgspec.to_builtins(detail.answers.cycle),
+        "details_unknown": detail.answers.told.unknown,
+        "words": msgspec.to_builtins(detail.words),
+        "next": detail.next.text,
+        "acts": detail.next.actor,
+        "within_seconds": detail.next.within_seconds,
+        "commands": list(detail.next.commands),
+        "unreachable": snapshot.unreachable,
+    }
+
+
+# `syncpoint find TEXT`: the transactions, sagas, actions, locks and members with an id or key.
+
+_COMMANDS = {"transaction": "show", "saga": "sagas show", "action": "sagas show"}
+
+
+def find_text(coordinator: Coordinator, text: str, *, as_json: bool) -> int:
+    """Print the matches and return the exit code."""
+    if not parse_search(text).text:
+        raise ConfigurationError("the search is empty: give an id, a key, a label or a name")
+    result = asyncio.run(_search(coordinator, text))
+    if as_json:
+        print_json(msgspec.to_builtins(result))
+    else:
+        _print_matches(result)
+    for gap in result.incomplete:
+        notify(gap)
+    if not result.matches:
+        notify(f"nothing found for {result.query}; searched {'; '.join(result.searched)}")
+    return EXIT_FOUND if result.matches else EXIT_NOT_FOUND
+
+
+async def _search(coordinator: Coordinator, text: str) -> SearchResult:
+    await coordinator.open(sweep=False, tolerate_unreachable=True)
+    try:
+        snapshot = await take_snapshot(coordinator)
+        gaps = describe_unreachable(snapshot.unreachable)
+        return await find(coordinator, text, snapshot.views, gaps)
+    finally:
+        await coordinator.close()
+
+
+def _print_matches(result: SearchResult) -> None:
+    console = stdout_console()
+    for match in result.matches:
+        line = f"{match.kind} {match.id}: {match.summary} (matched by {match.matched})"
+        console.print(line, soft_wrap=True)
+        if command := _format_command(match):
+            console.print(f"  {command}", soft_wrap=True)
+    if result.more:
+        console.print("... and more: give more of the id, or use `syncpoint sagas list --prefix`")
+
+
+def _format_command(match: SearchMatch) -> str:
+    if match.kind not in _COMMANDS or not match.page:
+        return ""
+    return f"syncpoint {_COMMANDS[match.kind]} {shell_quote(match.id)}"

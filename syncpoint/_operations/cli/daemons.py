@@ -1,0 +1,140 @@
+"""`syncpoint serve` and `syncpoint worker`: commands that run until they are stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import typer
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.runtime.posix import require_posix
+
+from .identity import terminal_principal
+from .options import Application, ConfigFile, requires_extra
+from .output import notify
+
+if TYPE_CHECKING:
+    from syncpoint.coordinator.coordinator import Coordinator
+
+
+def serve(
+    config: ConfigFile = None,
+    application: Application = None,
+    host: Annotated[
+        str | None,
+        typer.Option(help="The local address to listen on.", show_default="127.0.0.1"),
+    ] = None,
+    port: Annotated[
+        int | None,
+        typer.Option(help="The port to listen on; 0 picks a free one.", show_default="7979"),
+    ] = None,
+    certificate: Annotated[
+        str | None, typer.Option(metavar="FILE", help="For TLS: the certificate, in PEM.")
+    ] = None,
+    key: Annotated[str | None, typer.Option(metavar="FILE", help="For TLS: its key.")] = None,
+) -> int:
+    """Run the daemon: continuous recovery, monitoring and the dashboard.
+
+    Runs alongside services and any number of other daemons. Serves /healthz, /readyz and /metrics.
+    Waits for a log or participant that is unreachable. The options can also be set in the [serve]
+    table of the configuration file.
+
+    Everything else requires a token from `syncpoint token create`. On a terminal, a login link is
+    printed that needs no token. Connections from other machines require TLS, from the daemon
+    or, with `behind_tls_proxy`, from a proxy.
+
+    On SIGTERM or Ctrl-C, work in progress gets a few seconds to finish, the rest is left to other
+    processes, and the daemon exits 0. A second signal stops it immediately.
+    """
+    from .loader import load_for_serving
+
+    require_posix("`syncpoint serve`")
+    with requires_extra("serve"):
+        from ..server import daemon
+        from ..server.access.authenticator import Authenticator
+        from ..server.access.check import log_serve_warnings
+        from ..server.access.state_dir import StateDirectory
+        from ..server.api.lra import LRACoordinatorAPI
+        from ..server.daemon import create_server_tls_context, is_loopback, listen
+
+    coordinator, serve_config = load_for_serving(config, application)
+    options = {"host": host, "port": port, "certificate": certificate, "key": key}
+    overrides = {name: value for name, value in options.items() if value is not None}
+    serve_config = msgspec.structs.replace(serve_config, **overrides)
+    context = create_server_tls_context(serve_config.certificate, serve_config.key)
+    log_serve_warnings(serve_config)
+    is_secure = context is not None or serve_config.behind_tls_proxy
+    with listen(serve_config.host, serve_config.port, secure=is_secure) as listener:
+        authenticator = Authenticator(
+            StateDirectory(Path(serve_config.folder)),
+            loopback=is_loopback(listener),
+            secure=context is not None,
+            hosts=serve_config.hosts,
+            proxies=serve_config.proxies,
+            path=serve_config.path,
+            open_metrics=serve_config.open_metrics,
+            open_lra=serve_config.open_lra,
+            per_second=serve_config.requests_per_second,
+            behind_tls_proxy=serve_config.behind_tls_proxy,
+            shared_secret=serve_config.shared_secret,
+        )
+        lra = LRACoordinatorAPI(
+            authenticator.state_dir.audit,
+            callbacks=serve_config.lra_callbacks,
+            url=serve_config.lra_url,
+            is_open=serve_config.open_lra,
+            loopback=serve_config.lra_loopback,
+            ca=serve_config.lra_ca,
+            proxied_hosts=authenticator.hosts,
+        )
+        local_operator = terminal_principal() if sys.stderr.isatty() else None
+        serving = daemon.run(
+            coordinator, listener, authenticator, tls=context, terminal_user=local_operator, lra=lra
+        )
+        asyncio.run(serving)
+    return 0
+
+
+EXIT_STOPPED = 0
+
+
+def worker(config: ConfigFile = None, application: Application = None) -> int:
+    """Resume sagas that other processes have abandoned, until Ctrl-C or SIGTERM.
+
+    Needs the sagas' code: --app names the coordinator in a module that imports them all. Any number
+    of workers can run alongside services that run sagas themselves. When stopped, a worker lets
+    running steps finish, and other processes take over its sagas.
+
+    Exits 0 after a clean stop.
+    """
+    from syncpoint.saga import Sagas
+
+    from .loader import load_coordinator
+
+    coordinator = load_coordinator(config, application)
+    registries = [
+        companion.functions for companion in coordinator.companions if isinstance(companion, Sagas)
+    ]
+    names = [name for functions in registries for name in functions]
+    if not names:
+        raise ConfigurationError(
+            "no saga is defined on this coordinator: name it in a module that imports them all, "
+            "--app shop.orders:coordinator for instance"
+        )
+    asyncio.run(_run_worker(coordinator, names))
+    return EXIT_STOPPED
+
+
+async def _run_worker(coordinator: Coordinator, names: list[str]) -> None:
+    from .options import until_signal
+
+    with until_signal():
+        async with coordinator:
+            message = f"this worker runs the sagas {', '.join(names)}; Ctrl-C stops it"
+            notify(message, logging.INFO)
+            await asyncio.Event().wait()

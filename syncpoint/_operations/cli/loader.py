@@ -1,0 +1,195 @@
+"""Load a command's coordinator from a configuration file (`--config`) or a module (`--app`)."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import os
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from pathlib import Path
+
+import msgspec
+
+from syncpoint.coordinator.config import ServerConfig, load_serve
+from syncpoint.coordinator.config import load as read_file
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
+from syncpoint.coordinator.log import get_log_file
+from syncpoint.coordinator.log.base import Log
+from syncpoint.coordinator.log.registers import open_existing_log
+from syncpoint.coordinator.passwords import is_secret_address
+
+from ..server.access.replication import SharedAccess, read_shared_access
+
+DEFAULT_FILE = Path("syncpoint.toml")
+
+_Loaded = tuple[Coordinator, ServerConfig]
+_cache: ContextVar[dict[tuple[Path | None, str | None], _Loaded]] = ContextVar("loaded")
+
+
+@contextmanager
+def loading_once() -> Iterator[None]:
+    """Reuse a loaded configuration within the block, since a pipe can be read only once."""
+    previous = _cache.set({})
+    try:
+        yield
+    finally:
+        _cache.reset(previous)
+
+
+def load_default_serve_config() -> ServerConfig:
+    """Return the `[serve]` table of the default file, or the defaults if it cannot be read."""
+    with suppress(ConfigurationError):
+        return load_serve(Path(os.environ.get("SYNCPOINT_CONFIG") or DEFAULT_FILE))
+    return ServerConfig()
+
+
+def load_coordinator(config: Path | None, application: str | None) -> Coordinator:
+    """Return the unopened coordinator, for commands that do not need the daemon's settings."""
+    if application is not None and config is not None:
+        raise ConfigurationError("both --app and a configuration file are named: give one of them")
+    return load_for_serving(config, application)[0]
+
+
+def load_with_existing_log(config: Path | None, application: str | None) -> Coordinator:
+    """Return the unopened coordinator, for commands that report on the contents of its log.
+
+    Raises:
+        ConfigurationError: The log is a missing file. A new, empty log would wrongly suggest that
+            nothing is in doubt.
+    """
+    return require_log(load_coordinator(config, application))
+
+
+def require_log(coordinator: Coordinator) -> Coordinator:
+    """Return the coordinator, or raise `ConfigurationError` if its log is a missing file."""
+    file = get_log_file(coordinator.log_url)
+    if file is not None and not file.exists():
+        raise ConfigurationError(
+            f"there is no decision log at {file}, which the setting `log` names: correct that, or "
+            "restore its backup; a new log is created by the first service that opens it"
+        )
+    return coordinator
+
+
+def load_for_serving(
+    config: Path | None, application: str | None
+) -> tuple[Coordinator, ServerConfig]:
+    """Return the unopened coordinator and the daemon's settings.
+
+    Args:
+        config: The configuration file. Defaults to SYNCPOINT_CONFIG, then ./syncpoint.toml. With
+            `application`, it supplies only the daemon's settings.
+        application: MODULE:ATTRIBUTE, imported with the working directory on the path.
+
+    Raises:
+        ConfigurationError: The file, the module or the attribute is missing or invalid.
+    """
+    cache = _cache.get({})
+    if (config, application) not in cache:
+        cache[config, application] = _load(config, application)
+    return cache[config, application]
+
+
+def _load(config: Path | None, application: str | None) -> _Loaded:
+    if application is None:
+        parsed = read_file(Path(config or os.environ.get("SYNCPOINT_CONFIG") or DEFAULT_FILE))
+        return _with_state_directory(
+            Coordinator.from_config(parsed), parsed.serve, parsed.path.parent
+        )
+    if is_secret_address(application):
+        raise ConfigurationError("--app is a URL: name a Coordinator, as in shop.db:coordinator")
+    module_name, colon, attribute = application.partition(":")
+    if not (module_name and colon and attribute):
+        raise ConfigurationError(f"--app {application}: write it as shop.db:coordinator")
+    target = _import_application(application, module_name)
+    for part in attribute.split("."):
+        if not hasattr(target, part):
+            raise ConfigurationError(
+                f"--app {application}: there is no {part!r} in {module_name}; name the Coordinator "
+                "object that this module holds"
+            )
+        target = getattr(target, part)
+    if not isinstance(target, Coordinator):
+        raise ConfigurationError(
+            f"--app {application} is a {type(target).__name__}: name a Coordinator object"
+        )
+    return _with_state_directory(
+        target, ServerConfig() if config is None else load_serve(config), Path()
+    )
+
+
+def _with_state_directory(
+    coordinator: Coordinator, serve: ServerConfig, config_directory: Path
+) -> tuple[Coordinator, ServerConfig]:
+    """Set the default directory for tokens and the audit log: next to the log, if it is a file."""
+    if serve.folder:
+        return coordinator, serve
+    file = get_log_file(coordinator.log_url)
+    directory = config_directory / "syncpoint.access" if file is None else f"{file}.access"
+    return coordinator, msgspec.structs.replace(serve, folder=str(directory))
+
+
+def _import_application(application: str, module_name: str, sets_up_django: bool = False) -> object:
+    cwd = str(Path.cwd())
+    if cwd not in sys.path:
+        sys.path.insert(0, cwd)
+    try:
+        if sets_up_django:  # as manage.py does, for a module that imports models
+            importlib.import_module("django").setup()
+        return importlib.import_module(module_name)
+    except Exception as error:
+        if type(error).__name__ == "AppRegistryNotReady" and not sets_up_django:
+            return _import_application(application, module_name, sets_up_django=True)
+        missing = error.name if isinstance(error, ModuleNotFoundError) else None
+        if missing is not None and f"{module_name}.".startswith(f"{missing}."):
+            raise ConfigurationError(
+                f"--app {application}: there is no module {missing!r}; name one that can be "
+                f"imported from {cwd} or is installed"
+            ) from error
+        raise ConfigurationError(
+            f"--app {application}: importing {module_name} raised {type(error).__name__}: {error}"
+        ) from error
+
+
+# Use the decision log from commands that must not create it, and may work without it.
+
+DEFAULT_TIMEOUT = 5.0
+
+LogOperation = Callable[[Log], Awaitable[object]]
+
+
+def run_with_log(url: str, operation: LogOperation, timeout: float | None = None) -> None:
+    """Run an operation on the log, unless the log does not exist."""
+
+    async def run() -> None:
+        async with asyncio.timeout(timeout), open_existing_log(url) as log:
+            if log is not None:
+                await operation(log)
+
+    asyncio.run(run())
+
+
+def try_with_log(url: str, operation: LogOperation, timeout: float = DEFAULT_TIMEOUT) -> str:
+    """Like `run_with_log`, but return the log's error as text, or an empty string."""
+    try:
+        run_with_log(url, operation, timeout)
+    except TimeoutError:
+        return f"the decision log did not respond within {timeout:g} s"
+    except (TransactionError, OSError) as error:
+        return one_line(error)
+    return ""
+
+
+def try_read_shared_access(url: str) -> tuple[SharedAccess, str]:
+    """Return the tokens in the log, or none and the log's error."""
+    states = [SharedAccess()]
+
+    async def read(log: Log) -> None:
+        states.append(await read_shared_access(log))
+
+    problem = try_with_log(url, read)
+    return states[-1], problem

@@ -1,0 +1,455 @@
+"""The `syncpoint log` command group, which administers a whole decision log."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from syncpoint.coordinator.errors import ConfigurationError
+
+from ..server.access.tokens import Role
+from .auditing import audited
+from .identity import Recording
+from .options import Application, ConfigFile, Json
+
+if TYPE_CHECKING:
+    from syncpoint.coordinator.log.kv.log import KeyValueLog
+    from syncpoint.coordinator.log.kv.migrate import KeyCopyProgress
+    from syncpoint.coordinator.log.sqlite import SQLiteLog
+    from syncpoint.coordinator.log.sqlite.backup import LogFileSummary, PageCopyProgress
+    from syncpoint.coordinator.members.base import Membership
+    from syncpoint.coordinator.stores.postgresql.url import PostgresURL
+
+# `syncpoint log create`, `log copy` and `log restored`, for logs shared between machines.
+
+_TIMEOUT = 10.0
+
+
+def create(
+    config: ConfigFile = None,
+    application: Application = None,
+    role: Annotated[
+        str, typer.Option("--role", help="Grant this database role access to the log.")
+    ] = "",
+    sql: Annotated[
+        bool, typer.Option("--sql", help="Print the script instead, for an administrator.")
+    ] = False,
+) -> int:
+    """Create the tables of a decision log in PostgreSQL, unless they exist.
+
+    A service creates them on its first start if its role may create a schema. Otherwise run this
+    as a role that may, and pass the service's role with --role, or use `syncpoint schema`.
+    Other logs need no tables.
+
+    For a log in several databases, this fixes the membership to the databases in its URL.
+    """
+    from syncpoint.coordinator.log import open_log
+    from syncpoint.coordinator.log.paxos import PaxosLog
+    from syncpoint.coordinator.log.postgresql import PostgreSQLLog
+    from syncpoint.coordinator.stores.paxos import sql as several
+    from syncpoint.coordinator.stores.postgresql.client import LogCreationDenied
+    from syncpoint.coordinator.stores.postgresql.sql import create_tables_sql
+
+    from .loader import load_coordinator
+    from .output import stdout_console
+
+    log_url = load_coordinator(config, application).log_url
+    log, _ = open_log(log_url)
+    if isinstance(log, PaxosLog):
+        if not sql:
+            try:
+                asyncio.run(log.create(role))
+            except LogCreationDenied:
+                _install_tables(log_url, role)
+                asyncio.run(log.create())
+            _install_tables(log_url, role)
+            stdout_console().print(
+                f"The decision log {log.location} is set up in these databases.", soft_wrap=True
+            )
+            return 0
+        script = several.create_tables_sql(log.location.schema, role)
+        print(script.rstrip())
+        return 0
+    if not isinstance(log, PostgreSQLLog):
+        stdout_console().print(
+            "This log needs no tables: the first process that opens it creates it."
+        )
+        return 0
+    script = create_tables_sql(log.location.schema, role)
+    if sql:
+        print(script.rstrip())  # unformatted, for psql
+        return 0
+    with suppress(LogCreationDenied):  # the tables may exist; otherwise the next step names the fix
+        asyncio.run(_create_tables(log.location, script))
+    _install_tables(log_url, role)
+    stdout_console().print(f"The decision log {log.location} has its tables.", soft_wrap=True)
+    return 0
+
+
+def _install_tables(log_url: str, role: str) -> None:
+    """Make sure that the log's tables exist and are usable, or raise an error with the fix."""
+    from syncpoint.coordinator.schema.selection import log_schemas
+
+    for schema in log_schemas(log_url):
+        asyncio.run(schema.apply([role] if role else []))
+
+
+async def _create_tables(location: PostgresURL, script: str) -> None:
+    from syncpoint.coordinator.stores.postgresql.client import query_server_state, run_create_script
+    from syncpoint.coordinator.stores.postgresql.session import StoreSession
+
+    session = await StoreSession.open(location, _TIMEOUT)
+    try:
+        await query_server_state(session, location, _TIMEOUT)
+        await run_create_script(session, location, script, _TIMEOUT)
+    finally:
+        session.close()
+
+
+@audited("copy-log", Role.ADMIN, recording=Recording.AFTERWARDS)
+def copy(
+    source: Annotated[str, typer.Argument(metavar="FROM", help="The URL of the current log.")],
+    target: Annotated[str, typer.Argument(metavar="TO", help="The URL of an empty destination.")],
+) -> int:
+    """Move a decision log, with its in-doubt transactions, to another store or a new file.
+
+    Stop every process that uses the log, copy it, and restart them with the new URL. The log keeps
+    its identity, so they finish the transactions that started earlier. The old log rejects all use
+    afterwards. If a copy is interrupted, run the same command again.
+    """
+    from syncpoint.coordinator.log import open_log
+    from syncpoint.coordinator.log.kv.log import KeyValueLog
+    from syncpoint.coordinator.log.sqlite import SQLiteLog
+    from syncpoint.coordinator.log.sqlite.migrate import check_target
+
+    from .output import progress_bar, stderr_console, stdout_console
+
+    old, members = open_log(source)
+    new, _ = open_log(target)
+    if not isinstance(new, SQLiteLog | KeyValueLog):
+        raise ConfigurationError(
+            "TO is in the memory of a process, and would be lost when it exits"
+        )
+    if not isinstance(old, SQLiteLog | KeyValueLog):
+        raise ConfigurationError("FROM is in the memory of a process: there is nothing to copy")
+    if isinstance(new, SQLiteLog):
+        check_target(new.path)
+    live_members = asyncio.run(members.alive())
+    if live_members:
+        raise ConfigurationError(
+            f"the log has live members ({', '.join(live_members)}): stop all processes "
+            "that use it, and "
+            "try again"
+        )
+    with progress_bar(stderr_console()) as bar:
+        task = bar.add_task("copying the log", total=None)
+        count = asyncio.run(_copy_log(old, new, lambda done: bar.update(task, completed=done)))
+    location = new.path if isinstance(new, SQLiteLog) else new.location
+    stdout_console().print(
+        f"The decision log is at {location} now, with {count} keys. Start the processes with that "
+        "URL; the old one no longer works.",
+        soft_wrap=True,
+    )
+    return 0
+
+
+async def _copy_log(
+    old: SQLiteLog | KeyValueLog, new: SQLiteLog | KeyValueLog, progress: KeyCopyProgress
+) -> int:
+    from syncpoint.coordinator.log.kv.log import KeyValueLog
+    from syncpoint.coordinator.log.kv.migrate import import_log
+    from syncpoint.coordinator.log.sqlite.migrate import (
+        KEYSPACE,
+        export_keys,
+        open_for_export,
+        open_importer,
+        read_identity_and_horizon,
+    )
+
+    layout = new.layout if isinstance(new, KeyValueLog) else KEYSPACE
+    async with AsyncExitStack() as stack:
+        if isinstance(old, KeyValueLog):
+            start, keys = await stack.enter_async_context(old.export_keys(layout))
+        else:
+            connection = stack.enter_context(open_for_export(old.path))
+            start = read_identity_and_horizon(connection, old.path)
+            keys = export_keys(connection, old.path, layout)
+        if isinstance(new, KeyValueLog):
+            return await new.import_keys(start, keys, progress)
+        with open_importer(new.path) as file:
+            return await import_log(file, start, keys, progress)
+
+
+@audited("mark-log-restored", Role.ADMIN, recording=Recording.AFTERWARDS)
+def restored(
+    config: ConfigFile = None,
+    application: Application = None,
+    clock_was_ahead: Annotated[
+        bool,
+        typer.Option(
+            "--clock-was-ahead",
+            help="This machine's clock is right: lower a horizon that lies in the future.",
+        ),
+    ] = False,
+) -> int:
+    """Mark a shared decision log as restored from a backup.
+
+    Run this after restoring the database or cluster that holds the log, and before any service
+    starts: not every restore can be detected automatically. The horizon is raised to the present,
+    so that no later transaction is presumed aborted. Branches that are still prepared are
+    quarantined for an operator.
+
+    It also repairs a log whose horizon a wrong clock has moved into the future, if the log's
+    servers confirm this machine's time or you give --clock-was-ahead, which works for a file too.
+    """
+    from syncpoint.coordinator.log import open_log
+    from syncpoint.coordinator.log.kv.log import KeyValueLog
+    from syncpoint.coordinator.log.sqlite import SQLiteLog
+    from syncpoint.coordinator.log.sqlite.migrate import lower_horizon
+
+    from .loader import load_coordinator
+    from .output import stdout_console
+
+    log, members = open_log(load_coordinator(config, application).log_url)
+    if clock_was_ahead and isinstance(log, SQLiteLog):
+        return _report_lowering(log.path, lower_horizon(log.path))
+    if not isinstance(log, KeyValueLog):
+        raise ConfigurationError(
+            "this is not a shared log: restore a file with `syncpoint log restore FILE`"
+        )
+    live_members = asyncio.run(members.alive())
+    if live_members:
+        raise ConfigurationError(
+            f"the decision log {log.location} has live members "
+            f"({', '.join(live_members)}): stop all "
+            "processes that use it, and try again"
+        )
+    if clock_was_ahead:
+        return _report_lowering(log.location, asyncio.run(log.lower_horizon()))
+    if asyncio.run(_mark_restored(log)):
+        return _report_lowering(log.location, True)
+    stdout_console().print(
+        f"The decision log {log.location} is marked as restored. Branches of transactions "
+        "after the "
+        "backup that are still prepared are never presumed aborted: `syncpoint recover` "
+        "quarantines them, and `syncpoint list` shows them.",
+        soft_wrap=True,
+    )
+    return 0
+
+
+async def _mark_restored(log: KeyValueLog) -> bool:
+    """Move the horizon to the present; return True if the log was ahead of a confirmed clock."""
+    from syncpoint.coordinator.log.check import TOLERANCE_MS, read_server_clocks
+
+    try:
+        await log.mark_restored()
+    except ConfigurationError:
+        readings, local_ms = await read_server_clocks(log.location), time.time() * 1000
+        is_confirmed = readings and all(abs(ms - local_ms) <= TOLERANCE_MS for ms in readings)
+        if is_confirmed and await log.lower_horizon():
+            return True
+        raise
+    return False
+
+
+def _report_lowering(location: object, was_ahead: bool) -> int:
+    from .output import stdout_console
+
+    message = f"Nothing in the decision log {location} lies in the future: it was not changed."
+    if was_ahead:
+        message = (
+            f"The decision log {location} was ahead of the clock, and its horizon is now "
+            "the present. "
+            "Earlier branches that are prepared without a decision are never presumed aborted: "
+            "`syncpoint recover` quarantines them."
+        )
+    stdout_console().print(message, soft_wrap=True)
+    return 0
+
+
+# `syncpoint log backup` and `log restore` for SQLite logs; other logs get instructions.
+#
+# Only the log is opened, so participants may be down. Services may run during a backup.
+
+
+def backup(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write.")],
+    config: ConfigFile = None,
+    application: Application = None,
+    force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
+    json: Json = False,
+) -> int:
+    """Write a consistent snapshot of the decision log to FILE. Services may keep running.
+
+    FILE is created atomically, synced to disk and readable only by its owner. Use this command
+    for backups: a plain copy of its file misses decisions.
+    """
+    from syncpoint.coordinator.log.sqlite.backup import back_up
+
+    from .output import print_json, stdout_console
+
+    path, _ = _locate_log_file(config, application)
+    with _page_progress("copying the log") as progress:
+        contents = back_up(path, file, force=force, progress=progress)
+    if json:
+        print_json({"file": str(file), **_to_json(contents)})
+        return 0
+    stdout_console().print(f"Backed up {_describe_contents(contents)} to {file}.", soft_wrap=True)
+    stdout_console().print(
+        "The backup lacks all later decisions. If you restore it, prepared branches of later "
+        "transactions are quarantined for an operator, and idempotency keys used since then are "
+        f"free again. {_describe_unfinished(contents)}",
+        soft_wrap=True,
+    )
+    return 0
+
+
+@audited("restore-log", Role.ADMIN, target=("file",), recording=Recording.AFTERWARDS)
+def restore(
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="A file that `log backup` has written.")
+    ],
+    config: ConfigFile = None,
+    application: Application = None,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Replace an existing log, keeping it under another name."),
+    ] = False,
+    json: Json = False,
+) -> int:
+    """Restore the decision log from a backup. Use only if the log is lost or damaged.
+
+    Stop every process that uses the log first. The backup is verified and its horizon is raised to
+    the present: it lacks all later decisions, so no transaction from that period is presumed
+    aborted. Branches that are still prepared are quarantined and shown by `syncpoint list`, for you
+    to compare the databases and decide. Unfinished commits in the backup are completed again, which
+    is safe.
+    """
+    from syncpoint.coordinator.log.sqlite import backup as restoring
+
+    from .output import print_json, stdout_console
+
+    path, members = _locate_log_file(config, application)
+    live_members = asyncio.run(members.alive())
+    if live_members:
+        raise ConfigurationError(
+            f"the decision log {path} has live members ({', '.join(live_members)}): stop "
+            "all processes "
+            "that use it, and try again"
+        )
+    with _page_progress("checking the backup") as progress:
+        done = restoring.restore(path, file, force=force, progress=progress)
+    kept = None if done.replaced_path is None else str(done.replaced_path)
+    if json:
+        print_json({"file": str(path), "kept": kept, **_to_json(done.summary)})
+        return 0
+    stdout_console().print(
+        f"Restored {_describe_contents(done.summary)} to {path}.", soft_wrap=True
+    )
+    if kept is not None:
+        stdout_console().print(f"The previous log is kept as {kept}.", soft_wrap=True)
+    for line in (
+        "Decisions made after the backup are lost. Branches of those transactions that are still "
+        "prepared are never presumed aborted: `syncpoint recover` quarantines them, `syncpoint "
+        "list` shows them, and `syncpoint resolve ID --branch B` resolves each one after you "
+        "have compared the databases.",
+        _describe_unfinished(done.summary),
+        "Idempotency keys used after the backup are free again: a repeated request runs once more.",
+    ):
+        stdout_console().print(line, soft_wrap=True)
+    return 0
+
+
+def _locate_log_file(config: Path | None, application: str | None) -> tuple[Path, Membership]:
+    """Return the log's path and membership; raise `ConfigurationError` if it is not a file."""
+    from syncpoint.coordinator.log import open_log
+    from syncpoint.coordinator.log.etcd import EtcdLog
+    from syncpoint.coordinator.log.kv.log import KeyValueLog
+    from syncpoint.coordinator.log.postgresql import PostgreSQLLog
+    from syncpoint.coordinator.log.sqlite import SQLiteLog
+
+    from .loader import load_coordinator
+
+    url = load_coordinator(config, application).log_url
+    log, members = open_log(url)
+    if isinstance(log, SQLiteLog):
+        return log.path, members
+    if isinstance(log, PostgreSQLLog):
+        raise ConfigurationError(
+            f"the log {log.location} is copied and restored with its database, by a base backup "
+            "and not by pg_dump; after restoring one run `syncpoint log restored`; "
+            "docs/operations/backup-and-restore.md has the steps"
+        )
+    if isinstance(log, EtcdLog):
+        raise ConfigurationError(
+            f"the log {log.location} is copied and restored with all of etcd: `etcdctl --endpoints "
+            f"{log.location.endpoints[0]} snapshot save FILE`, and to restore it, while no service "
+            "runs, `etcdutl snapshot restore FILE` for each member; "
+            "docs/operations/backup-and-restore.md has the steps"
+        )
+    if isinstance(log, KeyValueLog):
+        raise ConfigurationError(
+            f"the log {log.location} is copied and restored with all of its store; after restoring "
+            "that, run `syncpoint log restored`; docs/operations/backup-and-restore.md has the "
+            "steps"
+        )
+    raise ConfigurationError(
+        f"the log {url} exists only in the memory of each process: there is nothing to back up or "
+        "restore; outside of tests, configure a file: sqlite:///syncpoint.db"
+    )
+
+
+@contextmanager
+def _page_progress(what: str) -> Iterator[PageCopyProgress]:
+    from .output import progress_bar, stderr_console
+
+    bar = progress_bar(stderr_console())
+    with bar:
+        task = bar.add_task(what, total=None)
+        yield lambda done, of: bar.update(task, completed=done, total=of)
+
+
+def _describe_contents(contents: LogFileSummary) -> str:
+    newest = datetime.fromtimestamp(contents.newest_ms / 1000, UTC).strftime(
+        "%Y-%m-%d %H:%M:%S UTC"
+    )
+    return f"the decision log {contents.log} with {contents.records} records, up to {newest},"
+
+
+def _describe_unfinished(contents: LogFileSummary) -> str:
+    if not contents.unfinished:
+        return "No commit in it is unfinished."
+    return (
+        f"Of its commits {contents.unfinished} are unfinished: `syncpoint recover`, or any "
+        "service, "
+        "completes them again, which is safe even if they had already completed."
+    )
+
+
+def _to_json(contents: LogFileSummary) -> dict[str, object]:
+    return {
+        "log": contents.log,
+        "version": contents.version,
+        "records": contents.records,
+        "unfinished": contents.unfinished,
+        "newest_ms": contents.newest_ms,
+    }
+
+
+# The `syncpoint log` command group, which administers a whole decision log.
+
+log_app = typer.Typer(
+    name="log",
+    help="Create, copy, back up and restore the decision log.",
+    rich_markup_mode="markdown",
+)
+for _command in (create, copy, backup, restore, restored):
+    log_app.command()(_command)

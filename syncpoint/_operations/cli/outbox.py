@@ -1,0 +1,196 @@
+"""The `syncpoint outbox` command group: the outbox table, its backlog and the relay.
+
+`create` and `status` open only the database, so they work while Kafka and the log are down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import typer
+
+from syncpoint.coordinator.errors import ConfigurationError, one_line
+from syncpoint.coordinator.sanitize import escape_text
+
+from .options import Application, ConfigFile, Json
+from .output import notify
+from .schema import print_table_sql
+
+if TYPE_CHECKING:
+    from syncpoint.coordinator.coordinator import Coordinator
+    from syncpoint.participants.kafka import Kafka
+    from syncpoint.participants.kafka.outbox import Outbox, TopicBacklog
+
+EXIT_DONE = 0
+EXIT_PENDING = 3
+
+outbox_app = typer.Typer(
+    name="outbox",
+    help="Create the table for Kafka's `outbox` mode, show its backlog, or publish it.",
+    rich_markup_mode="markdown",
+)
+
+NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The Kafka participant's name.")]
+
+
+@outbox_app.command()
+def create(
+    name: NameArgument,
+    config: ConfigFile = None,
+    application: Application = None,
+    only_print: Annotated[
+        bool,
+        typer.Option("--print", help="Print the SQL instead, for an administrator to run."),
+    ] = False,
+) -> int:
+    """Create the table `syncpoint_outbox` in the outbox database of NAME, unless it exists.
+
+    One table serves every Kafka participant of a database.
+    """
+    from syncpoint.participants.kafka import outbox as outbox_table
+
+    from .loader import load_coordinator
+    from .output import stdout_console
+
+    _, outbox = _find_outbox(load_coordinator(config, application), name)
+    if only_print:
+        return print_table_sql(outbox_table.DEFINITION)
+    from syncpoint.coordinator.schema.postgresql import PostgresSchema  # needs psycopg
+
+    schema = next(iter(outbox.schemas()), None)  # an adapter need not have that interface
+    created = asyncio.run((schema if isinstance(schema, PostgresSchema) else outbox).create())
+    result = "Created" if created else "Already exists:"
+    message = f"{result} table {outbox_table.TABLE} in {outbox.database.name}."
+    stdout_console().print(message, soft_wrap=True)
+    return EXIT_DONE
+
+
+@outbox_app.command()
+def status(
+    name: NameArgument,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Show the number of unpublished rows and the age of the oldest, by topic.
+
+    Changes nothing; safe to run at any time.
+    """
+    from .loader import load_coordinator
+    from .output import print_json, stdout_console
+
+    _, outbox = _find_outbox(load_coordinator(config, application), name)
+    waiting = asyncio.run(outbox.backlog())
+    rows = sum(backlog.rows for backlog in waiting)
+    oldest = max((backlog.oldest_seconds for backlog in waiting), default=None)
+    if json:
+        topics = msgspec.to_builtins(waiting)
+        print_json({"rows": rows, "oldest_seconds": oldest, "topics": topics})
+        return EXIT_DONE
+    if not waiting:
+        stdout_console().print(f"No rows are pending in the outbox of {name}.", soft_wrap=True)
+        return EXIT_DONE
+    stdout_console().print(_build_table(waiting))
+    summary = f"{_format_row_count(rows)}; the oldest has waited for {oldest:.1f} s."
+    stdout_console().print(summary, soft_wrap=True)
+    return EXIT_DONE
+
+
+@outbox_app.command()
+def relay(
+    name: NameArgument,
+    config: ConfigFile = None,
+    application: Application = None,
+    once: Annotated[
+        bool, typer.Option("--once", help="Publish the pending records, then exit.")
+    ] = False,
+) -> int:
+    """Publish the rows in the outbox of NAME, in order, until Ctrl-C or SIGTERM.
+
+    Consumers that read committed records get each row exactly once, even after a crash. Rows can be
+    repeated if the database loses a commit in a failover, or an operator overrides a decision. Any
+    number of relays can run: one publishes and the others stand by. A relay waits for unreachable
+    brokers and databases. A row that cannot be published blocks the later rows of its topic, and is
+    reported with a fix.
+
+    Exits 0 after a clean stop, or 3 with --once if unpublishable rows remain.
+    """
+    from .loader import load_coordinator
+
+    coordinator = load_coordinator(config, application)
+    events, _ = _find_outbox(coordinator, name)
+    return asyncio.run(_run_relay(coordinator, events, once=once))
+
+
+def _find_outbox(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
+    """Return the named participant and its outbox, or raise `ConfigurationError`."""
+    participant = {candidate.name: candidate for candidate in coordinator.participants}.get(name)
+    if participant is None:
+        known_names = ", ".join(candidate.name for candidate in coordinator.participants) or "none"
+        raise ConfigurationError(f"there is no participant {name!r}: there are {known_names}")
+    outbox = getattr(participant, "outbox", None)
+    if outbox is None:
+        raise ConfigurationError(
+            f"participant {name!r} has no outbox: name a Kafka participant in mode outbox"
+        )
+    events: Kafka = participant  # type: ignore[assignment]
+    return events, outbox
+
+
+async def _run_relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> int:
+    """Publish until a signal or, with `once`, until no row is pending; return the exit code."""
+    from syncpoint.participants.kafka import Relay
+
+    from .options import until_signal
+    from .output import progress_bar, stderr_console
+
+    published = 0
+    bar = progress_bar(stderr_console())
+    with bar:
+        task = bar.add_task(escape_text(f"publishing {events.name}"), total=None)
+
+        def progress(rows: int) -> None:
+            nonlocal published
+            published += rows
+            bar.update(task, completed=published)
+
+        relay = Relay(coordinator, events, progress=progress)
+        with until_signal():  # a commit in progress finishes before the block exits
+            async with coordinator:
+                notify(f"relay of {events.name} is open", logging.INFO)
+                await (relay.once() if once else relay.run())
+    return _report_relay_result(relay.held if once else {}, published)
+
+
+def _report_relay_result(blocked: Mapping[int, str], published: int) -> int:
+    from .output import stdout_console
+
+    stdout_console().print(f"Published {_format_row_count(published)}.")
+    for row, reason in sorted(blocked.items()):
+        notify(
+            f"row {row} and the later rows of its topic were not published: "
+            f"{one_line(reason)}; fix "
+            "that or delete the row, and run the relay again"
+        )
+    return EXIT_PENDING if blocked else EXIT_DONE
+
+
+def _build_table(waiting: list[TopicBacklog]) -> object:
+    from rich import box
+    from rich.table import Table
+
+    table = Table(box=box.SIMPLE, pad_edge=False)
+    for heading in ("topic", "rows", "first id", "oldest, seconds"):
+        table.add_column(heading, justify="left" if heading == "topic" else "right")
+    for backlog in waiting:
+        cells = (str(backlog.rows), str(backlog.first_id), f"{backlog.oldest_seconds:.1f}")
+        table.add_row(backlog.topic, *cells)
+    return table
+
+
+def _format_row_count(count: int) -> str:
+    return "1 row" if count == 1 else f"{count} rows"

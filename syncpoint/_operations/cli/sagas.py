@@ -1,0 +1,515 @@
+"""The `syncpoint sagas` command group: inspect sagas and intervene in them.
+
+Only the log is opened, so databases and services may be down.
+
+A saga is *parked* if it has stopped and waits for an operator. Its *pivot* is the step after which
+nothing is compensated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from syncpoint.coordinator.errors import ConfigurationError
+
+from ..server.access.tokens import Role
+from .auditing import audited, set_outcome
+from .options import Application, ConfigFile, Json, Reason
+from .output import notify
+
+if TYPE_CHECKING:
+    from syncpoint.saga.core.interventions import InterventionResult
+
+# The `syncpoint sagas` commands with which an operator intervenes in a saga.
+
+EXIT_DONE = 0
+EXIT_CONFLICT = 4
+EXIT_NOT_FOUND = 5
+
+SagaArgument = Annotated[str, typer.Argument(metavar="ID", help="The saga's id.")]
+OptionalStep = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="[STEP]",
+        help="The step's id or name; by default the only one in progress or failing.",
+        show_default=False,
+    ),
+]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="State the consequences; change nothing.")]
+
+
+@audited("retry-saga", Role.OPERATOR, target=("saga",))
+def retry(
+    saga: SagaArgument,
+    reason: Reason,
+    dry_run: DryRun = False,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Start the next attempt of a failing step or compensation now, and resume what is parked.
+
+    Use this after you have fixed the cause. A running attempt is not interrupted.
+
+    Exits 0, or 5 when there is no such saga.
+    """
+    return _intervene(
+        "retry", saga, reason, config=config, application=application, dry_run=dry_run, as_json=json
+    )
+
+
+@audited("succeed-step", Role.RESOLVER, target=("saga", "step"))
+def succeed(
+    saga: SagaArgument,
+    reason: Reason,
+    step: OptionalStep = None,
+    result: Annotated[
+        str,
+        typer.Option(
+            "--result",
+            metavar="JSON",
+            help="What the step returns, in single quotes for the shell: `'\"ch_42\"'`.",
+        ),
+    ] = "null",
+    dry_run: DryRun = False,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Mark a step as succeeded, because it did take effect or you did its work manually.
+
+    The saga continues with the result. If the step is being compensated, this marks the
+    compensation.
+
+    Exits 0, 2 when the result is not JSON, 4 when the step cannot be marked or returns another
+    type, 5 when there is no such saga.
+    """
+    return _intervene(
+        "succeed",
+        saga,
+        reason,
+        step,
+        result,
+        config=config,
+        application=application,
+        dry_run=dry_run,
+        as_json=json,
+    )
+
+
+@audited("fail-step", Role.RESOLVER, target=("saga", "step"))
+def fail(
+    saga: SagaArgument,
+    reason: Reason,
+    step: OptionalStep = None,
+    dry_run: DryRun = False,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Mark a step as failed, so that it is not tried again.
+
+    The saga function gets `StepFailed`. For a pivot this asserts that it had no effect, so check
+    that first. If the step is being compensated, this gives up the compensation.
+
+    Exits 0, 4 when the step cannot be marked, 5 when there is no such saga.
+    """
+    return _intervene(
+        "fail",
+        saga,
+        reason,
+        step,
+        config=config,
+        application=application,
+        dry_run=dry_run,
+        as_json=json,
+    )
+
+
+@audited("terminate-saga", Role.RESOLVER, target=("saga",))
+def terminate(
+    saga: SagaArgument,
+    reason: Reason,
+    dry_run: DryRun = False,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """End a saga now and release its locks. Nothing more is run or compensated.
+
+    This is the last resort, and needs no process of the saga's service. `--dry-run` lists the steps
+    whose effects remain.
+
+    Exits 0, or 5 when there is no such saga.
+    """
+    return _intervene(
+        "terminate",
+        saga,
+        reason,
+        config=config,
+        application=application,
+        dry_run=dry_run,
+        as_json=json,
+    )
+
+
+@audited("cancel-saga", Role.RESOLVER, target=("saga",))
+def cancel(
+    saga: SagaArgument,
+    reason: Reason,
+    dry_run: DryRun = False,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Cancel a running saga: all its steps are compensated.
+
+    The process that runs it is notified within seconds. The request takes effect if the pivot has
+    not started by then.
+
+    Exits 0, 4 when it can no longer be compensated, 5 when there is no such saga.
+    """
+    return _intervene(
+        "cancel",
+        saga,
+        reason,
+        config=config,
+        application=application,
+        dry_run=dry_run,
+        as_json=json,
+    )
+
+
+@audited("compensate-saga", Role.RESOLVER, target=("saga",))
+def compensate(
+    saga: SagaArgument,
+    reason: Reason,
+    dry_run: DryRun = False,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Compensate a parked saga from its journal alone, without running its function.
+
+    Use this when the function has changed and no longer matches the journal. For a running saga,
+    use `cancel`.
+
+    Exits 0, 4 when it can no longer be compensated or is not parked, 5 when there is no such saga.
+    """
+    return _intervene(
+        "compensate",
+        saga,
+        reason,
+        config=config,
+        application=application,
+        dry_run=dry_run,
+        as_json=json,
+    )
+
+
+@audited("resume-saga", Role.OPERATOR, target=("saga",))
+def resume(
+    saga: SagaArgument,
+    reason: Reason,
+    dry_run: DryRun = False,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Resume a parked saga after you have fixed the cause.
+
+    Exits 0, or 5 when there is no such saga.
+    """
+    return _intervene(
+        "resume",
+        saga,
+        reason,
+        config=config,
+        application=application,
+        dry_run=dry_run,
+        as_json=json,
+    )
+
+
+@audited("skip-saga", Role.RESOLVER, target=("saga", "step"))
+def skip(
+    saga: SagaArgument,
+    step: Annotated[str, typer.Argument(metavar="STEP", help="The step's id, or its name.")],
+    reason: Reason,
+    dry_run: DryRun = False,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Skip the compensation of STEP. You must undo the step manually.
+
+    The saga compensates its other steps and ends as failed to compensate, recording your name and
+    the reason. In a long running action, STEP is the number or URL of a participant that is gone.
+
+    Exits 0, 4 when no such step is waiting to be compensated, 5 when there is no such saga.
+    """
+    return _intervene(
+        "skip",
+        saga,
+        reason,
+        step,
+        config=config,
+        application=application,
+        dry_run=dry_run,
+        as_json=json,
+    )
+
+
+ACTION_COMMANDS = (retry, succeed, fail, terminate, cancel, compensate, resume, skip)
+
+
+def _intervene(
+    verb: str,
+    saga: str,
+    reason: str,
+    step: str | None = None,
+    result_json: str | None = None,
+    *,
+    config: ConfigFile,
+    application: Application,
+    dry_run: bool,
+    as_json: bool,
+) -> int:
+    """Record or preview an operator's action, print the result and return the exit code."""
+    from ..admin.formatting import parse_step_result
+    from ..admin.interventions import Intervention
+    from ..admin.resolve import parse_reason
+    from .commands.sagas import intervene
+    from .identity import operator_name
+    from .loader import load_with_existing_log
+
+    value = None if result_json is None else parse_step_result(result_json)
+    request = Intervention(verb, operator_name(), parse_reason(reason), step or "", value)
+    coordinator = load_with_existing_log(config, application)
+    result = asyncio.run(intervene(coordinator, saga, request, dry_run=dry_run))
+    return report_intervention(saga, result, dry_run=dry_run, as_json=as_json)
+
+
+def report_intervention(
+    saga: str, result: InterventionResult | None, *, dry_run: bool = False, as_json: bool
+) -> int:
+    """Print the result of an intervention or its dry run, and return the exit code."""
+    from .commands.sagas import report_not_found
+    from .output import print_json, stdout_console
+
+    if result is None:
+        report_not_found(saga, as_json=as_json)
+        return EXIT_NOT_FOUND
+    code = EXIT_CONFLICT if result.is_rejected else EXIT_DONE
+    has_effect = result.event is not None
+    message = f"saga {saga} {result.proposal if dry_run and has_effect else result.message}"
+    set_outcome(f"refused: saga {saga} {result.summary}" if result.is_rejected else message)
+    if as_json:
+        print_json(
+            {
+                "saga": saga,
+                "recorded": has_effect and not dry_run,
+                "told": message,
+                "dry_run": dry_run,
+                "consequences": result.consequences,
+                "exit_code": code,
+            }
+        )
+    elif result.is_rejected:
+        notify(message)
+    else:
+        console = stdout_console()
+        text = f"dry run, nothing was changed: {message}" if dry_run else message
+        console.print(f"{text[0].upper()}{text[1:]}.", soft_wrap=True)
+        for consequence in result.consequences if dry_run else ():
+            console.print(f"- {consequence}", soft_wrap=True)
+    return code
+
+
+# The `syncpoint sagas` command group: inspect sagas and intervene in them.
+
+sagas_app = typer.Typer(
+    name="sagas",
+    help="Inspect sagas, send them events, retry, cancel or terminate them, or check a deploy.",
+    rich_markup_mode="markdown",
+)
+
+
+def _text_option(name: str, metavar: str, help: str) -> Any:
+    return typer.Option(name, metavar=metavar, help=help)
+
+
+_STATES = "running, compensating, parked, failing, completed, compensated or failed-to-compensate"
+_TIME = "an age such as 2h or 7d, or a time in UTC such as 2026-03-01T14:30"
+
+
+@sagas_app.command("list")
+def list_sagas(
+    config: ConfigFile = None,
+    application: Application = None,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Include finished sagas that are still recorded.")
+    ] = False,
+    state: Annotated[
+        str | None, _text_option("--state", "STATE", f"Show only this state: {_STATES}.")
+    ] = None,
+    function: Annotated[
+        str, _text_option("--function", "NAME", "Only this function; LRA for long running actions.")
+    ] = "",
+    service: Annotated[str, _text_option("--service", "NAME", "Only this service's sagas.")] = "",
+    prefix: Annotated[str, _text_option("--prefix", "TEXT", "Only ids that begin with this.")] = "",
+    since: Annotated[str, _text_option("--since", "TIME", f"Started since: {_TIME}.")] = "",
+    until: Annotated[str, _text_option("--until", "TIME", "Started before this time.")] = "",
+    newest_first: Annotated[
+        bool | None,
+        typer.Option(
+            "--newest-first/--oldest-first",
+            help="By default a table with finished sagas is newest first, all else oldest first.",
+        ),
+    ] = None,
+    limit: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="By default 50, or all with --json.")
+    ] = None,
+    after: Annotated[str, _text_option("--after", "RUN", "Continue after this run id.")] = "",
+    json: Json = False,
+) -> int:
+    """List unfinished sagas and what they are doing, or those that match a filter.
+
+    Changes nothing; safe to run while services are running.
+
+    `--since` and `--until` also accept `yesterday`, and times with an offset. `--service` matches
+    the module of the saga function if the service has no name. A saga with an unreadable journal
+    counts as parked, but `--state parked` finds those only among the first 200 candidates; the
+    dashboard shows all.
+    """
+    from msgspec.structs import replace
+
+    from syncpoint.saga.listing.selection import parse_cursor, parse_state, select_sagas
+
+    from .commands.sagas import print_saga_list
+    from .loader import load_with_existing_log
+
+    selection = select_sagas(
+        function=function, service=service, state=parse_state(state, "--state"), prefix=prefix,
+        since=since, until=until, include_ended=everything, after=parse_cursor(after),
+    )  # fmt: skip
+    if newest_first is None:
+        newest_first = selection.include_ended and not json
+    selection = replace(selection, newest_first=newest_first)
+    return print_saga_list(
+        load_with_existing_log(config, application), selection, limit, as_json=json
+    )
+
+
+@sagas_app.command()
+def show(
+    saga: SagaArgument,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Show one saga: its steps with their times, attempts, results and exceptions, as a tree.
+
+    Also lists the commands available for it. Changes nothing; safe to run at any time.
+
+    Exits 0, or 5 when there is no such saga.
+    """
+    from .commands.sagas import show_saga
+    from .loader import load_with_existing_log
+
+    return show_saga(load_with_existing_log(config, application), saga, as_json=json)
+
+
+for _command in ACTION_COMMANDS:
+    sagas_app.command()(_command)
+
+
+@sagas_app.command()
+@audited("send-event", Role.APP, target=("saga", "event"))
+def send(
+    saga: SagaArgument,
+    event: Annotated[str, typer.Argument(metavar="EVENT", help="The event's name.")],
+    value: Annotated[
+        str | None,
+        typer.Argument(metavar="[VALUE]", help="The payload: JSON, or plain text."),
+    ] = None,
+    key: Annotated[
+        str | None,
+        typer.Option("--key", metavar="KEY", help="Only the first event with this key counts."),
+    ] = None,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Send a saga an event that it awaits now or later, such as an approval or a payment.
+
+    Exits 0, 4 when the saga no longer accepts events or expects another type of value, 5 when there
+    is no such saga.
+    """
+    from syncpoint.saga.journal import store
+
+    from .commands import sagas
+    from .identity import operator_name
+    from .loader import load_with_existing_log
+
+    payload = None if value is None else store.parse_event_value(value)
+    sent = store.create_event(event, payload, key, operator_name())
+    result = asyncio.run(sagas.send(load_with_existing_log(config, application), saga, sent))
+    return report_intervention(saga, result, as_json=json)
+
+
+@sagas_app.command()
+def export(
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The file to write.")],
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Write the journals of all unfinished sagas to FILE, for `syncpoint sagas replay`.
+
+    The file holds their arguments, results and events as stored; only its owner can read it.
+    Changes nothing in the log.
+    """
+    from .commands import sagas
+    from .loader import load_with_existing_log
+
+    return sagas.export(load_with_existing_log(config, application), file, as_json=json)
+
+
+@sagas_app.command()
+def replay(
+    journals: Annotated[
+        Path | None,
+        typer.Option(
+            "--journals", metavar="FILE", help="Read this export instead of the service's log."
+        ),
+    ] = None,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+    allow_moved: Annotated[
+        bool, typer.Option("--allow-moved", help="List moved due times, but do not fail on them.")
+    ] = False,
+) -> int:
+    """Check before a deploy that the code of --app can continue all unfinished sagas.
+
+    Lists the sagas that would be parked, would fail, that no function would take, or that get a
+    moved due time or an expired timeout. No step runs, nothing is written, and no participant is
+    contacted.
+
+    Exits 0, or 4 when it lists a saga.
+    """
+    from .commands import sagas
+    from .loader import load_coordinator
+
+    if application is None:
+        raise ConfigurationError(
+            "the replay check needs the saga functions: name their coordinator, for example with "
+            "--app shop.orders:coordinator"
+        )
+    coordinator = load_coordinator(config, application)
+    return sagas.replay(coordinator, journals, as_json=json, allow_moved=allow_moved)

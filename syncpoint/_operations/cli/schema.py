@@ -1,0 +1,191 @@
+"""`syncpoint schema`: print or apply the tables and grants that a configuration needs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+from collections.abc import Awaitable, Callable
+from types import ModuleType
+from typing import TYPE_CHECKING, Annotated, cast
+
+import typer
+
+from syncpoint.coordinator.errors import ConfigurationError
+
+from .options import Application, ConfigFile
+from .output import notify
+
+if TYPE_CHECKING:
+    from syncpoint.coordinator.coordinator import Coordinator
+    from syncpoint.coordinator.stores.postgresql.ddl import TableGroup
+    from syncpoint.participants.postgres import PostgreSQL
+
+
+def schema(
+    config: ConfigFile = None,
+    application: Application = None,
+    roles: Annotated[
+        list[str] | None,
+        typer.Option("--role", metavar="ROLE", help="Grant this role access. Repeatable."),
+    ] = None,
+    participants: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--participant", metavar="NAME", help="Select this participant's tables. Repeatable."
+        ),
+    ] = None,
+    log: Annotated[bool, typer.Option("--log", help="Select the decision log's tables.")] = False,
+    apply: Annotated[
+        bool, typer.Option("--apply", help="Run the SQL instead of printing it.")
+    ] = False,
+    admin_urls: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--admin-url",
+            metavar="URL",
+            help="With --apply, log in with this URL; by default with SYNCPOINT_ADMIN_URL, or else "
+            "as configured. Database names still come from the configuration. Give one for "
+            "PostgreSQL and one for MySQL if you use both.",
+        ),
+    ] = None,
+) -> int:
+    """Print or apply the SQL for all tables and grants that Syncpoint needs.
+
+    Covers the decision log and the tables of every participant, so that the application's role
+    needs no CREATE privilege. Printing connects to nothing. The SQL is safe to run again, also
+    while services are running. For MySQL, a role is an account: `app` or `app@host`.
+    """
+    from syncpoint.coordinator.schema import selection
+
+    from .loader import load_coordinator
+    from .output import stdout_console
+
+    if admin_urls and not apply:
+        raise ConfigurationError("--admin-url has no effect on printing: add --apply")
+    role_names = selection.check_roles(roles or ())
+    coordinator = load_coordinator(config, application)
+    schemas = selection.select_schemas(coordinator, participants or (), log=log)
+    if not apply:
+        print(selection.format_script(schemas, role_names))  # unformatted, for a client
+        for tables in selection.list_foreign_schemas(schemas):
+            command = selection.format_separate_command(tables, role_names)
+            notify(f"this script does not cover {tables.target}: run `{command}`", logging.WARNING)
+        return 0
+    admin_urls = admin_urls or list(filter(None, [os.environ.get("SYNCPOINT_ADMIN_URL")]))
+    logins = selection.assign_admin_urls(schemas, admin_urls)
+    for tables in schemas:
+        kind = tables.target.url_schemes
+        servers = {other.target.server for other in schemas if other.target.url_schemes == kind}
+        created = asyncio.run(
+            tables.apply(role_names, logins.get(kind), keep_server=len(servers) > 1)
+        )
+        result, owner = "Created" if created else "Found", selection.describe_owner(tables)
+        access = f", and granted access to {', '.join(role_names)}" if role_names else ""
+        message = f"{result} the tables of {owner} in {tables.target}{access}."
+        stdout_console().print(message, soft_wrap=True)
+    if not schemas:
+        stdout_console().print("No tables are needed.")
+    elif admin_urls and not role_names:
+        notify("nothing was granted: name the application's role with --role", logging.WARNING)
+    return 0
+
+
+# The `syncpoint barrier` command group, and helpers that create a participant's tables.
+
+EXIT_DONE = 0
+
+barrier_app = typer.Typer(
+    name="barrier",
+    help="Create the table for saga steps that name a participant as their `barrier`.",
+    rich_markup_mode="markdown",
+)
+
+
+@barrier_app.callback()
+def barrier() -> None:
+    """Keep `create` a subcommand; Typer would otherwise collapse a group of one."""
+
+
+@barrier_app.command()
+def create(
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The participant's name.")],
+    config: ConfigFile = None,
+    application: Application = None,
+    only_print: Annotated[
+        bool,
+        typer.Option("--print", help="Print the SQL instead, for an administrator to run."),
+    ] = False,
+) -> int:
+    """Create the table `syncpoint_barrier` in the database NAME, unless it exists.
+
+    One table serves every saga.
+    """
+    from .loader import load_coordinator
+
+    participant = get_postgres_participant(
+        load_coordinator(config, application), name, "has no barriers"
+    )
+    from syncpoint.participants.postgres.sql import barrier_table
+
+    async def run(database: PostgreSQL) -> bool:
+        (schema,) = database.schemas()
+        return await schema.with_tables(name, barrier_table.DEFINITION).create()
+
+    return create_table(participant, barrier_table, run, only_print=only_print)
+
+
+def create_table(
+    participant: PostgreSQL,
+    table: ModuleType,
+    operation: Callable[[PostgreSQL], Awaitable[bool]],
+    *,
+    only_print: bool,
+) -> int:
+    """Create the table that the module `table` defines, or print its SQL; return the exit code."""
+    from .output import stdout_console
+
+    if only_print:
+        return print_table_sql(table.DEFINITION)
+    created = asyncio.run(run_with_participant(participant, operation))
+    result = "Created" if created else "Already exists:"
+    stdout_console().print(f"{result} table {table.TABLE} in {participant.name}.", soft_wrap=True)
+    return EXIT_DONE
+
+
+def print_table_sql(table: TableGroup) -> int:
+    """Print the SQL for one table, with a placeholder for the role; return the exit code."""
+    print(f"{table.create};")
+    for grant in table.grants:
+        print(f"{grant.prefix} the_role_of_your_services;")
+    return EXIT_DONE
+
+
+def get_postgres_participant(coordinator: Coordinator, name: str, limitation: str) -> PostgreSQL:
+    """Return the named PostgreSQL participant. `limitation` says why another kind will not do."""
+    participant = {candidate.name: candidate for candidate in coordinator.participants}.get(name)
+    if participant is None:
+        known_names = ", ".join(candidate.name for candidate in coordinator.participants) or "none"
+        raise ConfigurationError(f"there is no participant {name!r}: there are {known_names}")
+    module = sys.modules.get("syncpoint.participants.postgres")  # its extra may be missing
+    if module is None or not isinstance(participant, module.PostgreSQL):
+        raise ConfigurationError(
+            f"participant {name!r} is a {type(participant).__name__}, which {limitation}: name a "
+            "PostgreSQL participant"
+        )
+    return cast("PostgreSQL", participant)
+
+
+async def run_with_participant(
+    participant: PostgreSQL, operation: Callable[[PostgreSQL], Awaitable[bool]]
+) -> bool:
+    """Open only this participant and run `operation`, even if the log or others are down."""
+    from syncpoint.coordinator.coordinator import Coordinator
+
+    coordinator = Coordinator("memory:", cluster="tables", participants=[participant])
+    await coordinator.open(sweep=False)
+    try:
+        return await operation(participant)
+    finally:
+        await coordinator.close()

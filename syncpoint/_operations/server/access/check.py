@@ -1,0 +1,113 @@
+"""Checks of the `[serve]` configuration: hosts, proxies, anonymous access and key files."""
+
+from __future__ import annotations
+
+import logging
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from shlex import quote
+
+from syncpoint.coordinator.config import ServerConfig
+from syncpoint.coordinator.participant import Finding, Level
+from syncpoint.coordinator.runtime.log_setup import log_event
+
+from .origins import is_loopback_host, normalize_authority
+from .state_dir import SESSION_KEY_FILE
+
+logger = logging.getLogger("syncpoint.server")
+
+
+def log_serve_warnings(config: ServerConfig) -> None:
+    """Log the findings of `check_serve_config` as warnings."""
+    for finding in check_serve_config(config):
+        arguments = (finding.subject, finding.message, finding.fix)
+        log_event(
+            logger, logging.WARNING, "set-up", "%s: %s: %s", *arguments, setting=finding.subject
+        )
+
+
+def check_serve_config(config: ServerConfig) -> Iterator[Finding]:
+    """Yield findings for ineffective or unsafe settings. None of them prevents startup."""
+    for entry in config.hosts:
+        if not normalize_authority(entry):
+            yield Finding(
+                "hosts",
+                Level.NOTE,
+                f"no request can match {entry!r}, so this entry allows nothing",
+                "write each name in full, as it appears in the browser, such as 'sync.example'",
+            )
+    if config.behind_tls_proxy and not config.hosts:
+        yield Finding(
+            "hosts",
+            Level.NOTE,
+            "with `behind_tls_proxy`, the daemon does not know under which name it is served",
+            'name it in the table [serve], for instance `hosts = ["sync.example"]`',
+        )
+    is_proxied = config.behind_tls_proxy or (config.hosts and is_loopback_host(config.host))
+    if is_proxied and not config.proxies:
+        yield Finding(
+            "proxies",
+            Level.NOTE,
+            "all clients behind the proxy count as one client, and share one rate limit",
+            'name the proxy in the table [serve], for instance `proxies = ["127.0.0.1"]`',
+        )
+    if config.open_metrics and (
+        config.hosts or config.proxies or not is_loopback_host(config.host)
+    ):
+        yield Finding(
+            "open_metrics",
+            Level.NOTE,
+            "everybody that reaches the daemon or its proxy can read /metrics",
+            "give Prometheus a token with the reader role, and remove `open_metrics`",
+        )
+    if config.open_lra and (config.hosts or config.proxies or not is_loopback_host(config.host)):
+        yield Finding(
+            "open_lra",
+            Level.NOTE,
+            "everybody that reaches the daemon or its proxy can begin and end long running actions",
+            "let only your services reach /lra-coordinator, or give them tokens and remove "
+            "`open_lra`",
+        )
+    if config.open_lra and config.lra_loopback:
+        yield Finding(
+            "lra_loopback",
+            Level.NOTE,
+            "with `open_lra`, clients without a token can make the daemon send requests to any "
+            "loopback port of this machine",
+            "set `lra_loopback = false`, and list local participants in `lra_callbacks`",
+        )
+    yield from _check_key_files(config)
+
+
+def _check_key_files(config: ServerConfig) -> Iterator[Finding]:
+    if config.key and is_accessible_to_others(Path(config.key)):
+        yield Finding(
+            "key",
+            Level.NOTE,
+            f"other users may read {config.key}, and could impersonate the daemon",
+            f"`chmod 600 {quote(config.key)}`, or set the mode 0400 where a container mounts it",
+        )
+    if is_accessible_to_others(session_key := Path(config.folder) / SESSION_KEY_FILE):
+        yield Finding(
+            "folder",
+            Level.NOTE,
+            f"other users may read {session_key}, and could log in as anybody",
+            f"`rm {quote(str(session_key))}`, then restart every daemon that uses this directory: "
+            "a new key is generated, and users log in again",
+        )
+
+
+def is_accessible_to_others(file: Path) -> bool:
+    """Return whether a file's permissions let other users access it.
+
+    Group access counts only if this user owns the file, since a file owned by root, for example, is
+    normally granted to a service through its group. ACL entries also show in the group bits.
+    """
+    try:
+        file_stat = file.stat()
+    except OSError:
+        return False
+    others = stat.S_IRWXO | (stat.S_IRWXG if file_stat.st_uid == os.geteuid() else 0)
+    return bool(file_stat.st_mode & others)

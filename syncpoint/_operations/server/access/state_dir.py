@@ -1,0 +1,74 @@
+"""The daemon's state directory: tokens, sessions and the audit log.
+
+Write access to it gives full control, as does write access to the decision log. Daemons on one
+machine that use the same log share it.
+"""
+
+from __future__ import annotations
+
+import secrets
+import stat
+from pathlib import Path
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.runtime.posix import exclusive_file_lock, replace_file, require_posix
+
+from ..audit import AuditLog
+from .tokens import AccessToken, Principal, Role, TokenStore
+
+KEY_BYTES = 32
+SESSION_KEY_FILE = "session.key"
+
+
+class StateDirectory:
+    """The daemon's state directory, created on the first write."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.tokens = TokenStore(path / "tokens.json")
+        self.audit = AuditLog(path / "audit.jsonl")
+        self.logouts = path / "ended"
+        self.known_tokens = path / "shared-tokens.json"
+
+    def create(self) -> None:
+        """Create the directory with mode 0700; raise `ConfigurationError` if others can write to
+        it.
+        """
+        require_posix("the directory for tokens and the audit log")
+        try:
+            self.path.mkdir(mode=0o700, exist_ok=True)
+            dir_stat = self.path.stat()
+        except OSError as error:
+            raise ConfigurationError(
+                f"the directory {self.path} for tokens and the audit log cannot be created: "
+                f"{error.strerror}: set another as `folder` of the table [serve]"
+            ) from error
+        if dir_stat.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+            raise ConfigurationError(
+                f"other users may write in {self.path}, and could give themselves access: `chmod "
+                f"go-w {self.path}`"
+            )
+
+    def create_token(
+        self, by: Principal, name: str, role: Role, days: float
+    ) -> tuple[AccessToken, str]:
+        """Create a token, recording the action in the audit log first."""
+        self.create()
+        with self.audit.action_sync(by, "create token", f"{name}, {role}, for {days:g} days"):
+            return self.tokens.create(name, role, days)
+
+    def revoke_token(self, by: Principal, name_or_id: str) -> list[AccessToken]:
+        """Revoke tokens by name or id, recording the action in the audit log first."""
+        self.create()
+        with self.audit.action_sync(by, "revoke token", name_or_id):
+            return self.tokens.revoke(name_or_id)
+
+    def session_key(self) -> bytes:
+        """Return the key that signs sessions, generating and storing it on first use."""
+        path = self.path / SESSION_KEY_FILE
+        with exclusive_file_lock(self.path / "lock"):
+            if (
+                not path.exists() or path.stat().st_size == 0
+            ):  # an empty key would allow forged cookies
+                replace_file(path, secrets.token_bytes(KEY_BYTES))
+            return path.read_bytes()

@@ -1,0 +1,227 @@
+"""API tokens, of which only a hash is stored.
+
+A token has the form `syncpoint_ID_SECRET`. The id is not secret and identifies the entry. The
+secret has 256 random bits, so a plain hash is sufficient. The file is re-read whenever it changes,
+so every daemon that uses it rejects a revoked token from the next request on.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+import re
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from enum import StrEnum
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.passwords import TOKEN_PATTERN
+from syncpoint.coordinator.runtime.posix import exclusive_file_lock, replace_file
+
+# Authenticated identities and their roles.
+
+
+class Role(StrEnum):
+    """Access level. Each role includes all roles listed before it.
+
+    Roles are totally ordered, so there are no combinations to reason about.
+    """
+
+    READER = "reader"
+    """Can view status, but no application data."""
+    APP = "app"
+    """Role for services."""
+    OPERATOR = "operator"
+    """Can also view application data and run actions that are always safe: retry, resume."""
+    RESOLVER = "resolver"
+    """Can also make irreversible decisions: resolve, forget, skip, compensate."""
+    ADMIN = "admin"
+    """Can also manage other users' access."""
+
+    def includes(self, other: Role) -> bool:
+        """Return whether this role grants everything that `other` does."""
+        order = tuple(Role)
+        return order.index(self) >= order.index(other)
+
+
+AuthMethod = Literal["token", "session", "terminal"]
+
+
+class Principal(msgspec.Struct, frozen=True):
+    """An authenticated user or service.
+
+    `way` is the authentication method: a bearer `token`, a browser `session`, or the local
+    `terminal`. `source` is the interface and the machine, such as "API from 10.0.0.7".
+    """
+
+    name: str
+    role: Role
+    way: AuthMethod
+    source: str = ""
+
+    def may(self, role: Role) -> bool:
+        """Return whether the principal has `role` or a higher one."""
+        return self.role.includes(role)
+
+
+# API tokens, of which only a hash is stored.
+
+NAME_PATTERN = re.compile(r"[\w.@+-]{1,64}")
+DAY_MS = 86_400_000
+
+
+class AccessToken(msgspec.Struct, frozen=True):
+    """The stored form of a token. Times are wall-clock milliseconds on this machine."""
+
+    id: str
+    name: str
+    role: Role
+    digest: str
+    created_ms: int
+    expires_ms: int
+
+    @property
+    def expired(self) -> bool:
+        return now_ms() >= self.expires_ms
+
+
+class TokenStore:
+    """The tokens in one file, which need not exist."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._file_version: tuple[int, ...] = ()
+        self._by_id: dict[str, AccessToken] = {}
+
+    def create(self, name: str, role: Role, days: float) -> tuple[AccessToken, str]:
+        """Create a token and return it with its text, which cannot be recovered later.
+
+        The file's directory must exist.
+
+        Raises:
+            ConfigurationError: The name is invalid.
+        """
+        if NAME_PATTERN.fullmatch(name) is None:
+            raise ConfigurationError(
+                f"a token's name is {name!r}: give 1 to 64 letters, digits and any of . _ @ + -"
+            )
+        secret, now = secrets.token_hex(32), now_ms()
+        expires = now + int(days * DAY_MS)
+        token = AccessToken(secrets.token_hex(6), name, role, hash_secret(secret), now, expires)
+        with exclusive_file_lock(self._lock_path):
+            self.replace_all([*self.all(), token])
+        return token, f"syncpoint_{token.id}_{secret}"
+
+    def revoke(self, name_or_id: str) -> list[AccessToken]:
+        """Revoke the token with this id, or all tokens with this name, and return them."""
+        with exclusive_file_lock(self._lock_path):
+            tokens = self.all()
+            dropped = [token for token in tokens if name_or_id in (token.id, token.name)]
+            if dropped:
+                self.replace_all([token for token in tokens if token not in dropped])
+        return dropped
+
+    def all(self) -> list[AccessToken]:
+        """Return all unrevoked tokens, including expired ones, oldest first.
+
+        Raises:
+            ConfigurationError: The file cannot be read.
+        """
+        try:
+            stat = self.path.stat()
+            file_version = (stat.st_ino, stat.st_mtime_ns, stat.st_size)
+            if file_version != self._file_version:
+                tokens = msgspec.json.decode(self.path.read_bytes(), type=list[AccessToken])
+                self._file_version, self._by_id = (
+                    file_version,
+                    {token.id: token for token in tokens},
+                )
+        except FileNotFoundError:
+            self._file_version, self._by_id = (), {}
+        except PermissionError as error:
+            raise ConfigurationError(
+                f"this user may not read the tokens in {self.path}: do this as the daemon's user"
+            ) from error
+        except (OSError, msgspec.DecodeError) as error:
+            raise ConfigurationError(
+                f"the tokens in {self.path} cannot be read ({error}), so every login is refused: "
+                "restore the file, or delete it and create new ones"
+            ) from error
+        return list(self._by_id.values())
+
+    def get(self, id: str) -> AccessToken | None:
+        """Return the token with this id, or None if it is unknown, expired or revoked."""
+        self.all()
+        token = self._by_id.get(id)
+        return None if token is None or token.expired else token
+
+    def find(self, text: str) -> AccessToken | None:
+        """Verify a token's text and return its entry, or None if it is not valid."""
+        self.all()
+        return find_token(text, self._by_id)
+
+    @property
+    def _lock_path(self) -> Path:
+        return self.path.with_name("lock")
+
+    def replace_all(self, tokens: Sequence[AccessToken]) -> None:
+        """Replace the file's content. The caller must hold the directory's lock."""
+        replace_file(self.path, msgspec.json.format(msgspec.json.encode(tokens)) + b"\n")
+
+
+def find_token(text: str, tokens: Mapping[str, AccessToken]) -> AccessToken | None:
+    """Verify a token's text against tokens by id; return its entry, or None if it is not valid."""
+    parts = TOKEN_PATTERN.fullmatch(text)
+    if parts is None:
+        return None
+    token = tokens.get(parts[1])
+    # Compare even for an unknown id, so that timing reveals nothing.
+    expected = hash_secret("") if token is None else token.digest
+    matches = hmac.compare_digest(hash_secret(parts[2]).encode(), expected.encode())
+    return token if matches and token is not None and not token.expired else None
+
+
+def hash_secret(secret: str) -> str:
+    """Return the SHA-256 digest that is stored in place of a secret."""
+    return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def now_ms() -> int:
+    """Return wall-clock time in milliseconds, since expiry dates are calendar times."""
+    return int(time.time() * 1000)
+
+
+# The files that mark logged-out sessions. Commands use them too, so this needs no extra.
+
+MAX_SESSION_SECONDS = 12 * 3600
+"""Maximum lifetime of a session."""
+
+
+def read_logouts(revoked_dir: Path) -> dict[str, int]:
+    """Return the ids of logged-out sessions, each with the time by which it has expired."""
+    if not revoked_dir.is_dir():
+        return {}
+    return {
+        marker.name: int((marker.stat().st_mtime + MAX_SESSION_SECONDS) * 1000)
+        for marker in revoked_dir.iterdir()
+        if re.fullmatch("[0-9a-f]{32}", marker.name)
+    }
+
+
+def store_logouts(revoked_dir: Path, logouts: Mapping[str, int]) -> None:
+    """Add the logouts of other daemons and delete expired ones, under the directory's lock."""
+    stored = read_logouts(revoked_dir)
+    for id, expires_ms in stored.items():
+        if expires_ms < time.time() * 1000:
+            (revoked_dir / id).unlink()
+    for id in logouts.keys() - stored.keys():
+        revoked_dir.mkdir(mode=0o700, exist_ok=True)
+        (revoked_dir / id).touch(mode=0o600)
+        ended_at = logouts[id] / 1000 - MAX_SESSION_SECONDS
+        os.utime(revoked_dir / id, (ended_at, ended_at))

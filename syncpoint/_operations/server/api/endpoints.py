@@ -1,0 +1,555 @@
+"""The table of query and action endpoints, shared by the API and the dashboard.
+
+Each entry produces an API route under `/api/v1`, a dashboard page and an operation in the OpenAPI
+document, which keeps the three consistent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from syncpoint.coordinator.coordinator import Coordinator
+
+from ...admin.find import SearchResult
+from ..access.tokens import Role
+from ..audit import AuditLog, AuditPage
+from ..health import HealthMonitor
+from ..monitor.poller import ClusterPoller
+from ..shared_audit import DaemonAuditLog
+from . import schemas
+from .bulk import BulkTarget
+from .members import list_members, send_drain_order, show_member
+from .overview import CheckCache, build_overview, list_attention_items
+from .sagas import (
+    BulkSagaRequest,
+    SagaActionRequest,
+    SagaQuery,
+    SendEventRequest,
+    SkipRequest,
+    StepActionRequest,
+    SucceedRequest,
+    get_saga_reader,
+    intervene,
+    list_sagas,
+    plan_bulk_intervention,
+    send_event,
+    show_saga,
+)
+from .transactions import (
+    ActionRequest,
+    BulkTransactionRequest,
+    ResolveRequest,
+    SearchQuery,
+    TransactionActions,
+    TransactionQuery,
+    free_lock,
+    list_finished,
+    list_locks,
+    list_transactions,
+    search,
+    show_lock,
+    show_transaction,
+)
+
+MAX_AUDIT_PAGE_SIZE = 500
+
+
+class APIContext:
+    """The per-daemon objects that endpoint handlers need."""
+
+    def __init__(self, coordinator: Coordinator, health: HealthMonitor, audit: AuditLog) -> None:
+        self.coordinator = coordinator
+        self.health = health
+        self.audit = DaemonAuditLog(audit.path, lambda: coordinator.engine().log)
+        self.poller = ClusterPoller(coordinator)
+        self.checks = CheckCache(coordinator, self.poller)
+        self.actions = TransactionActions(coordinator, self.poller)
+
+
+class EmptyQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A query without parameters."""
+
+
+class SagaPageQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """`row` is the first row of a long timeline on the dashboard. The API always returns all."""
+
+    row: int | None = None
+
+
+class AuditQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Query for up to `limit` audit entries; `older` is the cursor from the previous page."""
+
+    older: int | None = None
+    limit: int = 50
+
+
+class QueryEndpoint(msgspec.Struct, frozen=True):
+    """A read-only endpoint.
+
+    `name` is its template name and operation id, and `tells` its summary. The handler receives the
+    `target` path parameter.
+    """
+
+    path: str
+    name: str
+    tells: str
+    request_type: type[msgspec.Struct]
+    response_type: type[msgspec.Struct]
+    handler: Callable[[APIContext, str, Any], Awaitable[Any]]
+    role: Role = Role.READER
+
+
+class ActionEndpoint(msgspec.Struct, frozen=True):
+    """An endpoint that changes state. It requires `role` and is audited before it takes effect.
+
+    If the response type is `BulkResult`, the handler only returns the targets and does not act on
+    them.
+    """
+
+    path: str
+    name: str
+    tells: str
+    request_type: type[msgspec.Struct]
+    response_type: type[msgspec.Struct]
+    handler: Callable[[APIContext, str, Any, str], Awaitable[Any]]
+    role: Role
+
+
+async def _overview(context: APIContext, target: str, request: EmptyQuery) -> schemas.Overview:
+    return build_overview(context.coordinator, context.poller, context.health.unready_reason)
+
+
+async def _transactions(
+    context: APIContext, target: str, request: TransactionQuery
+) -> schemas.TransactionPage:
+    if request.state is not None and request.state.selects_finished:
+        return await list_finished(context.coordinator, context.poller.latest, request)
+    return list_transactions(context.poller.latest, request)
+
+
+async def _transaction(
+    context: APIContext, target: str, request: EmptyQuery
+) -> schemas.TransactionResponse:
+    return await show_transaction(context.coordinator, context.poller, target)
+
+
+async def _participants(
+    context: APIContext, target: str, request: EmptyQuery
+) -> schemas.CheckReportResponse:
+    return await context.checks.get_report()
+
+
+async def _locks(context: APIContext, target: str, request: EmptyQuery) -> schemas.LockList:
+    return await list_locks(context.coordinator)
+
+
+async def _lock(context: APIContext, target: str, request: EmptyQuery) -> schemas.LockResponse:
+    return await show_lock(context.coordinator, target)
+
+
+async def _members(context: APIContext, target: str, request: EmptyQuery) -> schemas.MemberList:
+    return schemas.MemberList(list_members(context.coordinator, context.poller.latest))
+
+
+async def _member(context: APIContext, target: str, request: EmptyQuery) -> schemas.MemberResponse:
+    return await show_member(context.coordinator, context.poller.latest, target)
+
+
+async def _attention_items(
+    context: APIContext, target: str, request: EmptyQuery
+) -> schemas.AttentionList:
+    return list_attention_items(context.poller.latest)
+
+
+async def _sagas(context: APIContext, target: str, request: SagaQuery) -> schemas.SagaListResponse:
+    return await list_sagas(context.coordinator, request)
+
+
+async def _saga_detail(
+    context: APIContext, target: str, request: SagaPageQuery
+) -> schemas.SagaResponse:
+    return await show_saga(context.coordinator, target)
+
+
+async def _search(context: APIContext, target: str, request: SearchQuery) -> SearchResult:
+    return await search(context.coordinator, context.poller.latest, request)
+
+
+async def _audit(context: APIContext, target: str, request: AuditQuery) -> AuditPage:
+    limit = min(max(request.limit, 1), MAX_AUDIT_PAGE_SIZE)
+    return await context.audit.page(request.older, limit)
+
+
+QUERY_ENDPOINTS = (
+    QueryEndpoint(
+        "/overview", "overview", "The state of the cluster", EmptyQuery, schemas.Overview, _overview
+    ),
+    QueryEndpoint(
+        "/transactions",
+        "transactions",
+        "Transactions, including recently finished ones",
+        TransactionQuery,
+        schemas.TransactionPage,
+        _transactions,
+    ),
+    QueryEndpoint(
+        "/transactions/{target}",
+        "transaction",
+        "One transaction, with its branches",
+        EmptyQuery,
+        schemas.TransactionResponse,
+        _transaction,
+    ),
+    QueryEndpoint(
+        "/needs",
+        "needs",
+        "Items that need attention",
+        EmptyQuery,
+        schemas.AttentionList,
+        _attention_items,
+    ),
+    QueryEndpoint(
+        "/sagas",
+        "sagas",
+        "Running, compensating and parked sagas",
+        SagaQuery,
+        schemas.SagaListResponse,
+        _sagas,
+    ),
+    QueryEndpoint(
+        "/sagas/{target:path}",
+        "saga",
+        "One saga, with all of its steps",
+        SagaPageQuery,
+        schemas.SagaResponse,
+        _saga_detail,
+    ),
+    QueryEndpoint(
+        "/participants",
+        "participants",
+        ("Findings about the settings of participants and log"),
+        EmptyQuery,
+        schemas.CheckReportResponse,
+        _participants,
+    ),
+    QueryEndpoint(
+        "/members", "members", "Live coordinators", EmptyQuery, schemas.MemberList, _members
+    ),
+    QueryEndpoint(
+        "/members/{target}",
+        "member",
+        "One coordinator, and its transactions",
+        EmptyQuery,
+        schemas.MemberResponse,
+        _member,
+    ),
+    QueryEndpoint("/locks", "locks", "Locks that are held", EmptyQuery, schemas.LockList, _locks),
+    QueryEndpoint(
+        "/locks/{target:path}",
+        "lock",
+        "One lock and its waiters",
+        EmptyQuery,
+        schemas.LockResponse,
+        _lock,
+    ),
+    QueryEndpoint(
+        "/search",
+        "search",
+        "Transactions, sagas, actions, locks and members by any id or key",
+        SearchQuery,
+        SearchResult,
+        _search,
+    ),
+    QueryEndpoint(
+        "/audit",
+        "audit",
+        "Every action, with its author, time and reason",
+        AuditQuery,
+        AuditPage,
+        _audit,
+    ),
+)
+
+
+def _bulk_handler(
+    action: str,
+) -> Callable[[APIContext, str, BulkTransactionRequest, str], Awaitable[list[BulkTarget]]]:
+    async def act(
+        context: APIContext, target: str, request: BulkTransactionRequest, by: str
+    ) -> list[BulkTarget]:
+        return context.actions.plan_bulk(action, request, by)
+
+    return act
+
+
+async def _retry(
+    context: APIContext, target: str, request: ActionRequest, by: str
+) -> schemas.ActionResult:
+    return await context.actions.retry(target, request)
+
+
+async def _resolve(
+    context: APIContext, target: str, request: ResolveRequest, by: str
+) -> schemas.ActionResult:
+    return await context.actions.resolve(target, request, by)
+
+
+async def _forget(
+    context: APIContext, target: str, request: ActionRequest, by: str
+) -> schemas.ActionResult:
+    return await context.actions.forget(target, request, by)
+
+
+def _saga_handler(
+    verb: str,
+) -> Callable[[APIContext, str, ActionRequest, str], Awaitable[schemas.ActionResult]]:
+    async def act(
+        context: APIContext, target: str, request: ActionRequest, by: str
+    ) -> schemas.ActionResult:
+        journal = (await get_saga_reader(context.coordinator)).journal
+        done = await intervene(journal, target, verb, request, by)
+        context.poller.wake()
+        return done
+
+    return act
+
+
+async def _send(
+    context: APIContext, target: str, request: SendEventRequest, by: str
+) -> schemas.ActionResult:
+    return await send_event(context.coordinator, target, request, by)
+
+
+def _bulk_saga_handler(
+    verb: str,
+) -> Callable[[APIContext, str, BulkSagaRequest, str], Awaitable[list[BulkTarget]]]:
+    async def act(
+        context: APIContext, target: str, request: BulkSagaRequest, by: str
+    ) -> list[BulkTarget]:
+        return await plan_bulk_intervention(context.coordinator, verb, request, by)
+
+    return act
+
+
+async def _free_lock(
+    context: APIContext, target: str, request: ActionRequest, by: str
+) -> schemas.ActionResult:
+    return await free_lock(context.coordinator, target, request)
+
+
+def _drain_handler(
+    *, drains: bool
+) -> Callable[[APIContext, str, ActionRequest, str], Awaitable[schemas.ActionResult]]:
+    async def act(
+        context: APIContext, target: str, request: ActionRequest, by: str
+    ) -> schemas.ActionResult:
+        done = await send_drain_order(context.coordinator, target, request, by, drains=drains)
+        context.poller.wake()
+        return done
+
+    return act
+
+
+ACTION_ENDPOINTS = (
+    ActionEndpoint(
+        "/transactions/retry",
+        "retry-many",
+        "Retry all matching transactions",
+        BulkTransactionRequest,
+        schemas.BulkResult,
+        _bulk_handler("retry"),
+        Role.OPERATOR,
+    ),
+    ActionEndpoint(
+        "/transactions/abort",
+        "abort-many",
+        "Propose abort for all matching transactions",
+        BulkTransactionRequest,
+        schemas.BulkResult,
+        _bulk_handler("abort"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/transactions/forget",
+        "forget-many",
+        "Acknowledge all matching transactions",
+        BulkTransactionRequest,
+        schemas.BulkResult,
+        _bulk_handler("forget"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/transactions/{target}/retry",
+        "retry",
+        "Retry a transaction",
+        ActionRequest,
+        schemas.ActionResult,
+        _retry,
+        Role.OPERATOR,
+    ),
+    ActionEndpoint(
+        "/transactions/{target}/resolve",
+        "resolve",
+        "Abort, or resolve a quarantined branch",
+        ResolveRequest,
+        schemas.ActionResult,
+        _resolve,
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/transactions/{target}/forget",
+        "forget",
+        "Acknowledge a heuristic outcome",
+        ActionRequest,
+        schemas.ActionResult,
+        _forget,
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/sagas/retry",
+        "retry-sagas",
+        "Retry all matching sagas that have failed",
+        BulkSagaRequest,
+        schemas.BulkResult,
+        _bulk_saga_handler("retry"),
+        Role.OPERATOR,
+    ),
+    ActionEndpoint(
+        "/sagas/resume",
+        "resume-sagas",
+        "Resume all matching sagas",
+        BulkSagaRequest,
+        schemas.BulkResult,
+        _bulk_saga_handler("resume"),
+        Role.OPERATOR,
+    ),
+    ActionEndpoint(
+        "/sagas/cancel",
+        "cancel-sagas",
+        "Cancel all matching sagas",
+        BulkSagaRequest,
+        schemas.BulkResult,
+        _bulk_saga_handler("cancel"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/sagas/compensate",
+        "compensate-sagas",
+        "Compensate all matching sagas",
+        BulkSagaRequest,
+        schemas.BulkResult,
+        _bulk_saga_handler("compensate"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/sagas/{target:path}/retry",
+        "retry-saga",
+        "Retry a saga now",
+        SagaActionRequest,
+        schemas.ActionResult,
+        _saga_handler("retry"),
+        Role.OPERATOR,
+    ),
+    ActionEndpoint(
+        "/sagas/{target:path}/succeed",
+        "succeed-step",
+        "Mark a step or its compensation as succeeded",
+        SucceedRequest,
+        schemas.ActionResult,
+        _saga_handler("succeed"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/sagas/{target:path}/fail",
+        "fail-step",
+        "Mark a step or its compensation as failed",
+        StepActionRequest,
+        schemas.ActionResult,
+        _saga_handler("fail"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/sagas/{target:path}/terminate",
+        "terminate-saga",
+        "Terminate a saga",
+        SagaActionRequest,
+        schemas.ActionResult,
+        _saga_handler("terminate"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/sagas/{target:path}/resume",
+        "resume-saga",
+        "Resume a parked saga",
+        ActionRequest,
+        schemas.ActionResult,
+        _saga_handler("resume"),
+        Role.OPERATOR,
+    ),
+    ActionEndpoint(
+        "/sagas/{target:path}/cancel",
+        "cancel-saga",
+        "Cancel a saga",
+        ActionRequest,
+        schemas.ActionResult,
+        _saga_handler("cancel"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/sagas/{target:path}/compensate",
+        "compensate-saga",
+        "Compensate a parked saga",
+        ActionRequest,
+        schemas.ActionResult,
+        _saga_handler("compensate"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/sagas/{target:path}/skip",
+        "skip-saga",
+        "Skip one compensation",
+        SkipRequest,
+        schemas.ActionResult,
+        _saga_handler("skip"),
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/sagas/{target:path}/send",
+        "send-event",
+        "Send an event to a saga",
+        SendEventRequest,
+        schemas.ActionResult,
+        _send,
+        Role.APP,
+    ),
+    ActionEndpoint(
+        "/locks/{target:path}/free",
+        "free-lock",
+        "Forcibly release a lock",
+        ActionRequest,
+        schemas.ActionResult,
+        _free_lock,
+        Role.RESOLVER,
+    ),
+    ActionEndpoint(
+        "/members/{target}/drain",
+        "drain-member",
+        "Drain a member",
+        ActionRequest,
+        schemas.ActionResult,
+        _drain_handler(drains=True),
+        Role.OPERATOR,
+    ),
+    ActionEndpoint(
+        "/members/{target}/resume",
+        "resume-member",
+        "Resume a drained member",
+        ActionRequest,
+        schemas.ActionResult,
+        _drain_handler(drains=False),
+        Role.OPERATOR,
+    ),
+)

@@ -1,0 +1,170 @@
+"""Queries about cluster members, and the operator action that drains one.
+
+A drained service starts no transactions or sagas, but still recovers, and still serves calls that
+belong to other services' transactions. The order applies to one process, not to its successor. It
+is dropped if the member is presumed dead before confirming it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
+from syncpoint.coordinator.model import MemberId
+
+from ..errors import HTTPProblem, version_conflict
+from ..monitor.poller import PollResult
+from .schemas import ActionResult, AvailableAction, MemberResponse, MemberSummary, MemberWorkState
+from .transactions import ActionRequest, summarize_transaction, validate_reason
+
+MAX_LISTED_TRANSACTIONS = 20
+
+
+def list_members(coordinator: Coordinator, poll: PollResult) -> list[MemberSummary]:
+    """Return all live members, this daemon first."""
+    if poll.snapshot is None:
+        return []
+    own_id = "" if coordinator.is_closed else coordinator.engine().member
+    summaries = [_summarize_member(*item, own_id, poll) for item in poll.snapshot.members.items()]
+    return sorted(
+        summaries,
+        key=lambda item: (not item.is_this, item.service, item.host, item.process, item.member),
+    )
+
+
+async def show_member(coordinator: Coordinator, poll: PollResult, text: str) -> MemberResponse:
+    """Return a member's current state, with its in-flight transactions from the latest poll."""
+    engine = coordinator.engine()
+    member = MemberId(text)
+    heartbeat = (await engine.read_members()).get(member)
+    if heartbeat is None:
+        next_step = (
+            "check the list of members: a member that has exited is removed, and others recover "
+            "its transactions"
+        )
+        raise HTTPProblem(404, f"member {member} is not alive", next_step)
+    summary = _summarize_member(member, heartbeat, engine.member, poll)
+    owned = (view for view in poll.views if view.owner == member)
+    return MemberResponse(
+        **{name: getattr(summary, name) for name in MemberSummary.__struct_fields__},
+        transactions=[
+            summarize_transaction(view) for view in islice(owned, MAX_LISTED_TRANSACTIONS)
+        ],
+        options=_available_actions(summary),
+    )
+
+
+def _summarize_member(
+    member: MemberId, heartbeat: Heartbeat, own_id: str, poll: PollResult
+) -> MemberSummary:
+    sagas = poll.sagas[member]
+    return MemberSummary(
+        member=member,
+        version=str(heartbeat.obeys.number),
+        service=heartbeat.service,
+        host=heartbeat.host,
+        process=heartbeat.process,
+        work=_work_state(heartbeat, sagas),
+        working=heartbeat.working,
+        sagas=sagas,
+        order=heartbeat.obeys if heartbeat.obeys.number else None,
+        is_this=member == own_id,
+        sweeps=heartbeat.sweeps,
+        in_flight=len(heartbeat.in_flight),
+        committed=heartbeat.tally.committed,
+        aborted=heartbeat.tally.aborted,
+        recovered=heartbeat.tally.recovered,
+        clock_seconds=(heartbeat.clock_ms - now_ms()) / 1000,
+    )
+
+
+def _work_state(heartbeat: Heartbeat, sagas: int) -> MemberWorkState:
+    if heartbeat.is_daemon:
+        return MemberWorkState.DAEMON
+    if not heartbeat.obeys.drains:
+        return MemberWorkState.SERVING
+    return MemberWorkState.DRAINING if heartbeat.working or sagas else MemberWorkState.DRAINED
+
+
+def _available_actions(member: MemberSummary) -> list[AvailableAction]:
+    if member.work is MemberWorkState.DAEMON:
+        return []
+    if member.work is MemberWorkState.SERVING:
+        explains = (
+            "rejects new transactions and finishes running ones, so that you can stop its process"
+        )
+        return [AvailableAction("drain", "Drain", explains)]
+    return [AvailableAction("resume", "Resume", "it begins transactions again")]
+
+
+CONFIRM_TIMEOUT = 10.0
+"""How long to wait for a member to confirm an order; most do within two seconds."""
+POLL_INTERVAL = 0.1
+
+
+async def send_drain_order(
+    coordinator: Coordinator, text: str, request: ActionRequest, by: str, *, drains: bool
+) -> ActionResult:
+    """Publish a drain or resume order in this daemon's heartbeat and wait for confirmation."""
+    reason, member = validate_reason(request.reason), MemberId(text)
+    engine = coordinator.engine()
+    alive = await engine.read_members()
+    heartbeat = alive.get(member)
+    if heartbeat is None:
+        raise HTTPProblem(404, f"member {member} is not alive", "check the list of members")
+    if str(heartbeat.obeys.number) != request.version:
+        raise version_conflict(f"member {member}", str(heartbeat.obeys.number))
+    _check_order_has_effect(member, heartbeat, drains)
+    if request.dry_run:
+        others = [other for name, other in alive.items() if name != member]
+        return ActionResult(dry_run=True, said=_describe_dry_run(member, heartbeat, others, drains))
+    order = DrainOrder(heartbeat.obeys.number + 1, drains, by, reason, now_ms())
+    engine.drain_state.issued_orders[member] = order
+    try:
+        async with asyncio.timeout(CONFIRM_TIMEOUT):
+            while heartbeat.obeys.number < order.number:
+                await asyncio.sleep(POLL_INTERVAL)
+                heartbeat = (await engine.read_members()).get(member)
+                if heartbeat is None:
+                    raise HTTPProblem(
+                        409,
+                        f"member {member} has exited or is unresponsive, and has not confirmed "
+                        "the order",
+                        "check the list of members, and repeat the order if it returns",
+                    )
+    except TimeoutError:
+        pending = f"member {member} has not confirmed yet: the order stays active while both run"
+        return ActionResult(dry_run=False, said="", left=pending)
+    if heartbeat.obeys != order:
+        raise version_conflict(f"member {member}", str(heartbeat.obeys.number))
+    message = f"is draining, with {heartbeat.working} transactions left to finish"
+    return ActionResult(
+        dry_run=False, said=f"member {member} {message if drains else 'begins transactions again'}"
+    )
+
+
+def _check_order_has_effect(member: MemberId, heartbeat: Heartbeat, drains: bool) -> None:
+    if heartbeat.is_daemon:
+        raise HTTPProblem(
+            409,
+            f"member {member} is a daemon, which begins no transactions",
+            "stop its process: others recover in its place",
+        )
+    if heartbeat.obeys.drains == drains:
+        how = "is drained" if drains else "begins transactions"
+        raise HTTPProblem(409, f"member {member} {how} already", "there is nothing to do")
+
+
+def _describe_dry_run(
+    member: MemberId, heartbeat: Heartbeat, others: list[Heartbeat], drains: bool
+) -> str:
+    if not drains:
+        return f"member {member} would begin transactions again"
+    serving = sum(not (other.is_daemon or other.obeys.drains) for other in others)
+    return (
+        f"member {member} would reject new transactions and finish its {heartbeat.working} running "
+        f"transactions. {serving or 'No'} other members would keep accepting new ones"
+    )

@@ -1,0 +1,407 @@
+"""The cluster overview: in-doubt transactions, members, participants and alerts.
+
+Built from the latest poll, without any I/O.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from urllib.parse import quote, urlencode
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
+from syncpoint.coordinator.engine.stats import Histogram
+from syncpoint.coordinator.log.base import Incident
+from syncpoint.coordinator.log.incidents import acknowledge_command, incident_kind, is_restore
+from syncpoint.coordinator.model import Xid, id_time_ms
+from syncpoint.coordinator.participant import Level, PreparedSlotReporter
+from syncpoint.saga.journal.monitor import StuckSaga
+
+from ...admin.check import run_checks
+from ...admin.sagas import classify_stuck, explain_stuck
+from ...admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState, format_age
+from ..monitor.history import TimeBucket, quantile
+from ..monitor.poller import ClusterPoller, PollResult
+from .members import list_members
+from .saga_overview import FailingSaga, build_saga_overview
+from .schemas import (
+    Alert,
+    AttentionItem,
+    AttentionList,
+    CheckReportResponse,
+    CheckResponse,
+    LogStatus,
+    Overview,
+    ParticipantSummary,
+)
+from .transactions import summarize_transaction
+
+# Items that need an operator's attention, each with evidence and a next step.
+
+_NEXT_STEPS = {
+    None: "Compare the databases, then give the branch the same outcome as the others.",
+    "heuristic": "Compare the databases, repair them manually, then acknowledge the incident.",
+}
+_PARKED_NEXT_STEP = "Fix the cause and resume the saga, or choose another action on its page."
+_SAGA_NEXT_STEPS = {
+    "failing step": (
+        "It is retried automatically. Fix the cause, or end it on the saga's page: mark the step "
+        "as succeeded or failed, or terminate the saga."
+    ),
+    "failing compensation": (
+        "It is retried automatically. Fix the cause, or undo the step manually and mark its "
+        "compensation as succeeded on the saga's page."
+    ),
+    "failing callback": (
+        "It is retried automatically. Repair the participant, or skip it if it is permanently gone."
+    ),
+    "no worker": "Start a process of its service, which continues it, or terminate the saga.",
+}
+
+
+def list_attention_items(poll: PollResult) -> AttentionList:
+    """List quarantined branches, heuristic outcomes, unreadable records and stuck sagas."""
+    items = [] if poll.snapshot is None else list(_transaction_items(poll.snapshot))
+    items += [
+        _saga_item(saga, poll.saga_locks.get(saga.status.run, ())) for saga in poll.survey.stuck
+    ]
+    return AttentionList(sorted(items, key=lambda item: item.since_ms))
+
+
+def _transaction_items(snapshot: ClusterSnapshot) -> Iterator[AttentionItem]:
+    for incident in snapshot.server_incidents:
+        yield AttentionItem(
+            kind=incident_kind(incident),
+            subject=incident.gid,
+            where=incident.participant,
+            since_ms=incident.noticed_ms,
+            evidence=incident.evidence,
+            next=f"Then acknowledge it: {acknowledge_command(incident)}",
+            page="/needs",
+        )
+    for known, incidents in snapshot.incidents.items():
+        view = snapshot.view(known)
+        for incident in incidents:
+            xid = Xid.parse(incident.gid)
+            transaction = incident.gid if xid is None else xid.transaction
+            yield AttentionItem(
+                kind=str(incident.kind or "quarantined"),
+                subject=transaction,
+                where=incident.participant,
+                since_ms=incident.noticed_ms,
+                evidence=incident.evidence,
+                next=_NEXT_STEPS[None if incident.kind is None else "heuristic"],
+                page=f"/transactions/{transaction}",
+                description=None if view is None else view.description,
+            )
+    for view in snapshot.views:
+        if view.why_unreadable:
+            yield AttentionItem(
+                kind="unreadable record",
+                subject=view.transaction,
+                where="decision log",
+                since_ms=id_time_ms(view.transaction),
+                evidence=view.why_unreadable,
+                next="Run a version of syncpoint that can read it, or restore the log's backup.",
+                page=f"/transactions/{view.transaction}",
+                description=view.description,
+            )
+
+
+def _saga_item(saga: StuckSaga, locks: Sequence[str]) -> AttentionItem:
+    status, kind = saga.status, classify_stuck(saga)
+    since_ms = (status.due_ms if saga.is_unowned else None) or status.began_ms
+    return AttentionItem(
+        kind=kind,
+        subject=status.saga,
+        where=status.function,
+        since_ms=min((operation.since_ms for operation in saga.failing), default=since_ms),
+        evidence=explain_stuck(saga),
+        next=_SAGA_NEXT_STEPS.get(kind, _PARKED_NEXT_STEP),
+        page=saga_page(status.saga),
+        failing=saga.failing,
+        locks=locks,
+    )
+
+
+def saga_page(saga: str) -> str:
+    """Return the path of a saga's page."""
+    return f"/sagas/{quote(saga, safe='')}"
+
+
+# The cluster overview: in-doubt transactions, members, participants and alerts.
+
+SLOT_USAGE_THRESHOLD = 0.8
+SLOW_LOG_SECONDS = 0.5
+IN_DOUBT_ALERT_SECONDS = 60.0
+MAX_LONGEST_WAITING = 6
+MAX_FAILING_SAGAS = 5
+UNDECLARED_ALERT_MINUTES = 15
+MAX_POLL_AGE_SECONDS = 30.0
+# The alert rules in docker/prometheus use the same thresholds.
+MIN_STALLED = 3
+SATURATED_SECONDS = 5.0
+OUTCOME_ALERT_MINUTES = 5
+MIN_FAILED, FAILED_SHARE = 5, 0.1
+MIN_UNKNOWN, UNKNOWN_SHARE = 3, 0.01
+
+
+def build_overview(coordinator: Coordinator, poller: ClusterPoller, obstacle: str) -> Overview:
+    """Build the overview; `obstacle` is why the daemon is not operational, or empty."""
+    poll = poller.latest
+    summaries = list_participants(coordinator, poll)
+    log = _log_status(coordinator, poll)
+    incidents = [] if poll.snapshot is None else poll.snapshot.server_incidents
+    stale = obstacle or poll.problem or _describe_late_poll(poll)
+    alerts = [
+        *map(_server_incident_alert, incidents),
+        *_daemon_alerts(stale),
+        *_transaction_alerts(poll),
+        *_congestion_alerts(poller.history.totals),
+        *_outcome_alerts(poller.history.spans, now_ms()),
+        *_saga_alerts(poll),
+        *_undeclared_error_alerts(poller.history.spans),
+        *_participant_alerts(summaries),
+        *_log_alerts(log),
+    ]
+    oldest = poll.oldest_in_doubt
+    return Overview(
+        cluster=coordinator.cluster,
+        at_ms=now_ms(),
+        healthy=not alerts,
+        alerts=alerts,
+        counts=poll.counts,
+        needs=poll.counts[TransactionViewState.NEEDS_PERSON]
+        + len(poll.survey.stuck)
+        + len(incidents),
+        oldest_in_doubt=None if oldest is None else summarize_transaction(oldest),
+        longest=[summarize_transaction(view) for view in _longest_waiting(poll)],
+        participants=summaries,
+        members=list_members(coordinator, poll),
+        log=log,
+        sagas=build_saga_overview(poll.survey.census),
+        spans=list(poller.history.spans),
+        failing_sagas=_list_failing_sagas(poll),
+        stale=stale,
+        unreachable=[summary.participant for summary in summaries if summary.why_away],
+    )
+
+
+def _longest_waiting(poll: PollResult) -> list[TransactionView]:
+    states = (
+        TransactionViewState.NEEDS_PERSON,
+        TransactionViewState.IN_DOUBT,
+        TransactionViewState.IN_FLIGHT,
+    )
+    views: list[TransactionView] = []
+    for state in states:
+        views += poll.oldest(state, MAX_LONGEST_WAITING - len(views))
+    return views
+
+
+def _list_failing_sagas(poll: PollResult) -> list[FailingSaga]:
+    failing = [saga for saga in poll.survey.stuck if saga.failing and not saga.status.parked]
+    return [
+        FailingSaga(
+            saga.status.saga,
+            saga.status.function,
+            saga.failing[0].summary,
+            saga.failing[0].since_ms,
+        )
+        for saga in failing[:MAX_FAILING_SAGAS]
+    ]
+
+
+def list_participants(coordinator: Coordinator, poll: PollResult) -> list[ParticipantSummary]:
+    """Return the status of every configured participant, ordered by name."""
+    open_participants = {} if coordinator.is_closed else coordinator.engine().participants
+    unreachable = coordinator.unreachable if poll.snapshot is None else poll.snapshot.unreachable
+    summaries = []
+    for participant in sorted(coordinator.participants, key=lambda participant: participant.name):
+        opened = open_participants.get(participant.name)
+        slots = opened.prepared_slots if isinstance(opened, PreparedSlotReporter) else None
+        oldest = poll.oldest_in_doubt_at(participant.name)
+        summaries.append(
+            ParticipantSummary(
+                participant=participant.name,
+                kind=type(participant).__name__,
+                why_away=unreachable.get(participant.name, "" if opened else "it is not open yet"),
+                in_doubt=poll.in_doubt_counts[participant.name],
+                oldest_seconds=None if oldest is None else oldest.age_seconds,
+                slots_used=None if slots is None else slots[0],
+                slots=None if slots is None else slots[1],
+            )
+        )
+    return summaries
+
+
+def _log_status(coordinator: Coordinator, poll: PollResult) -> LogStatus:
+    stats = coordinator.measures
+    engine: TransactionEngine | None = None if coordinator.is_closed else coordinator.engine()
+    counts = (stats.log.get("read") or Histogram()).counts
+    return LogStatus(
+        coordinator.log_url.partition(":")[0],
+        quantile(counts, 0.5),
+        quantile(counts, 0.99),
+        sum(stats.log_failures.values()),
+        0 if poll.snapshot is None else len(poll.snapshot.unreadable),
+        0 if engine is None else id_time_ms(engine.horizon),
+    )
+
+
+def _describe_late_poll(poll: PollResult) -> str:
+    """Report a poll that hangs: it has not failed, but the previous result is out of date."""
+    seconds = (now_ms() - poll.at_ms) / 1000
+    is_late = seconds > MAX_POLL_AGE_SECONDS
+    return f"the last poll completed {format_age(seconds)} ago" if is_late else ""
+
+
+def _daemon_alerts(stale: str) -> Iterator[Alert]:
+    if stale:
+        yield Alert("not looking", f"This page shows old data: {stale}", "/", grave=True)
+
+
+def _server_incident_alert(incident: Incident) -> Alert:
+    kind = incident_kind(incident)
+    return Alert(kind, f"{incident.participant} was {kind}", "/needs", grave=is_restore(incident))
+
+
+def _transaction_alerts(poll: PollResult) -> Iterator[Alert]:
+    for count, noun in (
+        (poll.counts[TransactionViewState.NEEDS_PERSON], "transaction"),
+        (sum(bool(saga.status.parked) for saga in poll.survey.stuck), "saga"),
+    ):
+        if count:
+            text = f"{count} {noun}{'s need' if count > 1 else ' needs'} attention"
+            yield Alert("needs a person", text, "/needs", grave=True)
+    oldest = poll.oldest_in_doubt
+    if oldest is not None and oldest.age_seconds > IN_DOUBT_ALERT_SECONDS:
+        text = f"The oldest transaction in doubt began {format_age(oldest.age_seconds)} ago"
+        yield Alert("in doubt for long", text, f"/transactions/{oldest.transaction}")
+
+
+def _congestion_alerts(totals: Mapping[str, float]) -> Iterator[Alert]:
+    if (stalled := totals["stalled"]) >= MIN_STALLED:
+        text = f"{stalled:,} transactions are overdue in processes that commit nothing"
+        yield Alert("commits stalled", text, "/transactions", grave=True)
+    if (seconds := totals["slot_wait"]) >= SATURATED_SECONDS:
+        text = f"Transactions have waited {format_age(seconds)} for a concurrency slot"
+        yield Alert("saturated", text, "/transactions")
+
+
+def _outcome_alerts(buckets: Iterable[TimeBucket], at_ms: int) -> Iterator[Alert]:
+    recent = [item for item in buckets if item.at_ms >= at_ms - OUTCOME_ALERT_MINUTES * 60_000]
+    total = sum(bucket.committed + bucket.aborted + bucket.unknown for bucket in recent)
+    among = f"of {total:,} transactions in the last {OUTCOME_ALERT_MINUTES} minutes"
+    failed = sum(bucket.failed for bucket in recent)
+    if failed >= max(MIN_FAILED, FAILED_SHARE * total):
+        deadlocks = sum(bucket.deadlocks for bucket in recent)
+        text = f"{failed:,} {among} failed" + (f", {deadlocks:,} in deadlocks" if deadlocks else "")
+        yield Alert("frequent aborts", text, "/transactions?state=aborted")
+    unknown = sum(bucket.unknown for bucket in recent)
+    if unknown >= max(MIN_UNKNOWN, UNKNOWN_SHARE * total):
+        text = f"{unknown:,} {among} ended with an unknown outcome"
+        yield Alert("unknown outcomes", text, "/participants", grave=True)
+
+
+def _saga_alerts(poll: PollResult) -> Iterator[Alert]:
+    """Yield alerts without exception messages, since every role sees them."""
+    stuck = [saga for saga in poll.survey.stuck if not saga.status.parked]
+    failing = [saga for saga in stuck if not saga.is_unowned]
+    if failing:
+        oldest = failing[0]
+        text = f"Saga {oldest.status.saga:.100} keeps failing: {oldest.failing[0].summary}"
+        if len(failing) == 1:
+            yield Alert("keeps failing", text, saga_page(oldest.status.saga), grave=True)
+        else:
+            text = (
+                f"{len(failing):,} sagas keep failing; in the oldest, {oldest.failing[0].summary}"
+            )
+            yield Alert("keeps failing", text, "/needs", grave=True)
+    if count := len(stuck) - len(failing):
+        text = f"{count:,} saga{'s have' if count > 1 else ' has'} work due and no live process"
+        yield Alert("no worker", text, "/needs", grave=True)
+
+
+def _undeclared_error_alerts(buckets: Iterable[TimeBucket]) -> Iterator[Alert]:
+    since_ms = now_ms() - UNDECLARED_ALERT_MINUTES * 60_000
+    recent = (Counter(bucket.undeclared_errors) for bucket in buckets if bucket.at_ms >= since_ms)
+    for function, count in sum(recent, Counter[str]()).most_common(MAX_FAILING_SAGAS):
+        text = (
+            f"{function} raised an undeclared exception in {count:,} saga{'s' * (count > 1)} "
+            f"in the last {UNDECLARED_ALERT_MINUTES} minutes"
+        )
+        query = urlencode({"function": function, "ended": "true", "order": "newest"})
+        yield Alert("saga bug", text, f"/sagas?{query}", grave=True)
+
+
+def _participant_alerts(summaries: list[ParticipantSummary]) -> Iterator[Alert]:
+    for summary in summaries:
+        if summary.why_away:
+            text = f"{summary.participant} cannot be reached: {summary.why_away}"
+            yield Alert("participant away", text, "/participants", grave=True)
+        if summary.slots and (summary.slots_used or 0) > SLOT_USAGE_THRESHOLD * summary.slots:
+            text = f"{summary.participant} has {summary.slots_used} of {summary.slots} slots in use"
+            yield Alert("slots", text, "/participants")
+
+
+def _log_alerts(log: LogStatus) -> Iterator[Alert]:
+    if (log.median_seconds or 0) > SLOW_LOG_SECONDS:
+        yield Alert("log slow", f"The decision log responds in {log.median_seconds:.1f} s", "/")
+    if log.unreadable:
+        text = f"{log.unreadable} records of the decision log cannot be read"
+        yield Alert("unreadable", text, "/needs", grave=True)
+
+
+# Cached configuration checks of the participants and the decision log.
+
+CACHE_SECONDS = 30.0
+
+
+class CheckCache:
+    """Cache of check results; each run opens a connection to every participant and the log."""
+
+    def __init__(self, coordinator: Coordinator, poller: ClusterPoller) -> None:
+        self._coordinator = coordinator
+        self._poller = poller
+        self._cached: CheckReportResponse | None = None
+        self._expires_at = 0.0
+        self._lock = asyncio.Lock()
+
+    async def get_report(self) -> CheckReportResponse:
+        """Return the cached findings, combined with each participant's latest status."""
+        async with self._lock:
+            if self._cached is None or time.monotonic() > self._expires_at:
+                self._cached = await self._run_checks()
+                self._expires_at = time.monotonic() + CACHE_SECONDS
+            cached = self._cached
+        statuses = {
+            item.participant: item
+            for item in list_participants(self._coordinator, self._poller.latest)
+        }
+        return CheckReportResponse(
+            checked_ms=cached.checked_ms,
+            must_change=cached.must_change,
+            notes=cached.notes,
+            checked=[
+                CheckResponse(
+                    name=item.name, findings=item.findings, participant=statuses.get(item.name)
+                )
+                for item in cached.checked
+            ],
+        )
+
+    async def _run_checks(self) -> CheckReportResponse:
+        report = await run_checks(self._coordinator)
+        return CheckReportResponse(
+            checked_ms=now_ms(),
+            must_change=report.count(Level.MUST_CHANGE),
+            notes=report.count(Level.NOTE),
+            checked=[
+                CheckResponse(name=item.name, findings=item.findings)
+                for item in (report.log, *report.participants)
+            ],
+        )

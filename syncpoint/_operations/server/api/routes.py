@@ -1,0 +1,471 @@
+"""Starlette routes for the HTTP API and the dashboard, built from the endpoint table."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from functools import singledispatch
+from math import isfinite
+from typing import Any, TypeVar
+from urllib.parse import quote
+
+import msgspec
+from msgspec.structs import replace
+from starlette.requests import Request
+from starlette.responses import FileResponse, RedirectResponse, Response, StreamingResponse
+from starlette.routing import BaseRoute
+
+from syncpoint.coordinator.description import AbortCause, TransactionDescription
+from syncpoint.coordinator.errors import TransactionError, one_line
+from syncpoint.coordinator.sanitize import escape_json
+from syncpoint.saga.core.failing import FailingOperation
+from syncpoint.saga.core.timeline import StepLine, Work
+
+from ...admin.find import SearchResult
+from ...admin.sagas import SagaView
+from ..access.origins import read_form
+from ..access.pages import get_root_path, require_principal, route
+from ..access.tokens import Principal, Role
+from ..dashboard import STATIC_DIR, Dashboard
+from ..errors import HTTPProblem
+from ..openapi import build_openapi_document
+from .bulk import BulkTarget, check_bulk_version, run_bulk_action
+from .endpoints import ACTION_ENDPOINTS, QUERY_ENDPOINTS, ActionEndpoint, APIContext, QueryEndpoint
+from .schemas import (
+    ActionResult,
+    AttentionItem,
+    AttentionList,
+    BulkResult,
+    MemberResponse,
+    Overview,
+    SagaListResponse,
+    SagaResponse,
+    TransactionPage,
+    TransactionResponse,
+    TransactionSummary,
+)
+
+# Strict parsing of JSON request bodies, rejecting input on which parsers disagree.
+
+
+def parse_json_body(body: bytes) -> object:
+    """Parse a request body; an empty body yields an empty object.
+
+    Raises:
+        HTTPProblem: The body is invalid JSON or has duplicate keys, which parsers resolve
+            differently.
+    """
+    try:
+        text = body.decode("utf-8-sig")  # some editors write a byte order mark
+        parsed: object = json.loads(text.strip() or "{}", **_HOOKS)
+        json.dumps(parsed, ensure_ascii=False).encode()  # fails on lone surrogates
+    except UnicodeError as error:
+        raise _invalid_json("it is not UTF-8") from error
+    except RecursionError as error:
+        raise _invalid_json("it is nested too deeply") from error
+    except ValueError as error:
+        raise _invalid_json(one_line(error)) from error
+    return parsed
+
+
+def _parse_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    parsed: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in parsed:
+            raise ValueError(f"duplicate key {name[:100]!r}")
+        parsed[name] = value
+    return parsed
+
+
+def _parse_float(text: str) -> float:
+    parsed = float(text)
+    if not isfinite(parsed):  # such as 1e999 and NaN
+        raise ValueError(f"{text[:20]} is not a finite number")
+    return parsed
+
+
+def _parse_int(text: str) -> int:
+    _parse_float(text)
+    return int(text)
+
+
+_HOOKS: dict[str, Any] = {
+    "object_pairs_hook": _parse_object,
+    "parse_int": _parse_int,
+    "parse_float": _parse_float,
+    "parse_constant": _parse_float,
+}
+
+
+def _invalid_json(reason: str) -> HTTPProblem:
+    return HTTPProblem(400, f"the body is not valid JSON: {reason}", "send an object")
+
+
+# Hide application data from roles below operator.
+#
+# Statements, arguments, results and exception messages may contain such data. Operators still see
+# them, since they are needed for diagnosis.
+
+REDACTED = "shown to operators"
+_W = TypeVar("_W", bound=Work)
+_CAUSES_WITHOUT_DATA = AbortCause.RECOVERY, AbortCause.OPERATOR, AbortCause.CLOSING
+
+
+@singledispatch
+def redact(response: object) -> object:
+    """Return a copy of a response without application data."""
+    return response
+
+
+@redact.register
+def _(response: TransactionResponse) -> TransactionResponse:
+    return replace(
+        response,
+        blocked=[replace(x, query="", note=REDACTED) for x in response.blocked],
+        waits_for=[replace(x, statement=x.statement and REDACTED) for x in response.waits_for],
+        cycle=[replace(x, statement=x.statement and REDACTED) for x in response.cycle],
+        description=redact_description(response.description),
+    )
+
+
+@redact.register
+def _(response: TransactionPage | MemberResponse) -> TransactionPage | MemberResponse:
+    return replace(response, transactions=list(map(_redact_summary, response.transactions)))
+
+
+@redact.register
+def _(response: Overview) -> Overview:
+    return replace(
+        response,
+        longest=list(map(_redact_summary, response.longest)),
+        oldest_in_doubt=response.oldest_in_doubt and _redact_summary(response.oldest_in_doubt),
+    )
+
+
+def redact_description(description: TransactionDescription) -> TransactionDescription:
+    """Hide an abort message that may quote data, and labels that a payload codec protects."""
+    if description.encoded:
+        description = replace(description, labels=dict.fromkeys(description.labels, REDACTED))
+    abort = description.abort
+    if abort is None or not abort.message or abort.cause in _CAUSES_WITHOUT_DATA:
+        return description
+    cycle = tuple(replace(wait, statement=wait.statement and REDACTED) for wait in abort.cycle)
+    return description.with_abort(replace(abort, message=REDACTED, cycle=cycle))
+
+
+def _redact_summary(summary: TransactionSummary) -> TransactionSummary:
+    return replace(summary, description=redact_description(summary.description))
+
+
+@redact.register
+def _(response: SagaResponse) -> SagaResponse:
+    line = replace(
+        response.line,
+        steps=[_redact_step(item) for item in response.line.steps],
+        arguments=REDACTED if response.line.arguments else response.line.arguments,
+        traceback="",
+        said=[replace(item, outcome=_strip_message(item.outcome)) for item in response.line.said],
+        result=None if response.line.result is None else REDACTED,
+        cause=_strip_message(response.line.cause),
+        parked=_strip_message(response.line.parked),
+        failing_operations=response.line.failing_operations
+        and _redact_failing(response.line.failing_operations),
+        progress=None if response.line.progress is None else REDACTED,
+        events=[replace(item, value=REDACTED, error="") for item in response.line.events],
+    )
+    return replace(response, failing=_redact_failing(response.failing), line=line)
+
+
+@redact.register
+def _(response: SagaListResponse) -> SagaListResponse:
+    return replace(response, sagas=[_redact_saga_view(item) for item in response.sagas])
+
+
+@redact.register
+def _(response: AttentionList) -> AttentionList:
+    return replace(response, needs=[_redact_attention_item(item) for item in response.needs])
+
+
+def _strip_message(text: str) -> str:
+    """Return the kind of failure or the exception class, without the exception's message."""
+    return text.partition(": ")[0].removesuffix(", last")
+
+
+def _redact_step(line: StepLine) -> StepLine:
+    return replace(
+        _redact_work(line),
+        arguments=REDACTED,
+        result=None if line.result is None else REDACTED,
+        error=_strip_message(line.error),
+        compensation=line.compensation and _redact_work(line.compensation),
+    )
+
+
+def _redact_work(work: _W) -> _W:
+    groups = [replace(item, error=_strip_message(item.error)) for item in work.failure_groups]
+    failures = [replace(item, error=_strip_message(item.error)) for item in work.failures]
+    return replace(work, failures=failures, failure_groups=groups, traceback="")
+
+
+def _redact_failing(operations: Iterable[FailingOperation]) -> list[FailingOperation]:
+    return [replace(item, error=_strip_message(item.error)) for item in operations]
+
+
+def _redact_saga_view(view: SagaView) -> SagaView:
+    progress = None if view.progress is None else REDACTED
+    return replace(
+        view,
+        parked=_strip_message(view.parked),
+        cause=_strip_message(view.cause),
+        failing=_redact_failing(view.failing),
+        progress=progress,
+    )
+
+
+def _redact_attention_item(item: AttentionItem) -> AttentionItem:
+    item = replace(item, description=item.description and redact_description(item.description))
+    return (
+        replace(item, evidence=_strip_message(item.evidence), failing=_redact_failing(item.failing))
+        if item.page.startswith("/sagas/")
+        else item
+    )
+
+
+# Starlette routes for the HTTP API and the dashboard, built from the endpoint table.
+
+T = TypeVar("T")
+API_PREFIX = "/api/v1"
+KEEPALIVE_SECONDS = 15.0
+"""Interval between keep-alive comments on an idle event stream."""
+
+
+def build_routes(context: APIContext) -> list[BaseRoute]:
+    """Return the routes for the API, its OpenAPI document, the event stream and the dashboard."""
+    dashboard = Dashboard(context)
+    query_routes = [
+        route(
+            f"{API_PREFIX}{endpoint.path}",
+            _json_query_handler(context, endpoint),
+            role=endpoint.role,
+        )
+        for endpoint in QUERY_ENDPOINTS
+    ]
+    action_routes = [
+        route(
+            f"{API_PREFIX}{endpoint.path}",
+            _json_action_handler(context, endpoint),
+            role=endpoint.role,
+            methods=["POST"],
+        )
+        for endpoint in ACTION_ENDPOINTS
+    ]
+    page_routes = [
+        route(_page_path(endpoint), _page_handler(context, dashboard, endpoint), role=endpoint.role)
+        for endpoint in QUERY_ENDPOINTS
+    ]
+    form_routes = [
+        route(
+            endpoint.path,
+            _form_handler(context, dashboard, endpoint),
+            role=endpoint.role,
+            methods=["POST"],
+        )
+        for endpoint in ACTION_ENDPOINTS
+    ]
+    return [
+        route(f"{API_PREFIX}/openapi.json", _serve_openapi, role=Role.READER),
+        route(f"{API_PREFIX}/events", _event_stream_handler(context), role=Role.READER),
+        route(
+            "/events", _event_stream_handler(context), role=Role.READER
+        ),  # the API path ignores cookies
+        *action_routes,
+        *query_routes,
+        route("/find", _redirect_to_transaction, role=Role.READER),
+        route("/favicon.ico", _serve_icon, role=None),
+        dashboard.static_route(),
+        *form_routes,
+        *page_routes,
+    ]
+
+
+def _page_path(query_endpoint: QueryEndpoint) -> str:
+    return "/" if query_endpoint.name == "overview" else query_endpoint.path
+
+
+def _parse_request(raw: object, kind: type[Any]) -> Any:
+    """Convert raw input to a request struct; raise a `HTTPProblem` that names the invalid field."""
+    try:
+        return msgspec.convert(raw, kind, strict=False)
+    except msgspec.ValidationError as error:
+        raise HTTPProblem(400, one_line(error), "see /api/v1/openapi.json") from error
+
+
+def _query_params(request: Request) -> dict[str, str]:
+    """Return the query parameters, omitting empty ones."""
+    return {name: value for name, value in request.query_params.items() if value != ""}
+
+
+def _target(request: Request) -> str:
+    return str(request.path_params.get("target", ""))
+
+
+def _json_response(value: object) -> Response:
+    text = escape_json(
+        msgspec.json.encode(value).decode()
+    )  # the output may be printed on a terminal
+    return Response(text, media_type="application/json")
+
+
+async def _await_or_503(context: APIContext, awaitable: Awaitable[T]) -> T:
+    """Await a handler, mapping an unavailable coordinator, log or participant to HTTP 503."""
+    try:
+        return await awaitable
+    except TransactionError as error:
+        reason = context.health.unready_reason or one_line(error)
+        raise HTTPProblem(503, reason, "try again once that is fixed") from error
+
+
+async def _run_query(
+    context: APIContext, query_endpoint: QueryEndpoint, request: Request
+) -> tuple[object, object]:
+    """Run a query and return its result, redacted for the caller's role, and its parameters."""
+    params = _parse_request(_query_params(request), query_endpoint.request_type)
+    await context.poller.ensure_fresh()
+    result = await _await_or_503(context, query_endpoint.handler(context, _target(request), params))
+    return result if require_principal(request).may(Role.OPERATOR) else redact(result), params
+
+
+def _json_query_handler(
+    context: APIContext, query_endpoint: QueryEndpoint
+) -> Callable[[Request], Any]:
+    async def endpoint(request: Request) -> Response:
+        return _json_response((await _run_query(context, query_endpoint, request))[0])
+
+    return endpoint
+
+
+def _page_handler(
+    context: APIContext, dashboard: Dashboard, query_endpoint: QueryEndpoint
+) -> Callable[[Request], Any]:
+    async def endpoint(request: Request) -> Response:
+        result, params = await _run_query(context, query_endpoint, request)
+        if isinstance(result, SearchResult) and result.only_page:
+            return RedirectResponse(f"{get_root_path(request)}{result.only_page}", 303)
+        return dashboard.render_query(request, query_endpoint.name, result, params)
+
+    return endpoint
+
+
+async def _run_action(
+    context: APIContext, action: ActionEndpoint, request: Request, params: Any
+) -> Any:
+    """Audit an action and then run it. Dry runs change nothing and are not audited."""
+    principal, target = require_principal(request), _target(request)
+    await context.poller.ensure_fresh()
+    if action.response_type is BulkResult:
+        items = await _await_or_503(
+            context, action.handler(context, target, params, principal.name)
+        )
+        return await _run_bulk_action(context, action, principal, params, items)
+    if params.dry_run:
+        return await _await_or_503(context, action.handler(context, target, params, principal.name))
+    audit_subject = " ".join(filter(None, (target, params.about)))
+    async with context.audit.action(
+        principal, action.name, audit_subject, params.reason
+    ) as outcome:
+        try:
+            done: ActionResult = await _await_or_503(
+                context, action.handler(context, target, params, principal.name)
+            )
+        except HTTPProblem as problem:
+            outcome.text = f"refused: {problem.detail}"
+            raise
+        outcome.text = done.told
+        return done
+
+
+async def _run_bulk_action(
+    context: APIContext,
+    action: ActionEndpoint,
+    principal: Principal,
+    params: Any,
+    items: Sequence[BulkTarget],
+) -> BulkResult:
+    """Like `_run_action`, but for a bulk action; the audit entry lists every target."""
+    version = check_bulk_version(items, version=params.version, dry_run=params.dry_run)
+    if params.dry_run:
+        return (
+            await _await_or_503(context, run_bulk_action(items, version=version, dry_run=True))
+        )[0]
+    targets = [item.target for item in items]
+    audit_subject = principal, action.name, params.about, params.reason, targets
+    async with context.audit.action(*audit_subject) as outcome:
+        pending = run_bulk_action(items, version=version, dry_run=False)
+        done, outcome.targets = await _await_or_503(context, pending)
+        outcome.text = done.told
+        return done
+
+
+def _json_action_handler(context: APIContext, action: ActionEndpoint) -> Callable[[Request], Any]:
+    async def endpoint(request: Request) -> Response:
+        params = _parse_request(parse_json_body(await request.body()), action.request_type)
+        return _json_response(await _run_action(context, action, request, params))
+
+    return endpoint
+
+
+def _form_handler(
+    context: APIContext, dashboard: Dashboard, action: ActionEndpoint
+) -> Callable[[Request], Any]:
+    """Return a form handler: the first submission previews the action, the second runs it."""
+
+    async def endpoint(request: Request) -> Response:
+        typed = await read_form(request)
+        form = _query_params(request) | {name: text for name, text in typed.items() if text != ""}
+        form.pop("csrf", None)
+        defaults = {"reason": "", "dry_run": "true"}
+        is_for_saga = action.path.startswith("/sagas/")
+        if is_for_saga and "version" in action.request_type.__struct_fields__:
+            defaults["version"] = ""  # the preview returns the version to confirm
+        fields = {"result_json": "", **form} if "result_json" in typed else form
+        try:
+            params = _parse_request(defaults | form, action.request_type)
+            done = await _run_action(context, action, request, params)
+        except HTTPProblem as problem:
+            if not is_for_saga:
+                raise
+            return dashboard.render_rejection(request, action, problem, fields)
+        return dashboard.render_action(request, action, done, fields)
+
+    return endpoint
+
+
+async def _serve_openapi(request: Request) -> Response:
+    servers = {"servers": [{"url": root}]} if (root := get_root_path(request)) else {}
+    return _json_response({**build_openapi_document(API_PREFIX), **servers})
+
+
+async def _serve_icon(request: Request) -> Response:
+    """Serve the icon at the path that browsers try when a page does not link one."""
+    return FileResponse(STATIC_DIR / "icon.svg")
+
+
+async def _redirect_to_transaction(request: Request) -> Response:
+    """Redirect `/find?id=ID` to the transaction's page."""
+    transaction = request.query_params.get("id", "").strip()
+    return RedirectResponse(
+        f"{get_root_path(request)}/transactions/{quote(transaction, safe='')}", 303
+    )
+
+
+def _event_stream_handler(context: APIContext) -> Callable[[Request], Any]:
+    async def events() -> AsyncIterator[bytes]:
+        async for poll in context.poller.subscribe(KEEPALIVE_SECONDS):
+            yield b": still here\n\n" if poll is None else poll.event
+
+    async def endpoint(request: Request) -> Response:
+        # Stop nginx from buffering events.
+        headers = {"X-Accel-Buffering": "no"}
+        return StreamingResponse(events(), media_type="text/event-stream", headers=headers)
+
+    return endpoint

@@ -1,0 +1,486 @@
+"""Saga queries for the HTTP API and the dashboard."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from hashlib import blake2s
+from typing import Any, Literal
+from uuid import UUID
+
+import msgspec
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    PayloadCodecError,
+    ProtocolError,
+    TransactionError,
+    one_line,
+)
+from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.model import RunId
+from syncpoint.saga.core import interventions
+from syncpoint.saga.core.failing import FailureThreshold
+from syncpoint.saga.core.interventions import InterventionResult
+from syncpoint.saga.core.model import AttemptFailed, AttemptRetried, JournalEntry, StepFailure
+from syncpoint.saga.core.state import SagaJournalState
+from syncpoint.saga.core.timeline import Timeline
+from syncpoint.saga.journal import store
+from syncpoint.saga.journal.envelopes import with_payload_codec
+from syncpoint.saga.listing.selection import SagaSelection, select_sagas
+
+from ...admin import sagas as journals
+from ...admin.formatting import InvalidResult, parse_step_result
+from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
+from ...admin.sagas import SagaReader, SagaView, UnreadableSaga, describe_saga, iter_selected_sagas
+from ...lra.journal import is_lra, select_journal
+from ..access.tokens import Role
+from ..errors import HTTPProblem, version_conflict
+from .bulk import MAX_BULK_TARGETS, BulkTarget, format_filter
+from .schemas import ActionResult, AvailableAction, SagaListResponse, SagaResponse
+from .transactions import ActionRequest, validate_reason
+
+# The labels, explanations and roles of the actions that a saga's page offers.
+
+_STEP_TEXTS = {
+    "retry": ("Retry now", "starts the next attempt without waiting; use it after a fix"),
+    "succeed": (
+        "Mark as succeeded",
+        "the step did take effect, or you did it manually: the saga continues with your result",
+    ),
+    "fail": (
+        "Mark as failed",
+        "the step must not be tried again: the saga function gets an exception",
+    ),
+    "terminate": (
+        "Terminate",
+        "ends the saga now and releases its locks; nothing more is run or compensated",
+    ),
+    "resume": ("Resume", "retries the saga once you have fixed the cause"),
+    "cancel": ("Cancel", "compensates all of its steps, unless the pivot has started"),
+    "compensate": (
+        "Compensate",
+        "compensates from the journal alone, without running the saga function",
+    ),
+    "skip": (
+        "Skip a compensation",
+        "the saga no longer waits for it: undo the step's effects manually",
+    ),
+}
+_COMPENSATION_TEXTS = _STEP_TEXTS | {
+    "succeed": ("Mark as succeeded", "you have undone the step manually: the saga continues"),
+    "fail": (
+        "Mark as failed",
+        "the step cannot be undone: the saga continues without it, and ends as failed to "
+        "compensate",
+    ),
+}
+
+
+def describe_choice(choice: SagaChoice, timeline: Timeline) -> AvailableAction:
+    """Return the API's description of an action that is available for a saga."""
+    is_compensation = choice.operation == "compensation" or choice.verb == "skip"
+    label, explanation = (_COMPENSATION_TEXTS if is_compensation else _STEP_TEXTS)[choice.verb]
+    role = Role.OPERATOR if choice.verb in ("retry", "resume") else Role.RESOLVER
+    if not choice.step:
+        return AvailableAction(choice.verb, label, explanation, role=role)
+    name = next((step.name for step in timeline.steps if step.step == choice.step), choice.step)
+    returns_value = choice.result_schema != '{"type":"null"}'
+    return AvailableAction(
+        choice.verb,
+        label,
+        f"{name}: {explanation}" if choice.verb == "skip" else explanation,
+        {"step": choice.step},
+        role=role,
+        subject=f"{'compensation of' if is_compensation else 'step'} {name}",
+        takes_result=choice.verb == "succeed" and not is_compensation and returns_value,
+        result_schema=choice.result_schema,
+    )
+
+
+# Saga queries for the HTTP API and the dashboard.
+
+
+async def get_saga_reader(coordinator: Coordinator) -> journals.SagaReader:
+    """Return a reader for the daemon's saga journals; raise a 404 problem if the log has none."""
+    engine = coordinator.engine()
+    if not isinstance(engine.log, Journal):
+        kind = coordinator.log_url.partition(":")[0]
+        raise HTTPProblem(404, f"a {kind}: log cannot store sagas", "use sqlite: or etcd:")
+    return journals.SagaReader(
+        with_payload_codec(engine.log, engine.payloads),
+        await engine.members.alive(),
+        FailureThreshold.from_settings(coordinator.settings),
+    )
+
+
+async def show_saga(coordinator: Coordinator, saga: str) -> SagaResponse:
+    """Return the full details of a saga."""
+    reader = await get_saga_reader(coordinator)
+    try:
+        detail = await describe_saga(reader, saga)
+    except UnreadableSaga as error:  # it still needs a page from which to terminate it
+        timeline = Timeline(parked=f"its journal cannot be read: {error.__cause__}")
+        choices = await list_choices(reader.journal, error.run)
+        detail = journals.SagaDetail(error.run, False, timeline, choices, None, "")
+    if detail is None:
+        raise HTTPProblem(
+            404, f"there is no saga {saga}", "it was never started, or has finished and was purged"
+        )
+    return SagaResponse(
+        saga=detail.run.start.saga,
+        run=detail.run.start.run,
+        function=detail.run.start.definition,
+        version=str(detail.run.entries),
+        began_ms=detail.began_ms,
+        owner_alive=detail.owner_alive,
+        line=detail.line,
+        options=[describe_choice(choice, detail.line) for choice in detail.choices],
+        service=detail.service.display_name if detail.service else "",
+        waits_for=detail.waits_for,
+        parent=detail.parent,
+        children=detail.children,
+        omitted_children=detail.omitted_children,
+        summary=detail.summarize(),
+        is_lra=is_lra(detail.run.start),
+        locks=detail.locks,
+        failing=FailureThreshold.from_settings(coordinator.settings).select(
+            detail.line.retrying, now_ms()
+        ),
+    )
+
+
+# The filtered list of sagas and long running actions, for the HTTP API and the dashboard.
+
+MAX_PAGE_SIZE = 200
+
+
+class SagaFilter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Filter on a saga's state (or `parked`, or `failing`), function, service and id prefix.
+
+    `since` and `until` limit its start time. Each is an age such as `2h`, or an ISO 8601 time.
+    """
+
+    state: str = ""
+    function: str = ""
+    service: str = ""
+    prefix: str = ""
+    since: str = ""
+    until: str = ""
+
+    def select(self, *, include_ended: bool = False) -> SagaSelection:
+        """Return the validated filter, or raise a 400 problem."""
+        fields = {name: getattr(self, name) for name in SagaFilter.__struct_fields__}
+        try:
+            return select_sagas(**fields, include_ended=include_ended)
+        except ConfigurationError as error:
+            problem, _, fix = str(error).rpartition(": ")
+            raise HTTPProblem(400, problem, fix) from error
+
+
+class SagaQuery(SagaFilter, frozen=True, kw_only=True):
+    """Query for up to `limit` sagas; `after` is the last run of the previous page.
+
+    `ended` includes the finished sagas that the log retains. `order` is by start time.
+    """
+
+    ended: bool = False
+    order: Literal["oldest", "newest"] = "oldest"
+    after: UUID | None = None
+    limit: int = 50
+
+
+async def list_sagas(coordinator: Coordinator, query: SagaQuery) -> SagaListResponse:
+    """Return a page of matching sagas."""
+    selection = msgspec.structs.replace(
+        query.select(include_ended=query.ended),
+        newest_first=query.order == "newest",
+        after=RunId(str(query.after)) if query.after else None,
+    )
+    limit = min(max(query.limit, 1), MAX_PAGE_SIZE)
+    views: list[SagaView] = []
+    async for _, view in iter_selected_sagas(await get_saga_reader(coordinator), selection):
+        if len(views) == limit:
+            return SagaListResponse(views, views[-1].run)
+        views.append(view)
+    return SagaListResponse(views, None)
+
+
+# Operator actions on one saga, and the check that they still do what their dry run stated.
+
+
+class SagaActionRequest(ActionRequest, frozen=True, kw_only=True):
+    """Request to act on a saga. Nothing changes unless `dry_run` is false.
+
+    `version` is that of the dry run or of the saga, and may be omitted in a dry run. It stays valid
+    while the saga only repeats a failure.
+    """
+
+    version: str = ""
+
+
+class StepActionRequest(SagaActionRequest, frozen=True, kw_only=True):
+    """Request to act on `step`, given by id or name. By default that is the one in progress."""
+
+    step: str = ""
+
+    @property
+    def about(self) -> str:
+        return self.step
+
+
+class SucceedRequest(StepActionRequest, frozen=True, kw_only=True):
+    """Request to mark a step as succeeded, with `result` or the JSON text `result_json`."""
+
+    result: Any = None
+    result_json: str | None = None
+
+    def parse_result(self) -> Any:
+        """Return the step's result; raise a 400 problem if it is invalid."""
+        if self.result_json is None:
+            return self.result
+        if self.result is not None:
+            raise HTTPProblem(400, "both result and result_json are given", "send one of them")
+        try:
+            return parse_step_result(self.result_json)
+        except InvalidResult as error:
+            detail = f"the result is not valid JSON: {error.problem}"
+            raise HTTPProblem(400, detail, error.fix) from error
+
+
+class SkipRequest(ActionRequest, frozen=True, kw_only=True):
+    """Request to skip the compensation of `step`."""
+
+    step: str
+
+    @property
+    def about(self) -> str:
+        return self.step
+
+
+async def intervene(
+    journal: Journal, saga: str, verb: str, request: ActionRequest, by: str
+) -> ActionResult:
+    """Preview an operator action, or record it if its consequences are still those of `version`."""
+    intervention = Intervention(
+        verb,
+        by,
+        validate_reason(request.reason),
+        request.step if isinstance(request, StepActionRequest | SkipRequest) else "",
+        request.parse_result() if isinstance(request, SucceedRequest) else None,
+    )
+    run = await journal.find_saga(saga)
+    if run is None:
+        raise HTTPProblem(404, f"there is no saga {saga}", "check the list of sagas")
+    result = await _apply(journal, run, intervention, confirmed=None)
+    version = _compute_version(run, result)
+    is_checked = bool(request.version) or not request.dry_run
+    if is_checked and request.version != version:
+        await _check_journal_version(journal, run, request.version)
+    if not request.dry_run and not result.is_rejected:
+        result = await _apply(journal, run, intervention, confirmed=version)
+    if result.is_rejected:
+        next_step = result.detail or "see its page for the available actions"
+        raise HTTPProblem(409, f"saga {saga} {result.summary}", next_step)
+    needless = result.event is None
+    message = result.proposal if request.dry_run and not needless else result.message
+    return ActionResult(
+        dry_run=request.dry_run,
+        said=f"saga {saga} {message}",
+        needless=needless,
+        consequences=result.consequences,
+        version=version,
+    )
+
+
+async def _apply(
+    journal: Journal, run: SagaRun, intervention: Intervention, *, confirmed: str | None
+) -> InterventionResult:
+    """Record the action if its version is `confirmed`. With None, only evaluate it."""
+    saga = run.start.saga
+
+    def check(result: InterventionResult) -> None:
+        if confirmed is not None and _compute_version(run, result) != confirmed:
+            raise version_conflict(f"saga {saga}", str(run.entries))
+
+    try:
+        result = await apply_intervention(
+            journal, saga, intervention, dry_run=confirmed is None, check=check
+        )
+    except (ValueError, ProtocolError) as error:
+        raise unreadable_journal_error(saga, error) from error
+    if result is None:
+        raise HTTPProblem(404, f"there is no saga {saga}", "it has finished and was purged")
+    return result
+
+
+def _compute_version(run: SagaRun, result: InterventionResult) -> str:
+    """Return a digest of what an action would do, which is the same on every daemon."""
+    step = getattr(result.event, "step", "")
+    stated = (run.start.run, step, result.proposal or result.message, result.consequences)
+    return f"c-{blake2s(msgspec.json.encode(stated), digest_size=8).hexdigest()}"
+
+
+async def _check_journal_version(journal: Journal, run: SagaRun, version: str) -> None:
+    """Raise a problem unless `version` is a journal length since which only failures repeated."""
+    if not version:
+        raise HTTPProblem(400, "the version is missing", "send the one that the dry run returned")
+    if version == str(run.entries):
+        return
+    if version.isascii() and version.isdecimal() and len(version) < 20 and not is_lra(run.start):
+        try:
+            entries = await store.read_entries(journal, run.start.run)
+        except ValueError:  # an unreadable journal cannot be compared
+            entries = []
+        seen = int(version)
+        if seen < len(entries) and _only_repeats_failures(entries[:seen], entries[seen:]):
+            return
+    raise version_conflict(f"saga {run.start.saga}", str(run.entries))
+
+
+def _only_repeats_failures(earlier: Iterable[JournalEntry], later: Iterable[JournalEntry]) -> bool:
+    known = {_identify_failure(event) for entry in earlier for event in entry.events} - {None}
+    return all(
+        isinstance(event, AttemptRetried) or _identify_failure(event) in known
+        for entry in later
+        for event in entry.events
+    )
+
+
+def _identify_failure(event: object) -> tuple[str, str, str] | None:
+    """Return a failure's step, operation and class. Its message may differ by a request id."""
+    if isinstance(event, AttemptFailed) and isinstance(event.failure, StepFailure):
+        return event.step, event.operation, event.failure.error
+    return None
+
+
+def unreadable_journal_error(saga: str, error: Exception) -> HTTPProblem:
+    """Return the 409 error for an action on a saga whose journal cannot be read."""
+    message = f"the journal of saga {saga} cannot be read: {one_line(error)}"
+    if isinstance(error, PayloadCodecError):
+        return HTTPProblem(409, message, "set payload_codec in the daemon's configuration")
+    return HTTPProblem(409, message, "run a version of syncpoint that can")
+
+
+# Bulk actions on sagas, and sending an event to a saga.
+
+
+class SendEventRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Request to send an event to a saga.
+
+    The payload is `value`, or `text` to be parsed like command-line input. Of several events with
+    the same `key`, only the first is delivered.
+    """
+
+    event: str
+    value: Any = None
+    text: str = ""
+    key: str | None = None
+    reason: str = ""
+    dry_run: bool = False
+
+    @property
+    def about(self) -> str:
+        """The event name for the audit log, which must not contain application data."""
+        return self.event
+
+
+class BulkSagaRequest(SagaFilter, frozen=True, kw_only=True):
+    """Request to act on all unfinished sagas that match a filter.
+
+    `version` is the value that the dry run returned.
+    """
+
+    reason: str
+    version: str = ""
+    dry_run: bool = True
+
+    @property
+    def about(self) -> str:
+        """The filter, for the audit log."""
+        return format_filter(self, SagaFilter.__struct_fields__)
+
+
+async def plan_bulk_intervention(
+    coordinator: Coordinator, verb: str, request: BulkSagaRequest, by: str
+) -> list[BulkTarget]:
+    """Return one pending intervention for each unfinished saga that matches the filter.
+
+    Sagas to which `verb` does not apply reject it when the intervention runs. A retry selects only
+    the sagas that have failed.
+    """
+    validate_reason(request.reason)
+    selection = msgspec.structs.replace(request.select(), include_ended=False)
+    sagas, targets = await get_saga_reader(coordinator), []
+    async for run, _ in iter_selected_sagas(sagas, selection):
+        if verb == "retry" and not await _has_failure(sagas, run):
+            continue
+        targets.append(await _plan_target(sagas.journal, run.start.saga, verb, request, by))
+        if len(targets) > MAX_BULK_TARGETS:
+            break
+    return targets
+
+
+async def _plan_target(
+    journal: Journal, saga: str, verb: str, request: BulkSagaRequest, by: str
+) -> BulkTarget:
+    """Preview the action for one saga, and bind the target to the consequences of that preview."""
+    preview: ActionResult | HTTPProblem
+    try:
+        preview = await intervene(journal, saga, verb, SagaActionRequest(reason=request.reason), by)
+    except HTTPProblem as problem:
+        preview = problem
+    version = "" if isinstance(preview, HTTPProblem) or preview.needless else preview.version
+
+    async def act() -> ActionResult:
+        if isinstance(preview, HTTPProblem):
+            raise preview
+        if request.dry_run or not version:
+            return preview
+        confirmed = SagaActionRequest(reason=request.reason, version=version, dry_run=False)
+        return await intervene(journal, saga, verb, confirmed, by)
+
+    return BulkTarget(saga, version, act)
+
+
+async def _has_failure(sagas: SagaReader, run: SagaRun) -> bool:
+    """Return whether a saga is parked, or an operation in progress has failed."""
+    try:
+        timeline = await sagas.line(run)
+    except (ValueError, ProtocolError):  # the action reports the unreadable journal
+        return True
+    return bool(timeline.parked or timeline.retrying)
+
+
+async def send_event(
+    coordinator: Coordinator, saga: str, request: SendEventRequest, by: str
+) -> ActionResult:
+    """Append an event to the saga's journal, where the saga's owner picks it up."""
+    journal = await select_journal((await get_saga_reader(coordinator)).journal, saga)
+    try:
+        value = store.parse_event_value(request.text) if request.text else request.value
+        sent = store.create_event(request.event, value, request.key or None, by)
+    except TransactionError as error:
+        raise HTTPProblem(400, one_line(error), "see /api/v1/openapi.json") from error
+
+    def evaluate(state: SagaJournalState) -> InterventionResult:
+        result = interventions.send(state, sent)
+        return (
+            InterventionResult(result.message, is_rejected=result.is_rejected)
+            if request.dry_run
+            else result
+        )
+
+    try:
+        result = await store.intervene(journal, saga, evaluate)
+    except (ValueError, ProtocolError) as error:
+        raise unreadable_journal_error(saga, error) from error
+    if result is None:
+        raise HTTPProblem(404, f"there is no saga {saga}", "it was never started, or has ended")
+    if result.is_rejected:
+        raise HTTPProblem(409, f"saga {saga} {result.message}", "see its page")
+    needless = result.event is None and not request.dry_run
+    return ActionResult(
+        dry_run=request.dry_run, said=f"saga {saga} {result.message}", needless=needless
+    )

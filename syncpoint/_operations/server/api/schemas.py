@@ -1,0 +1,387 @@
+"""Response types shared by the HTTP API and the dashboard.
+
+The OpenAPI document is generated from these types; `server.openapi` pins their published names.
+Fields that end in `_ms` are milliseconds since the epoch, and those that end in `_seconds` are
+durations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from enum import StrEnum
+
+import msgspec
+
+from syncpoint.coordinator.description import UNNAMED, TransactionDescription
+from syncpoint.coordinator.log.base import Word
+from syncpoint.coordinator.members.base import DrainOrder
+from syncpoint.coordinator.participant import Finding
+from syncpoint.saga.child_sagas.relatives import Relative
+from syncpoint.saga.core.failing import FailingOperation
+from syncpoint.saga.core.timeline import Timeline
+
+from ...admin.detail import BlockedSessionDetail, BranchDetail, WaitDetail
+from ...admin.locks import LockView
+from ...admin.next_action import NextTransactionAction
+from ...admin.sagas import SagaSummary, SagaView
+from ...admin.snapshot import BranchView, TransactionViewState
+from ..access.tokens import Role
+from ..monitor.history import TimeBucket, TimelineEvent
+from .saga_overview import FailingSaga, SagaOverview
+
+
+class TransactionBase(msgspec.Struct, frozen=True, kw_only=True):
+    """Fields common to all representations of a transaction.
+
+    `version` changes with the transaction's state, and actions must send the version that the
+    caller saw. `ended` is the number of completed branches.
+    """
+
+    transaction: str
+    version: str
+    began_ms: int
+    age_seconds: float
+    state: TransactionViewState
+    phase: str
+    ended: int
+    owner: str
+    owner_alive: bool
+    seconds_left: float | None
+    description: TransactionDescription = UNNAMED
+
+
+class TransactionSummary(TransactionBase, frozen=True, kw_only=True):
+    """A transaction in a list."""
+
+    branches: Sequence[BranchView]
+
+
+class TransactionPage(msgspec.Struct, frozen=True, kw_only=True):
+    """A page of transactions. `after` is the cursor for the next page, or null on the last one.
+
+    Unfinished transactions are listed oldest first, finished ones newest first. `matching` is the
+    total over all pages; it is null for finished transactions, which are not counted. `unreachable`
+    maps participants that could not be scanned to the reason.
+    """
+
+    transactions: Sequence[TransactionSummary]
+    matching: int | None
+    after: str | None
+    counts: Mapping[TransactionViewState, int]
+    unreachable: Mapping[str, str]
+    problem: str = ""
+
+
+class BranchResponse(BranchDetail, frozen=True, kw_only=True):
+    """A transaction branch. `last_error` is from this daemon's last attempt to complete it."""
+
+    last_error: str = ""
+
+
+class AvailableAction(msgspec.Struct, frozen=True):
+    """An action that an operator can take now; `explains` describes its effect.
+
+    `action` is the last segment of its path. `asks` holds the parameters to send in addition to the
+    reason and the version. For a saga, `role` is the required role and `subject` the step or
+    compensation concerned; `takes_result` asks for a result that matches `result_schema`, if any.
+    """
+
+    action: str
+    label: str
+    explains: str
+    asks: Mapping[str, str] = msgspec.field(default_factory=dict)
+    role: Role | None = None
+    subject: str = ""
+    takes_result: bool = False
+    result_schema: str = ""
+
+
+class TransactionResponse(TransactionBase, frozen=True, kw_only=True):
+    """Full details of a transaction.
+
+    `decision` is the decision in the log, or "nothing". For each branch, `recorded` is its state in
+    the log and `holds` its current state at the resource. `blocked` lists the sessions that wait
+    for the transaction, and `blocked_unknown` the participants that could not report them.
+    `waits_for` and `waits_for_unknown` are the same for its own waits. `cycle` is the deadlock that
+    aborted it. `tries` counts this daemon's failed attempts to complete it.
+    """
+
+    decision: str
+    branches: Sequence[BranchResponse]
+    blocked: Sequence[BlockedSessionDetail]
+    blocked_unknown: Mapping[str, str]
+    words: Sequence[Word]
+    next: NextTransactionAction
+    options: Sequence[AvailableAction]
+    timeline: Sequence[TimelineEvent]
+    tries: int
+    unreachable: Mapping[str, str]
+    waits_for: Sequence[WaitDetail] = ()
+    waits_for_unknown: Mapping[str, str] = {}
+    cycle: Sequence[WaitDetail] = ()
+
+
+class Alert(msgspec.Struct, frozen=True):
+    """A problem shown on the overview; `page` links to the details."""
+
+    name: str
+    text: str
+    page: str
+    grave: bool = False
+
+
+class ParticipantSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """The last known status of a participant. `why_away` is empty while it is reachable.
+
+    `in_doubt` counts in-doubt transactions with an unresolved branch there, and `oldest_seconds` is
+    the age of the oldest.
+    """
+
+    participant: str
+    kind: str
+    why_away: str
+    in_doubt: int
+    oldest_seconds: float | None
+    slots_used: int | None
+    slots: int | None
+
+
+class MemberWorkState(StrEnum):
+    """Whether a member accepts new transactions. A draining member finishes its running ones."""
+
+    SERVING = "serving"
+    DRAINING = "draining"
+    DRAINED = "drained"
+    DAEMON = "daemon"
+
+
+class MemberSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A live coordinator process.
+
+    `working` counts its unfinished transactions, `in_flight` those older than a second, and `sagas`
+    the sagas that it runs. `order` is the latest drain or resume order, and `version` changes with
+    it. `clock_seconds` is how far its last heartbeat is ahead of this daemon's clock; a large
+    negative value means a hung member, missed heartbeats or clock skew.
+    """
+
+    member: str
+    version: str
+    host: str
+    process: int
+    work: MemberWorkState
+    working: int
+    sagas: int
+    order: DrainOrder | None
+    is_this: bool
+    sweeps: Sequence[str]
+    in_flight: int
+    committed: int
+    aborted: int
+    recovered: int
+    clock_seconds: float
+    service: str = ""
+
+
+class MemberResponse(MemberSummary, frozen=True, kw_only=True):
+    """A member with its oldest transactions and the available actions."""
+
+    transactions: Sequence[TransactionSummary]
+    options: Sequence[AvailableAction]
+
+
+class LogStatus(msgspec.Struct, frozen=True):
+    """Decision log health as seen by this daemon, with p50 and p99 read latency."""
+
+    kind: str
+    median_seconds: float | None
+    p99_seconds: float | None
+    failures: int
+    unreadable: int
+    horizon_ms: int
+
+
+class Overview(msgspec.Struct, frozen=True, kw_only=True):
+    """Cluster status. `healthy` is true only if there are no alerts and everything responded.
+
+    `needs` counts the items that need attention. `longest` lists the longest-waiting transactions:
+    first those that need attention, then in-doubt ones, then in-flight ones. `stale` is why the
+    data is not current, or empty. `unreachable` names the participants whose branches it lacks.
+    """
+
+    cluster: str
+    at_ms: int
+    healthy: bool
+    alerts: Sequence[Alert]
+    counts: Mapping[TransactionViewState, int]
+    needs: int
+    oldest_in_doubt: TransactionSummary | None
+    longest: Sequence[TransactionSummary]
+    participants: Sequence[ParticipantSummary]
+    members: Sequence[MemberSummary]
+    log: LogStatus
+    spans: Sequence[TimeBucket]
+    sagas: SagaOverview = SagaOverview()
+    failing_sagas: Sequence[FailingSaga] = ()
+    stale: str = ""
+    unreachable: Sequence[str] = ()
+
+
+class CheckResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """Configuration findings for one participant or the decision log."""
+
+    name: str
+    findings: Sequence[Finding]
+    participant: ParticipantSummary | None = None
+
+
+class CheckReportResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """Configuration findings for the log, then the participants, as of `checked_ms`."""
+
+    checked_ms: int
+    must_change: int
+    notes: int
+    checked: Sequence[CheckResponse]
+
+
+class LockList(msgspec.Struct, frozen=True):
+    """All held locks, ordered by name."""
+
+    locks: Sequence[LockView]
+
+
+class LockResponse(msgspec.Struct, frozen=True):
+    """A held lock and the available actions."""
+
+    lock: LockView
+    options: Sequence[AvailableAction]
+
+
+class MemberList(msgspec.Struct, frozen=True):
+    """All live members, this daemon first."""
+
+    members: Sequence[MemberSummary]
+
+
+class AttentionItem(msgspec.Struct, frozen=True, kw_only=True):
+    """An item that only an operator can resolve, with its `evidence` and the `next` step."""
+
+    kind: str
+    subject: str
+    where: str
+    since_ms: int
+    evidence: str
+    next: str
+    page: str
+    description: TransactionDescription | None = None
+    failing: Sequence[FailingOperation] = ()
+    """The operations of a saga that keep failing."""
+    locks: Sequence[str] = ()
+    """The names of the locks that a saga holds."""
+
+
+class AttentionList(msgspec.Struct, frozen=True):
+    """Items that need attention, oldest first."""
+
+    needs: Sequence[AttentionItem]
+
+
+class SagaListResponse(msgspec.Struct, frozen=True):
+    """A page of sagas ordered by start time; `after` is the cursor for the next page."""
+
+    sagas: Sequence[SagaView]
+    after: str | None
+
+
+class SagaResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """Full details of a saga. `version` changes with every journal entry.
+
+    `service` is the owning service. `waits_for` names that service while none of its processes is
+    running the saga.
+    """
+
+    saga: str
+    run: str
+    function: str
+    version: str
+    began_ms: int
+    owner_alive: bool
+    line: Timeline
+    options: Sequence[AvailableAction]
+    service: str = ""
+    waits_for: str = ""
+    parent: Relative | None = None
+    children: Sequence[Relative] = ()
+    omitted_children: int = 0
+    summary: SagaSummary = SagaSummary()
+    is_lra: bool = False
+    locks: Sequence[str] = ()
+    failing: Sequence[FailingOperation] = ()
+
+
+class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Result of an action or its dry run.
+
+    `said` describes what was done, and `left` what remains and who will do it. `needless` is true
+    if there was nothing to do. An action on a saga states its `consequences`; send `version` back
+    to confirm exactly those.
+    """
+
+    dry_run: bool
+    said: str
+    left: str = ""
+    needless: bool = False
+    consequences: Sequence[str] = ()
+    version: str = ""
+
+    @property
+    def told(self) -> str:
+        """The outcome text for the audit log."""
+        return "; ".join(filter(None, (self.said, self.left)))
+
+
+class BulkItemResult(msgspec.Struct, frozen=True):
+    """Result of a bulk action for one target, or why it was unnecessary or rejected."""
+
+    target: str
+    said: str
+    refused: bool = False
+    needless: bool = False
+
+
+class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Result of a bulk action or its dry run. Send `version` back to confirm a dry run.
+
+    `matching` is the sum of `done`, `needless` (nothing to do) and `refused`.
+    """
+
+    dry_run: bool
+    matching: int
+    done: int
+    needless: int
+    refused: int
+    version: str
+    planned: Sequence[BulkItemResult]
+
+    @property
+    def told(self) -> str:
+        """The outcome text for the audit log."""
+        return f"{self.done} of {self.matching}"
+
+
+class TransactionChange(msgspec.Struct, frozen=True):
+    """A new or changed transaction; state `finished` means that it has left the list."""
+
+    transaction: str
+    state: TransactionViewState
+    phase: str
+
+
+class ChangeEvent(msgspec.Struct, frozen=True):
+    """A server-sent event with up to the last 100 changes since the previous event."""
+
+    number: int
+    at_ms: int
+    counts: Mapping[TransactionViewState, int]
+    changed: int
+    changes: Sequence[TransactionChange]
+    problem: str = ""

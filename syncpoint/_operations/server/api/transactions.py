@@ -1,0 +1,515 @@
+"""Transaction queries and operator actions for the HTTP API and the dashboard.
+
+Lists come from the latest poll; a single transaction is read live.
+
+The actions are retry, resolve and acknowledge, singly or in bulk. They call the same functions as
+the CLI. Every action supports a dry run and requires a reason and the version that the caller saw,
+so that it is never based on stale state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.engine.recovery import FailedAttempts
+from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.model import Phase, TransactionId, id_floor, id_time_ms
+
+from ...admin.collect import take_snapshot
+from ...admin.detail import TransactionDetail, describe_transaction, explain_missing, parse_id
+from ...admin.find import SearchResult, describe_unreachable, find, parse_search
+from ...admin.locks import LockView, force_release, list_held_locks
+from ...admin.resolve import (
+    InvalidReason,
+    ResolveRejected,
+    acknowledge,
+    format_incident,
+    parse_order,
+    parse_reason,
+    resolve,
+)
+from ...admin.snapshot import (
+    StateFilter,
+    TransactionView,
+    TransactionViewState,
+    bisect_views,
+    iter_finished_records,
+    view_from_record,
+)
+from ..errors import HTTPProblem, version_conflict
+from ..monitor.history import TimelineEvent, merge_timelines
+from ..monitor.poller import ClusterPoller, PollResult
+from .bulk import BulkTarget, format_filter
+from .schemas import (
+    ActionResult,
+    AvailableAction,
+    BranchResponse,
+    LockList,
+    LockResponse,
+    TransactionPage,
+    TransactionResponse,
+    TransactionSummary,
+)
+
+MAX_PAGE_SIZE = 500
+MAX_RECORDS_SCANNED = 5_000
+"""Maximum number of finished records scanned for one page when a filter matches few of them."""
+
+
+class TransactionFilter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Filter on a transaction's state, participant, owner and minimum age in seconds."""
+
+    state: StateFilter | None = None
+    participant: str = ""
+    owner: str = ""
+    older_than: float = 0.0
+
+    def select(self, poll: PollResult) -> Sequence[TransactionView]:
+        """Return all matching transactions, oldest first."""
+        views = poll.views
+        if self.participant:
+            views = poll.by_participant.get(self.participant, ())
+        if self.state is not None:
+            views = [view for view in views if self.state.matches(view)]
+        if self.owner:
+            views = [view for view in views if view.owner == self.owner]
+        if self.older_than > 0:
+            now = now_ms()
+            youngest = id_floor(now - int(min(self.older_than * 1000, now)) + 1)
+            views = views[: bisect_views(views, youngest)]
+        return views
+
+
+class TransactionQuery(TransactionFilter, frozen=True, kw_only=True):
+    """Query for up to `limit` transactions; `after` is the last id of the previous page."""
+
+    after: UUID | None = None
+    limit: int = 50
+
+
+def list_transactions(poll: PollResult, query: TransactionQuery) -> TransactionPage:
+    """Return a page of transactions that are in flight, in doubt or need attention."""
+    limit = min(max(query.limit, 1), MAX_PAGE_SIZE)
+    matching = query.select(poll)
+    first = bisect_views(matching, f"{query.after}~") if query.after else 0
+    page = matching[first : first + limit]
+    return TransactionPage(
+        transactions=[summarize_transaction(view) for view in page],
+        matching=len(matching),
+        after=page[-1].transaction if len(matching) > first + limit else None,
+        counts=poll.counts,
+        unreachable={} if poll.snapshot is None else dict(poll.snapshot.unreachable),
+        problem=poll.problem,
+    )
+
+
+async def list_finished(
+    coordinator: Coordinator, poll: PollResult, query: TransactionQuery
+) -> TransactionPage:
+    """Return a page of the finished transactions that the log retains, newest first.
+
+    With a selective filter, a page may be short or empty and still have a continuation.
+    """
+    engine, limit = coordinator.engine(), min(max(query.limit, 1), MAX_PAGE_SIZE)
+    configured = {item.name for item in coordinator.participants}
+    alive = {} if poll.snapshot is None else poll.snapshot.members
+    before = TransactionId(str(query.after)) if query.after else None
+    page: list[TransactionView] = []
+    scanned, after = 0, None
+    async for record in iter_finished_records(engine.log, before):
+        if scanned == MAX_RECORDS_SCANNED or len(page) == limit:
+            break
+        scanned, after = scanned + 1, record.transaction
+        view = view_from_record(record, configured, alive, coordinator.payloads)
+        page += query.select(PollResult(views=[view]))
+    else:
+        after = None
+    return TransactionPage(
+        transactions=[summarize_transaction(item) for item in page],
+        matching=None,
+        after=after,
+        counts=poll.counts,
+        unreachable={},
+        problem=poll.problem,
+    )
+
+
+def summarize_transaction(view: TransactionView) -> TransactionSummary:
+    """Convert a transaction view to a list item."""
+    return TransactionSummary(**_common_fields(view), branches=view.branches)
+
+
+def _common_fields(view: TransactionView) -> dict[str, Any]:
+    return {
+        "transaction": view.transaction,
+        "version": view.version,
+        "began_ms": id_time_ms(view.transaction),
+        "age_seconds": view.age_seconds,
+        "state": view.state,
+        "phase": view.phase,
+        "ended": view.ended,
+        "owner": view.owner,
+        "owner_alive": view.owner_alive,
+        "seconds_left": view.seconds_left,
+        "description": view.description,
+    }
+
+
+def parse_path_id(text: str) -> TransactionId:
+    """Parse a transaction id from a URL path; raise a 404 problem if it is malformed."""
+    try:
+        return parse_id(text)
+    except ConfigurationError as error:
+        raise HTTPProblem(404, str(error), "look for it in the list of transactions") from error
+
+
+async def show_transaction(
+    coordinator: Coordinator, poller: ClusterPoller, text: str
+) -> TransactionResponse:
+    """Return a transaction's log record and the current state of each of its branches."""
+    transaction = parse_path_id(text)
+    lookup = await describe_transaction(coordinator, transaction)
+    if lookup.detail is None:
+        raise HTTPProblem(
+            404,
+            f"there is no transaction {transaction}: "
+            + explain_missing(lookup.status, lookup.snapshot.unreachable),
+            "look for it in the list of transactions, or in the log records of its service",
+        )
+    latest_round = coordinator.latest_round
+    tries = (
+        FailedAttempts()
+        if latest_round is None
+        else latest_round.tries.get(transaction, FailedAttempts())
+    )
+    return _build_response(lookup.detail, lookup.snapshot.unreachable, tries, poller)
+
+
+def _build_response(
+    detail: TransactionDetail,
+    unreachable: Mapping[str, str],
+    tries: FailedAttempts,
+    poller: ClusterPoller,
+) -> TransactionResponse:
+    view, waiting = detail.view, detail.answers.waiting
+    branches = [
+        BranchResponse(
+            **msgspec.structs.asdict(item), last_error=_last_error(item.participant, tries)
+        )
+        for item in detail.branches
+    ]
+    decision_events = [
+        TimelineEvent(item.given_ms, f"{item.verdict or 'acknowledged'}: {item.reason}", item.by)
+        for item in detail.words
+    ]
+    began = TimelineEvent(id_time_ms(view.transaction), "it began")
+    return TransactionResponse(
+        **_common_fields(view),
+        decision=detail.decision,
+        branches=branches,
+        blocked=waiting.waiters,
+        blocked_unknown=waiting.unknown,
+        waits_for=waiting.blockers,
+        waits_for_unknown=waiting.blockers_unknown,
+        cycle=detail.answers.cycle,
+        words=detail.words,
+        next=detail.next,
+        options=list(_available_actions(detail)),
+        timeline=merge_timelines(
+            [began], poller.timelines.get_events(view.transaction), decision_events
+        ),
+        tries=tries.count,
+        unreachable=unreachable,
+    )
+
+
+def _last_error(participant: str, tries: FailedAttempts) -> str:
+    """Extract a participant's error from the last failed recovery attempt."""
+    _, matched, error = tries.why.partition(f"{participant}: ")
+    return error.partition("; ")[0] if matched else ""
+
+
+def _available_actions(detail: TransactionDetail) -> Iterator[AvailableAction]:
+    """Yield the actions that the CLI would offer, plus retry."""
+    view = detail.view
+    participants = {branch.branch: branch.participant for branch in view.branches}
+    for choice in detail.next.choices:
+        if choice.verb == "forget":
+            yield AvailableAction(
+                "forget", "Acknowledge", "confirms that you have compared and repaired the data"
+            )
+            continue
+        participant = participants[choice.branch]
+        label = f"{'Commit' if choice.verb == 'commit' else 'Roll back'} in {participant}"
+        explanation = (
+            f"resolves this branch on {participant} manually and irreversibly: compare the "
+            "databases "
+            "first"
+        )
+        params = {"verb": choice.verb, "branch": choice.branch}
+        yield AvailableAction("resolve", label, explanation, params)
+    if view.state is TransactionViewState.IN_FLIGHT and view.phase == "aborted":
+        return  # its owner will learn of the abort, and there is nothing to resolve
+    owner_decides = view.state is TransactionViewState.IN_FLIGHT and detail.decision == "nothing"
+    if view.state is TransactionViewState.IN_DOUBT or (
+        view.state is TransactionViewState.IN_FLIGHT and not owner_decides
+    ):
+        explanation = "completes every branch according to the log, without waiting for the sweep"
+        yield AvailableAction("retry", "Retry now", explanation)
+    if owner_decides:
+        explanation = (
+            "proposes abort to the log and rolls back, although its owner is still running it"
+        )
+        yield AvailableAction("resolve", "Abort", explanation, {"verb": "abort"})
+
+
+class ActionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Request to run an action. Nothing changes unless `dry_run` is false.
+
+    `reason` is recorded in the audit log. `version` is the version that the caller saw.
+    """
+
+    reason: str
+    version: str
+    dry_run: bool = True
+
+    @property
+    def about(self) -> str:
+        """Text that the audit log records after the target."""
+        return ""
+
+
+class ResolveRequest(ActionRequest, frozen=True, kw_only=True):
+    """Request to resolve a transaction or a branch.
+
+    `verb` is `abort` for a whole transaction, or `commit` or `rollback` for one quarantined branch.
+    """
+
+    verb: str
+    branch: str = ""
+
+    @property
+    def about(self) -> str:
+        return f"{self.verb} {self.branch}".strip()
+
+
+class BulkTransactionRequest(TransactionFilter, frozen=True, kw_only=True):
+    """Request to act on all matching transactions; `version` comes from the dry run."""
+
+    reason: str
+    version: str = ""
+    dry_run: bool = True
+
+    @property
+    def about(self) -> str:
+        """The filter, for the audit log."""
+        return format_filter(self, TransactionFilter.__struct_fields__)
+
+
+class TransactionActions:
+    """Runs operator actions on transactions. The `by` parameters name the operator."""
+
+    def __init__(self, coordinator: Coordinator, poller: ClusterPoller) -> None:
+        self._coordinator = coordinator
+        self._poller = poller
+
+    async def retry(self, text: str, request: ActionRequest) -> ActionResult:
+        """Run recovery for a transaction now. Rejected while its owner may still decide."""
+        view = await self._get_unchanged(parse_path_id(text), request)
+        return await self._retry(view, request.dry_run)
+
+    async def resolve(self, text: str, request: ResolveRequest, by: str) -> ActionResult:
+        """Propose abort, or resolve one quarantined branch by operator decision."""
+        view = await self._get_unchanged(parse_path_id(text), request)
+        branch = request.branch or None
+        return await self._resolve(view.transaction, request.verb, branch, request, by)
+
+    async def forget(self, text: str, request: ActionRequest, by: str) -> ActionResult:
+        """Acknowledge a transaction's heuristic outcomes."""
+        view = await self._get_unchanged(parse_path_id(text), request)
+        return await self._forget(view.transaction, request.reason, by, request.dry_run)
+
+    def plan_bulk(self, action: str, request: BulkTransactionRequest, by: str) -> list[BulkTarget]:
+        """Return one pending retry, abort or forget for each matching transaction."""
+        handlers: dict[str, Callable[[TransactionView], Awaitable[ActionResult]]] = {
+            "retry": lambda view: self._retry(view, request.dry_run),
+            "abort": lambda view: self._resolve(view.transaction, "abort", None, request, by),
+            "forget": lambda view: self._forget(
+                view.transaction, request.reason, by, request.dry_run
+            ),
+        }
+        validate_reason(request.reason)
+        return [
+            BulkTarget(view.transaction, view.version, partial(handlers[action], view))
+            for view in request.select(self._poller.latest)
+        ]
+
+    async def _get_unchanged(
+        self, transaction: TransactionId, request: ActionRequest
+    ) -> TransactionView:
+        """Return the transaction's current view, provided that it has the requested version."""
+        validate_reason(request.reason)
+        view = (await take_snapshot(self._coordinator, only=transaction)).view(transaction)
+        if view is None:
+            raise HTTPProblem(
+                404, f"there is no transaction {transaction}", "check the list: it has finished"
+            )
+        if view.version != request.version:
+            raise version_conflict(f"transaction {transaction}", view.version)
+        return view
+
+    async def _retry(self, view: TransactionView, dry_run: bool) -> ActionResult:
+        transaction, engine = view.transaction, self._coordinator.engine()
+        snapshot = await take_snapshot(self._coordinator, only=transaction)
+        record = snapshot.records.get(transaction)
+        if (
+            view.state is TransactionViewState.NEEDS_PERSON
+            or view.state is TransactionViewState.FINISHED
+        ):
+            raise HTTPProblem(
+                409, f"{transaction} is {view.state}", "see its page for the available actions"
+            )
+        if record is None and view.state is TransactionViewState.IN_FLIGHT:
+            raise HTTPProblem(
+                409,
+                f"the owner of {transaction} is alive and may still commit it",
+                "wait for its deadline, or abort it",
+            )
+        if dry_run:
+            verdict = "nothing" if record is None else record.decision.verdict
+            message = f"transaction {transaction}: the log says {verdict}; every branch would be"
+            return ActionResult(dry_run=True, said=f"{message} completed accordingly")
+        driver = engine.drivers.get(transaction)
+        if driver is None:
+            branches = tuple(snapshot.held.get(transaction, ()))
+            driver = await engine.recover(RecoveryCase(transaction, branches, record))
+        await driver.wait_done(engine.settings.max_timeout)
+        self._poller.wake()
+        if driver.core.phase is Phase.ENDED:
+            return ActionResult(dry_run=False, said=f"transaction {transaction}: {driver.outcome}")
+        cause = (
+            "; ".join(driver.abandoned_reasons)
+            or driver.fatal_error
+            or f"left while {driver.core.phase}"
+        )
+        return ActionResult(dry_run=False, said="", left=f"{cause}; the sweep tries again")
+
+    async def _resolve(
+        self,
+        transaction: TransactionId,
+        verb: str,
+        branch: str | None,
+        request: ActionRequest | BulkTransactionRequest,
+        by: str,
+    ) -> ActionResult:
+        try:
+            order = parse_order(
+                transaction, verb, branch, request.reason, by=by, dry_run=request.dry_run
+            )
+            resolution = await resolve(self._coordinator, order)
+        except ResolveRejected as rejection:
+            raise HTTPProblem(
+                409, str(rejection), "check the recorded decision, and request that outcome"
+            ) from rejection
+        except ConfigurationError as error:
+            raise HTTPProblem(400, str(error), "correct it and send it again") from error
+        except TransactionError as error:
+            raise HTTPProblem(503, str(error), "try again once it responds") from error
+        self._poller.wake()
+        return ActionResult(dry_run=request.dry_run, said=resolution.said, left=resolution.left)
+
+    async def _forget(
+        self, transaction: TransactionId, reason: str, by: str, dry_run: bool
+    ) -> ActionResult:
+        result = await acknowledge(self._coordinator, transaction, reason, by=by, dry_run=dry_run)
+        left = "; ".join(result.left.values())
+        if not result.forgotten:
+            raise HTTPProblem(
+                409,
+                left or f"transaction {transaction} has nothing to acknowledge",
+                "resolve the branches that are still prepared first" if left else "see its page",
+            )
+        self._poller.wake()
+        verb = "would be acknowledged" if dry_run else "acknowledged"
+        message = ", ".join(format_incident(incident) for incident in result.forgotten)
+        return ActionResult(dry_run=dry_run, said=f"{verb}: {message}", left=left)
+
+
+def validate_reason(text: str) -> str:
+    """Normalize an operator's reason to one line; raise a 400 problem if it is invalid."""
+    try:
+        return parse_reason(text)
+    except InvalidReason as error:
+        raise HTTPProblem(400, f"the reason {error.problem}", error.fix) from error
+
+
+# Queries and actions for distributed locks.
+
+
+async def list_locks(coordinator: Coordinator) -> LockList:
+    """Return all locks that are currently held."""
+    engine = coordinator.engine()
+    return LockList(await list_held_locks(engine.log, engine.members))
+
+
+async def show_lock(coordinator: Coordinator, name: str) -> LockResponse:
+    """Return one held lock and the actions available for it."""
+    explanation = "the next waiter acquires it, and the holder's transactions under this lock abort"
+    return LockResponse(
+        await _get_lock(coordinator, name), [AvailableAction("free", "Release", explanation)]
+    )
+
+
+async def free_lock(coordinator: Coordinator, name: str, request: ActionRequest) -> ActionResult:
+    """Forcibly release a lock."""
+    validate_reason(request.reason)
+    view = await _get_lock(coordinator, name)
+    if view.version != request.version:
+        raise version_conflict(f"lock {name}", view.version)
+    if request.dry_run:
+        return ActionResult(dry_run=True, said=f"lock {name} would be taken from {view.holder}")
+    if not await force_release(coordinator.engine().log, view):
+        raise version_conflict(f"lock {name}", (await _get_lock(coordinator, name)).version)
+    return ActionResult(dry_run=False, said=f"lock {name} was taken from {view.holder}")
+
+
+async def _get_lock(coordinator: Coordinator, name: str) -> LockView:
+    locks = (await list_locks(coordinator)).locks
+    view = next((lock for lock in locks if lock.name == name), None)
+    if view is None:
+        raise HTTPProblem(404, f"lock {name} is not held", "check the list of locks")
+    return view
+
+
+# The search box and `GET /api/v1/search`.
+
+
+class SearchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Query for everything that has `q` as an id, key, label or name."""
+
+    q: str = ""
+
+
+async def search(coordinator: Coordinator, poll: PollResult, query: SearchQuery) -> SearchResult:
+    """Search the log and the latest poll.
+
+    Every role gets the same result, so labels that are stored through a payload codec are left out.
+    """
+    gaps = describe_unreachable({} if poll.snapshot is None else poll.snapshot.unreachable)
+    if poll.problem:
+        gaps.append(f"The unfinished transactions may be out of date: {poll.problem}")
+    if coordinator.payloads.codec is not None:
+        gaps.append("Labels are encoded, so only `syncpoint find` searches them.")
+    try:
+        parse_search(query.q)
+    except ConfigurationError as error:
+        raise HTTPProblem(400, str(error), "shorten the search") from error
+    return await find(coordinator, query.q, poll.views, gaps, reveals_encoded=False)

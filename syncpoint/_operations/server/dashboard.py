@@ -1,0 +1,188 @@
+"""Render API responses as dashboard pages that work without JavaScript.
+
+With JavaScript, htmx reloads a page when the event stream reports a change and updates only the
+parts that differ.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote, urlencode
+
+import msgspec
+from markupsafe import Markup
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, Response
+from starlette.routing import BaseRoute
+from starlette.staticfiles import StaticFiles
+
+from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.errors import one_line
+from syncpoint.coordinator.passwords import SecretMasker
+from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.listing.selection import PARKED
+
+from ..admin.formatting import parse_step_result
+from ..admin.snapshot import TransactionViewState, format_age
+from .access.origins import get_csrf_token
+from .access.pages import (
+    create_template_environment,
+    get_raw_path,
+    get_root_path,
+    mount,
+    parent_page,
+    require_principal,
+)
+from .api.endpoints import ACTION_ENDPOINTS, ActionEndpoint, APIContext
+from .api.overview import build_overview
+from .api.schemas import ActionResult, BulkResult, Overview
+from .api.transactions import ActionRequest
+from .charts import HEIGHT, WIDTH, build_charts, format_duration
+from .errors import HTTPProblem
+from .saga_chart import SAGA_FILTERS, SAGA_GLOBALS
+
+STATIC_DIR = Path(__file__).parent / "static"
+MAX_VALUE_LENGTH = 400
+
+
+class Dashboard:
+    """Renderer for the dashboard's Jinja templates."""
+
+    def __init__(self, context: APIContext) -> None:
+        self._context = context
+        self._templates = create_template_environment(
+            "syncpoint._operations.server", trim_blocks=True, lstrip_blocks=True
+        )
+        self._templates.filters |= SAGA_FILTERS | {
+            "ago": format_relative_time,
+            "exact": format_timestamp,
+            "offset": format_offset,
+            "age": format_age,
+            "seconds": format_duration,
+            "value": format_value,
+            "words": lambda value: value if isinstance(value, str) else format_value(value),
+            "typed_result": format_typed_result,
+            "line": one_line,
+            "segment": lambda text: quote(text, safe=""),
+        }
+        self._templates.globals |= SAGA_GLOBALS | {
+            "charts": build_charts,
+            "chart_size": {"width": WIDTH, "height": HEIGHT},
+            "style_sheets": list_style_sheets(),
+            "states": list(TransactionViewState),
+            "saga_states": [PARKED, *SagaState],
+        }
+
+    def static_route(self) -> BaseRoute:
+        """Return the route for style sheets and scripts, which need no authentication."""
+        return mount("/static", StaticFiles(directory=STATIC_DIR), role=None)
+
+    def render_query(self, request: Request, name: str, result: object, query: object) -> Response:
+        """Render the page `name` for a query and its result."""
+        return self._render(request, f"{name}.html", found=result, asked=query)
+
+    def render_action(
+        self,
+        request: Request,
+        endpoint: ActionEndpoint,
+        done: ActionResult | BulkResult,
+        form: Mapping[str, str],
+    ) -> Response:
+        """Render an action's result, or its dry-run preview with a confirmation form."""
+        fields = {**form, "dry_run": "false"}
+        page_path = back = parent_page(request)
+        if done.version:
+            fields["version"] = done.version
+        if isinstance(done, BulkResult):
+            query = {
+                name: form[name] for name in form if name not in ActionRequest.__struct_fields__
+            }
+            back = f"{page_path}?{urlencode(query)}" if query else page_path
+        values = {"act": endpoint, "done": done, "fields": fields, "place": page_path, "back": back}
+        return self._render(request, "acted.html", found=done, **values)
+
+    def render_rejection(
+        self,
+        request: Request,
+        endpoint: ActionEndpoint,
+        problem: HTTPProblem,
+        form: Mapping[str, str],
+    ) -> Response:
+        """Render why an action failed, with a form that still holds what was typed."""
+        values = {"act": endpoint, "problem": problem, "fields": form, "back": parent_page(request)}
+        response = self._render(request, "action_rejected.html", found=None, **values)
+        response.status_code = problem.status
+        return response
+
+    def _render(self, request: Request, name: str, **values: Any) -> Response:
+        principal, context, path = require_principal(request), self._context, get_raw_path(request)
+        status = values["found"]
+        if not isinstance(status, Overview):
+            status = build_overview(
+                context.coordinator, context.poller, context.health.unready_reason
+            )
+        roles = {action.path.replace(":path", ""): action.role for action in ACTION_ENDPOINTS}
+        allowed = {path for path, role in roles.items() if principal.may(role)}
+        root = get_root_path(request)
+
+        def here(**changed: object) -> str:
+            """Return the URL of the current page with changed query parameters."""
+            query = {**request.query_params, **changed}
+            text = urlencode({key: value for key, value in query.items() if value != ""})
+            return f"{root}{path}{'?' if text else ''}{text}"
+
+        text = self._templates.get_template(name).render(
+            csrf=get_csrf_token(request),
+            principal=principal,
+            allowed=allowed,
+            roles=roles,
+            here=here,
+            root=root,
+            path=path,
+            status=status,
+            can_leave=principal.way == "session",
+            **values,
+        )
+        return HTMLResponse(text)
+
+
+def list_style_sheets() -> list[str]:
+    """Return the file names of all style sheets, the general ones first."""
+    general = ["base.css", "pages.css"]
+    return general + sorted({path.name for path in STATIC_DIR.glob("*.css")} - set(general))
+
+
+def format_relative_time(at_ms: int) -> Markup:
+    """Format a timestamp as relative time, with the exact time as a tooltip."""
+    seconds = (now_ms() - at_ms) / 1000
+    label = f"{format_age(seconds)} ago" if seconds >= 0 else f"in {format_age(-seconds)}"
+    return Markup('<time title="{}">{}</time>').format(format_timestamp(at_ms), label)
+
+
+def format_timestamp(at_ms: int) -> str:
+    """Format a timestamp in UTC with millisecond precision."""
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}.{at_ms % 1000:03} UTC"
+
+
+def format_offset(seconds: float) -> str:
+    """Format a signed time difference."""
+    sign = "-" if seconds < 0 else "+"
+    return (
+        f"{sign}{format_duration(abs(seconds)) if abs(seconds) < 120 else format_age(abs(seconds))}"
+    )
+
+
+def format_typed_result(text: str) -> str:
+    """Format the valid JSON that an operator typed as a step's result, with secrets masked."""
+    value = msgspec.json.decode(parse_step_result(text or "null"))
+    return format_value(SecretMasker().mask_value(value))
+
+
+def format_value(value: object) -> str:
+    """Format a step's argument or result as truncated JSON."""
+    text = json.dumps(msgspec.to_builtins(value), ensure_ascii=False)
+    return text if len(text) <= MAX_VALUE_LENGTH else f"{text[: MAX_VALUE_LENGTH - 1]}…"
