@@ -200,13 +200,13 @@ async def test_wait_files_of_dead_member_are_deleted_without_a_rescan(directory:
     one = FileMembership(directory)
     await one.join(ONE, FIRST)
     await one.publish_waits(b"first")
-    changed_ns = directory.stat().st_mtime_ns
+    changed_ns = os.stat(directory).st_mtime_ns
     for name in (OTHER, f"{OTHER}.new", "notes.txt"):
         (directory / "waits" / name).write_bytes(b"left behind")
     await one.publish_waits(b"second")
     assert await one.read_waits() == {}
     assert names_in(directory / "waits") == {ONE, "notes.txt"}
-    assert directory.stat().st_mtime_ns == changed_ns
+    assert os.stat(directory).st_mtime_ns == changed_ns
 
 
 JOIN_AND_WAIT = """
