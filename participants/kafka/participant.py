@@ -48,10 +48,10 @@ from .diagnostics.check import acl_commands, check_cluster
 from .diagnostics.hanging import MarkerRepairer
 from .diagnostics.show import describe_branches
 from .outbox import Outbox, OutboxDatabase
+from .producer.branch import READ_ONLY_TOKEN
 from .producer.producer import BranchProducer
 from .producer.records import Batch, Headers, KafkaRecord, ProducerOptions
 from .resource_manager import KafkaResourceManager
-from .twophase.branch import READ_ONLY_TOKEN
 
 # `Kafka.blocking`: the synchronous API.
 #

@@ -23,13 +23,13 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .client.cluster import KafkaCluster, ProducerIdAndEpoch, RequestRefused
 from .client.requests import KafkaErrorCode
+from .client.responses import marked_timeout
 from .client.schemas import LIST_TRANSACTIONS_KEY
 from .config import OTHER_MODES, KafkaMode
+from .producer.branch import KafkaBranch
 from .producer.producer import SEND_AFTER_COMMIT, BranchProducer
 from .producer.records import ProducerOptions
-from .twophase.branch import KafkaBranch
 from .twophase.completion import KafkaBranchCompleter
-from .twophase.responses import marked_timeout
 from .twophase.transactional_ids import TransactionalIdPool
 
 NO_TIMEOUT_MS = 2**31 - 1

@@ -33,8 +33,6 @@ CYCLIC_DIRECTORY_IMPORTS = (
     ("coordinator", "participants"),
     ("coordinator", "saga"),
     ("coordinator.server.monitor", "coordinator.server.api"),
-    ("participants.kafka.client", "participants.kafka.twophase"),
-    ("participants.kafka.producer", "participants.kafka.twophase"),
     ("saga.core", "saga.definition"),
     ("saga.core", "saga.serialization"),
     ("saga.definition", "saga.replay"),

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple, TypeVar
 from syncpoint.coordinator.runtime.retry import Backoff
 
 from ..config import KafkaConnectionConfig
-from ..twophase.responses import Described, Producer, ProducerIdAndEpoch, TransactionDescription
 from . import requests
 from .metadata import MetadataCache, RequestRefused, Topic, TopicMetadata
 from .pool import BrokerConnection, BrokerConnectionPool, KafkaUnavailable
 from .requests import COORDINATOR_ERRORS, KafkaErrorCode, KafkaRequest, format_error_code
+from .responses import Described, Producer, ProducerIdAndEpoch, TransactionDescription
 
 # Deadline and exponential backoff for retrying a broker request.
 

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 
 from ..config import Address, KafkaConnectionConfig
-from ..twophase.responses import required_acl
 from . import requests
 from .cluster import RequestRetryBudget
 from .pool import BrokerConnectionPool, KafkaUnavailable
 from .requests import KafkaErrorCode, KafkaRequest, format_error_code
+from .responses import required_acl
 
 MAX_METADATA_AGE = 300.0
 TOPIC_CREATION_TIMEOUT = 1.0

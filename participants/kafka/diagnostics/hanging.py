@@ -29,10 +29,10 @@ from syncpoint.coordinator.participant import Finding, Level
 from ..client import requests, schemas
 from ..client.cluster import KafkaUnavailable, ProducerIdAndEpoch, RequestRefused, TopicPartition
 from ..client.requests import KafkaErrorCode, KafkaRequest, all_topics_metadata, format_error_code
+from ..client.responses import FENCE_TIMEOUT_MS
 from ..config import KafkaConnectionConfig
 from ..resource_manager import KafkaResourceManager
 from ..twophase.completion import KafkaBranchToken, placeholder_xid
-from ..twophase.responses import FENCE_TIMEOUT_MS
 from .formatting import MAX_NAMES, pluralize
 from .show import fetch_leader
 

@@ -21,14 +21,14 @@ from ..client import requests
 from ..client import requests as messages
 from ..client.cluster import KafkaCluster, KafkaUnavailable, TopicPartition
 from ..client.requests import TOPIC, format_error_code
-from ..resource_manager import NO_TIMEOUT_MS
-from ..twophase.completion import KafkaBranchToken, get_transactional_id
-from ..twophase.responses import (
+from ..client.responses import (
     KafkaTransactionStatus,
     ProducerIdAndEpoch,
     TransactionDescription,
     transaction_status,
 )
+from ..resource_manager import NO_TIMEOUT_MS
+from ..twophase.completion import KafkaBranchToken, get_transactional_id
 from .formatting import alter_topic_command, format_duration, pluralize
 
 # Find the offsets and consumer groups that an open transaction blocks.

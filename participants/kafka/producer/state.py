@@ -13,8 +13,8 @@ from syncpoint.coordinator.errors import LogUnavailable, TransactionAborted, Tra
 
 from ..client.cluster import KafkaCluster, KafkaUnavailable, ProducerIdAndEpoch, TopicPartition
 from ..client.requests import COORDINATOR_ERRORS, KafkaErrorCode, format_error_code
+from ..client.responses import required_acl
 from ..twophase.completion import WrittenRange
-from ..twophase.responses import required_acl
 from .records import Batch, KafkaRecord, ProducerOptions
 
 # Per-partition queues of batches, with the futures that wait for their acknowledgment.

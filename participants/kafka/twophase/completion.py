@@ -53,7 +53,7 @@ from ..client.cluster import (
 )
 from ..client.pool import BrokerConnection
 from ..client.requests import KafkaErrorCode, KafkaRequest, format_error_code
-from .responses import (
+from ..client.responses import (
     FENCE_TIMEOUT_MS,
     EndTxnResult,
     KafkaTransactionStatus,

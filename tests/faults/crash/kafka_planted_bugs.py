@@ -13,10 +13,10 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.responses import EndTxnResult, classify_end_txn
 from syncpoint.participants.kafka.config import KafkaMode
 from syncpoint.participants.kafka.twophase import completion
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
-from syncpoint.participants.kafka.twophase.responses import EndTxnResult, classify_end_txn
 from tests.faults.crash.kafka_matrix import SENT, KafkaCase
 from tests.faults.crash.matrix import Fault, Scenario
 from tests.faults.crash.planted_bugs import Bug

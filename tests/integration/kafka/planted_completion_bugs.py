@@ -8,15 +8,14 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome
-from syncpoint.participants.kafka.client import requests
-from syncpoint.participants.kafka.twophase import responses
-from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
-from syncpoint.participants.kafka.twophase.responses import (
+from syncpoint.participants.kafka.client import requests, responses
+from syncpoint.participants.kafka.client.responses import (
     EndTxnResult,
     KafkaTransactionStatus,
     ProducerIdAndEpoch,
     TransactionDescription,
 )
+from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
 
 CLASSIFY_END_TXN = "syncpoint.participants.kafka.twophase.completion.classify_end_txn"
 TRANSACTION_STATUS = "syncpoint.participants.kafka.twophase.completion.transaction_status"

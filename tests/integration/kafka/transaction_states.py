@@ -26,6 +26,7 @@ from syncpoint.participants.kafka.client.cluster import (
     TransactionDescription,
 )
 from syncpoint.participants.kafka.client.requests import KafkaErrorCode
+from syncpoint.participants.kafka.client.responses import FENCE_TIMEOUT_MS
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import (
@@ -33,7 +34,6 @@ from syncpoint.participants.kafka.twophase.completion import (
     KafkaBranchToken,
     WrittenRange,
 )
-from syncpoint.participants.kafka.twophase.responses import FENCE_TIMEOUT_MS
 from tests.support.waiting import PATIENCE, until
 
 NAME = "events"

@@ -8,13 +8,7 @@ import pytest
 from syncpoint.coordinator.model import LogId
 from syncpoint.participants.kafka.client.metadata import RequestRefused
 from syncpoint.participants.kafka.client.requests import format_error_code
-from syncpoint.participants.kafka.diagnostics.hanging import infer_verdict
-from syncpoint.participants.kafka.twophase.completion import (
-    KafkaBranchToken,
-    WrittenRange,
-    placeholder_xid,
-)
-from syncpoint.participants.kafka.twophase.responses import (
+from syncpoint.participants.kafka.client.responses import (
     FENCE_TIMEOUT_MS,
     EndTxnResult,
     KafkaTransactionStatus,
@@ -25,6 +19,12 @@ from syncpoint.participants.kafka.twophase.responses import (
     marked_timeout,
     may_still_write,
     transaction_status,
+)
+from syncpoint.participants.kafka.diagnostics.hanging import infer_verdict
+from syncpoint.participants.kafka.twophase.completion import (
+    KafkaBranchToken,
+    WrittenRange,
+    placeholder_xid,
 )
 
 SAVED = ProducerIdAndEpoch(17, 3)

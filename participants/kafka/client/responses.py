@@ -12,7 +12,7 @@ from enum import StrEnum
 
 import msgspec
 
-from ..client.requests import COORDINATOR_ERRORS, KafkaErrorCode, format_error_code
+from .requests import COORDINATOR_ERRORS, KafkaErrorCode, format_error_code
 
 FENCE_TIMEOUT_MS = 1009
 """Transaction timeout used when fencing an id. No transaction runs with it.

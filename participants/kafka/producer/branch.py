@@ -15,8 +15,8 @@ from syncpoint.coordinator.model import Branch, Vote, VoteKind, Xid
 from syncpoint.coordinator.participant import SendRequest
 from syncpoint.coordinator.runtime.log_setup import log_branch
 
-from ..producer.producer import BranchProducer
-from .completion import KafkaBranchToken
+from ..twophase.completion import KafkaBranchToken
+from .producer import BranchProducer
 
 logger = logging.getLogger("syncpoint.kafka")
 
