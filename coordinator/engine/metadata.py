@@ -17,7 +17,7 @@ class LogBackedMetadata:
         self._members = members
 
     async def read(self) -> Mapping[str, str]:
-        return await self._log.remembered()
+        return await self._log.read_metadata()
 
     def exchange(self, name: str, note: str, expected: str | None) -> Awaitable[str]:
         return self._log.exchange(name, note, expected)

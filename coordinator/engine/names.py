@@ -251,7 +251,7 @@ class TransactionNames:
         async with self._reading:
             if clock() - self._read_at >= REFRESH_SECONDS:
                 self._read_at = clock()
-                self.update_catalog(await self._log.remembered())
+                self.update_catalog(await self._log.read_metadata())
 
 
 def _get_tag(xid: Xid) -> int:

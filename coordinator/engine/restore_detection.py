@@ -126,13 +126,13 @@ async def detect_restores(engine: TransactionEngine, names: Iterable[str]) -> li
     # Only a log in PostgreSQL has promotions of its own.
     if not detectors and not isinstance(engine.log, ColocatedLog):
         return []
-    metadata = dict(await engine.log.remembered())
+    metadata = dict(await engine.log.read_metadata())
     for name, detector in detectors.items():
         history, is_behind = detector.recall(metadata.get(name, ""))
         if is_behind:
             await _report_lost_commits(engine, name, detector)
         if history != metadata.get(name, ""):
-            await engine.log.remember(name, history)
+            await engine.log.set_metadata(name, history)
         if isinstance(detector, Promotable):
             await check_timeline(engine, name, detector, metadata)
     return pending_promotions(metadata)

@@ -296,7 +296,7 @@ class Incident(msgspec.Struct, frozen=True):
     noticed_ms: int
 
 
-class Word(msgspec.Struct, frozen=True):
+class OperatorDecision(msgspec.Struct, frozen=True):
     """An operator's write-once decision about a branch or a transaction.
 
     `subject` is a branch's gid or a transaction id. A `verdict` of None is only an acknowledgement.
@@ -441,13 +441,13 @@ class LogMaintenance(Protocol):
     async def resources(self) -> Sequence[RegisteredResource]:
         """Return all registered resources."""
 
-    async def remember(self, name: str, past: str) -> None:
+    async def set_metadata(self, name: str, value: str) -> None:
         """Store or replace a participant's metadata, such as its incarnation history."""
 
-    async def remembered(self) -> Mapping[str, str]:
+    async def read_metadata(self) -> Mapping[str, str]:
         """Return all participant metadata by name."""
 
-    def exchange(self, name: str, past: str, expected: str | None) -> Awaitable[str]:
+    def exchange(self, name: str, value: str, expected: str | None) -> Awaitable[str]:
         """Atomically replace a participant's metadata if it equals `expected` (None: absent).
 
         Returns the durable value after the call. Retrying after `LogUnavailable` is safe, and may
@@ -472,14 +472,14 @@ class LogMaintenance(Protocol):
     async def acknowledge(self, gid: str) -> bool:
         """Delete an incident that an operator has handled, and mark its branch complete."""
 
-    async def give_word(self, word: Word) -> Word:
+    async def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
         """Durably record an operator decision unless one exists; return the stored one.
 
         Operator decisions are never purged: they are rare, and each explains the outcome of a
         branch. Recording one does not resolve a branch, delete an incident or write a mark.
         """
 
-    async def words(self) -> Sequence[Word]:
+    async def operator_decisions(self) -> Sequence[OperatorDecision]:
         """Return all operator decisions, oldest first."""
 
 

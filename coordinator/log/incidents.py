@@ -110,7 +110,7 @@ def pending_promotions(metadata: Mapping[str, str]) -> list[Incident]:
 async def acknowledge_promotion(log: Log, promotion: Incident) -> None:
     """Remove a promotion from the log's metadata. Raises `LogUnavailable`."""
     key = timeline_key(promotion.participant)
-    stored = (await log.remembered()).get(key)
+    stored = (await log.read_metadata()).get(key)
     while promotion in (timeline := decode_timeline(stored)).promotions:
         others = tuple(other for other in timeline.promotions if other != promotion)
         updated = msgspec.json.encode(ServerTimeline(timeline.number, others)).decode()

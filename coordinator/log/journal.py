@@ -210,7 +210,7 @@ class Journal(Protocol):
     async def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
         """Return up to `limit` entries from number `first`; none if the run does not exist."""
 
-    async def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
+    async def runs_with_entry(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
         """Return the runs whose journals contain the entry with the given number."""
 
     async def find_saga(self, saga: str) -> SagaRun | None:

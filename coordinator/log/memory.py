@@ -20,12 +20,12 @@ from .base import (
     KeyState,
     LatencyObserver,
     LogIdentity,
+    OperatorDecision,
     Proposal,
     ProposalResult,
     ReadResult,
     RecordPage,
     RegisteredResource,
-    Word,
     timed,
 )
 from .journal import RunSearch, SagaPage, SagaRun, TombstoneFactory
@@ -117,15 +117,15 @@ class MemoryLog:
     async def resources(self) -> Sequence[RegisteredResource]:
         return self._require_open().resources()
 
-    async def remember(self, name: str, past: str) -> None:
-        self._require_open().metadata[name] = past
+    async def set_metadata(self, name: str, value: str) -> None:
+        self._require_open().metadata[name] = value
 
-    async def remembered(self) -> Mapping[str, str]:
+    async def read_metadata(self) -> Mapping[str, str]:
         return dict(self._require_open().metadata)
 
     @timed("decide")
-    async def exchange(self, name: str, past: str, expected: str | None) -> str:
-        return self._require_open().exchange(name, past, expected)
+    async def exchange(self, name: str, value: str, expected: str | None) -> str:
+        return self._require_open().exchange(name, value, expected)
 
     @timed("keep")
     async def report(self, incident: Incident) -> None:
@@ -146,12 +146,12 @@ class MemoryLog:
     async def acknowledge(self, gid: str) -> bool:
         return self._require_open().acknowledge(gid)
 
-    async def give_word(self, word: Word) -> Word:
-        return self._require_open().give_word(word)
+    async def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
+        return self._require_open().record_operator_decision(decision)
 
     @timed("read")
-    async def words(self) -> Sequence[Word]:
-        return self._require_open().words()
+    async def operator_decisions(self) -> Sequence[OperatorDecision]:
+        return self._require_open().operator_decisions()
 
     async def start_saga(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
@@ -166,8 +166,8 @@ class MemoryLog:
     async def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
         return self._require_open().sagas.entries(run, first, limit)
 
-    async def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
-        return self._require_open().sagas.grown(runs)
+    async def runs_with_entry(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
+        return self._require_open().sagas.runs_with_entry(runs)
 
     async def find_saga(self, saga: str) -> SagaRun | None:
         return self._require_open().sagas.find(saga)

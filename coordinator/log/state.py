@@ -26,13 +26,13 @@ from .base import (
     KeyState,
     LockNotHeld,
     LogIdentity,
+    OperatorDecision,
     Proposal,
     ProposalResult,
     ReadResult,
     Recorded,
     RecordPage,
     RegisteredResource,
-    Word,
 )
 from .journal import (
     STEP_CLAIM_SPACE,
@@ -127,7 +127,7 @@ class JournalState:
         stored = self._get_started(run)
         return () if stored is None else tuple(stored.entries[first : first + limit])
 
-    def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
+    def runs_with_entry(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
         return tuple(run for run, number in runs.items() if self.entries(run, number, 1))
 
     def find(self, saga: str) -> SagaRun | None:
@@ -266,7 +266,7 @@ class LogState:
         self._attempts: dict[Claim, KeyAttempt] = {}
         self._resources: dict[str, RegisteredResource] = {}
         self._incidents: dict[str, Incident] = {}
-        self._operator_decisions: dict[str, Word] = {}
+        self._operator_decisions: dict[str, OperatorDecision] = {}
         self.metadata: dict[str, str] = {}
         self.sagas = JournalState()
 
@@ -454,10 +454,10 @@ class LogState:
             self.finish([CompletionMark(xid.transaction, xid.branch)])
         return True
 
-    def give_word(self, word: Word) -> Word:
-        return self._operator_decisions.setdefault(word.subject, word)
+    def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
+        return self._operator_decisions.setdefault(decision.subject, decision)
 
-    def words(self) -> Sequence[Word]:
+    def operator_decisions(self) -> Sequence[OperatorDecision]:
         return tuple(
             sorted(self._operator_decisions.values(), key=lambda decision: decision.given_ms)
         )

@@ -28,6 +28,14 @@ LOG_METHODS = tuple(
     for name in vars(port)
     if not name.startswith("_") and name not in ("open", "close")
 )
+_RENAMED_LOG_METHODS = {
+    "give_word": "record_operator_decision",
+    "grown": "runs_with_entry",
+    "remember": "set_metadata",
+    "remembered": "read_metadata",
+    "words": "operator_decisions",
+}
+"""The current names of log methods that earlier releases accepted as `verb`."""
 _SUBSTITUTES = {"prepare": ("prepare_or_stay",), "commit": ("commit_carrying", "ask")}
 """The methods that the engine calls instead, on the log's database and on a last resource."""
 _FAST_PATHS = {"prepare_or_stay": "stay_at_once", "ask": "commit_at_once"}
@@ -82,7 +90,8 @@ def lose_response(
     subject, name = _resolve_target(target)
     method_names = LOG_METHODS if isinstance(target, Coordinator) else PARTICIPANT_METHODS
     known = [method for method in method_names if hasattr(subject, method)]
-    if verb not in known:
+    current_name = _RENAMED_LOG_METHODS.get(verb, verb)
+    if current_name not in known:
         raise ConfigurationError(f"{name} has no method {verb!r}: choose one of {', '.join(known)}")
     fault = Fault(f"the answer of {name}.{verb}()")
 
@@ -93,7 +102,7 @@ def lose_response(
         fault.struck += 1
         raise _injected_error(target, method, f"{fault.what} was lost by the test")
 
-    with _intercept(target, [verb], lost):
+    with _intercept(target, [current_name], lost):
         yield fault
     _assert_triggered(fault)
 

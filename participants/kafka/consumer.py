@@ -210,7 +210,7 @@ class GroupHistory:
 
     async def read(self) -> tuple[int | None, Collection[int]]:
         """Return the initial partition count, or None for a new group, and the partitions."""
-        self._stored = (await self._log.remembered()).get(self._key)
+        self._stored = (await self._log.read_metadata()).get(self._key)
         numbers = [int(word) for word in (self._stored or "").split()]
         return numbers[0] if numbers else None, numbers[1:]
 

@@ -243,8 +243,8 @@ class EncodedJournal:
         stored = await self._journal.entries(run, first, limit)
         return [decode_entry(self._payloads, entry) for entry in stored]
 
-    async def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
-        return await self._journal.grown(runs)
+    async def runs_with_entry(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
+        return await self._journal.runs_with_entry(runs)
 
     async def find_saga(self, saga: str) -> SagaRun | None:
         run = await self._journal.find_saga(saga)

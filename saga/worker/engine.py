@@ -414,7 +414,7 @@ class SagaEngine:
             }
             started_at = clock()
             with suppress(LogUnavailable):  # the scan loop reports outages
-                grown = await self.journal.grown(waiting) if waiting else ()
+                grown = await self.journal.runs_with_entry(waiting) if waiting else ()
                 delay = next_poll_delay(clock() - started_at, EVENT_POLL_INTERVAL)
                 checks = [self.drivers[run].poll_journal() for run in grown if run in self.drivers]
                 await asyncio.gather(*checks)

@@ -35,7 +35,7 @@ from syncpoint.coordinator.log.sqlite import SQLiteLog
 FSYNCS_PER_CHECKPOINT = 3
 """One for the WAL before it is copied, one for the database file, one for the new WAL header."""
 
-_BACKGROUND_METHODS = ("finish", "swept", "raise_horizon", "forget", "remember")
+_BACKGROUND_METHODS = ("finish", "swept", "raise_horizon", "forget", "set_metadata")
 _PROC = Path("/proc")
 
 

@@ -38,7 +38,7 @@ def test_release_0_2_0_respects_a_recorded_restore(second, postgres_server, tmp_
         log = await harness.open()
         undecided = harness.draw()
         timeline = advance_timeline(None, 2, promotion_incident("accounts", "promoted", 1))
-        await log.remember(timeline_key("accounts"), timeline)
+        await log.set_metadata(timeline_key("accounts"), timeline)
         await log._record_rollback(StoreRolledBack("it went back"))
         await harness.close()
         return undecided

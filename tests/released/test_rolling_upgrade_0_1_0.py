@@ -122,7 +122,7 @@ def test_0_1_0_preserves_unknown_token_fields_and_metadata(first: Path, tmp_path
     async def write() -> None:
         harness = LogHarness(lambda: SQLiteLog(path))
         log = await harness.open()
-        await log.remember("accounts", "its past")
+        await log.set_metadata("accounts", "its past")
         transaction = harness.draw()
         (branch,) = harness.commit(transaction, "accounts").branches
         branches = (Branch(branch.xid, "accounts", PostgresBranchToken(5, 7, 1, 9).encode()),)
@@ -132,7 +132,7 @@ def test_0_1_0_preserves_unknown_token_fields_and_metadata(first: Path, tmp_path
     async def read() -> object:
         log = SQLiteLog(path)
         await log.open()
-        metadata = await log.remembered()
+        metadata = await log.read_metadata()
         await log.close()
         return metadata
 

@@ -9,7 +9,7 @@ from ...model import LogId, id_floor
 from ...participant import Finding, Level
 from ...stores.base import KeyValueStore, StoreIdentity
 from ...stores.operations import Get, GetResult, KVTransaction
-from ..base import PAGE_SIZE, Incident, RegisteredResource, Word
+from ..base import PAGE_SIZE, Incident, OperatorDecision, RegisteredResource
 from ..check import check_clock, check_unfinished, must_change
 from ..codec import pack_transaction, unpack_transaction
 from ..incidents import pending_promotions
@@ -84,7 +84,7 @@ async def _check_foreign_keys(client: KeyValueStore, layout: Keyspace) -> list[F
     by_kind: dict[KeyRange, JsonValueType] = {
         layout.resources: RegisteredResource,
         layout.incidents: Incident,
-        layout.operator_decisions: Word,
+        layout.operator_decisions: OperatorDecision,
     }
     ahead = (
         Get(key_range.key(present), key_range.end, PAGE_SIZE, keys_only=True) for key_range in by_id

@@ -210,7 +210,7 @@ async def entries(store: LogStore, run: RunId, first: int, limit: int) -> Sequen
     return tuple(pair.value for pair in result.pairs)
 
 
-async def grown(store: LogStore, runs: Mapping[RunId, int]) -> Sequence[RunId]:
+async def runs_with_entry(store: LogStore, runs: Mapping[RunId, int]) -> Sequence[RunId]:
     """Return the runs whose journals contain the entry with the given number."""
     keys = {run: entry_key(pack_id(run), number, store.layout) for run, number in runs.items()}
     names, batch_size, grown_runs = [*keys], store.limits.operations, list[RunId]()

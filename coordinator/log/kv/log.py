@@ -31,13 +31,13 @@ from ..base import (
     KeyState,
     LatencyObserver,
     LogIdentity,
+    OperatorDecision,
     Proposal,
     ProposalResult,
     ReadResult,
     Recorded,
     RecordPage,
     RegisteredResource,
-    Word,
     adjust_reading,
     predates_lowering,
     result_from_reading,
@@ -365,15 +365,15 @@ class KeyValueLog(ABC):
     async def resources(self) -> Sequence[RegisteredResource]:
         return await metadata.resources(self._require_open())
 
-    async def remember(self, name: str, past: str) -> None:
-        await self._run_write(metadata.remember(self._require_open(), name, past))
+    async def set_metadata(self, name: str, value: str) -> None:
+        await self._run_write(metadata.set_metadata(self._require_open(), name, value))
 
-    async def remembered(self) -> Mapping[str, str]:
-        return await metadata.remembered(self._require_open())
+    async def read_metadata(self) -> Mapping[str, str]:
+        return await metadata.read_metadata(self._require_open())
 
     @timed("decide")
-    async def exchange(self, name: str, past: str, expected: str | None) -> str:
-        return await self._run_write(metadata.exchange(self._require_open(), name, past, expected))
+    async def exchange(self, name: str, value: str, expected: str | None) -> str:
+        return await self._run_write(metadata.exchange(self._require_open(), name, value, expected))
 
     @timed("keep")
     async def report(self, incident: Incident) -> None:
@@ -397,12 +397,14 @@ class KeyValueLog(ABC):
     async def acknowledge(self, gid: str) -> bool:
         return await self._run_write(metadata.acknowledge(self._require_open(), gid))
 
-    async def give_word(self, word: Word) -> Word:
-        return await self._run_write(metadata.give_word(self._require_open(), word))
+    async def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
+        return await self._run_write(
+            metadata.record_operator_decision(self._require_open(), decision)
+        )
 
     @timed("read")
-    async def words(self) -> Sequence[Word]:
-        return await metadata.words(self._require_open())
+    async def operator_decisions(self) -> Sequence[OperatorDecision]:
+        return await metadata.operator_decisions(self._require_open())
 
     async def start_saga(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
@@ -421,8 +423,8 @@ class KeyValueLog(ABC):
     async def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
         return await journals.entries(self._require_open(), run, first, limit)
 
-    async def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
-        return await journals.grown(self._require_open(), runs)
+    async def runs_with_entry(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
+        return await journals.runs_with_entry(self._require_open(), runs)
 
     async def find_saga(self, saga: str) -> SagaRun | None:
         return await journals.find(self._require_open(), saga)

@@ -29,17 +29,17 @@ from ..base import (
     CompletionMark,
     Incident,
     LogMaintenance,
+    OperatorDecision,
     RegisteredResource,
     UndecodableRecord,
-    Word,
     scan_all_records,
 )
 from ..state import identity_conflict_error
 from . import records
 from .store import KeyRange, LogStore, is_absent, is_unchanged, parse_horizon
 
-JsonValueType = type[RegisteredResource] | type[Incident] | type[Word]
-_T = TypeVar("_T", bound=RegisteredResource | Incident | Word)
+JsonValueType = type[RegisteredResource] | type[Incident] | type[OperatorDecision]
+_T = TypeVar("_T", bound=RegisteredResource | Incident | OperatorDecision)
 
 
 # Participants.
@@ -97,14 +97,14 @@ async def resources(store: LogStore) -> Sequence[RegisteredResource]:
     return await _read_all(store, store.layout.resources, RegisteredResource)
 
 
-async def remember(store: LogStore, name: str, value: str) -> None:
+async def set_metadata(store: LogStore, name: str, value: str) -> None:
     """Store a participant's metadata."""
     step = KVTransaction(then=(Put(_key(store.layout.metadata, name), value.encode()),))
     with suppress(LogFull):  # it can be stored later
         await store.write(step)
 
 
-async def remembered(store: LogStore) -> dict[str, str]:
+async def read_metadata(store: LogStore) -> dict[str, str]:
     """Return all participant metadata by name."""
     key_range = store.layout.metadata
     (page,) = await store.read(Get(*key_range))
@@ -166,18 +166,22 @@ async def acknowledge(store: LogStore, gid: str) -> bool:
 # Operator decisions.
 
 
-async def give_word(store: LogStore, word: Word) -> Word:
+async def record_operator_decision(store: LogStore, decision: OperatorDecision) -> OperatorDecision:
     """Record an operator decision unless its subject has one, and return the stored one."""
-    key = _key(store.layout.operator_decisions, word.subject)
-    step = KVTransaction((is_absent(key),), (Put(key, _encode(word)),), (Get(key),))
+    key = _key(store.layout.operator_decisions, decision.subject)
+    step = KVTransaction((is_absent(key),), (Put(key, _encode(decision)),), (Get(key),))
     (outcome,) = await store.write(step)
     (current,) = outcome.results
-    return decode_json(current.pairs[0], Word) if isinstance(current, GetResult) else word
+    return (
+        decode_json(current.pairs[0], OperatorDecision)
+        if isinstance(current, GetResult)
+        else decision
+    )
 
 
-async def words(store: LogStore) -> Sequence[Word]:
+async def operator_decisions(store: LogStore) -> Sequence[OperatorDecision]:
     """Return all operator decisions, oldest first."""
-    stored = await _read_all(store, store.layout.operator_decisions, Word)
+    stored = await _read_all(store, store.layout.operator_decisions, OperatorDecision)
     return sorted(stored, key=lambda decision: decision.given_ms)
 
 

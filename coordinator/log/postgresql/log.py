@@ -243,7 +243,7 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
         LogUnavailable: The server did not respond.
     """
     key = timeline_key(DECISION_LOG)
-    stored = (await metadata.remembered(store)).get(key)
+    stored = (await metadata.read_metadata(store)).get(key)
     known = decode_timeline(stored).number
     (label,) = await store.read_keys(store.layout.identity)
     if known == timeline or label is None:

@@ -153,7 +153,7 @@ class SQLiteJournals:
         )
         return tuple(entry for (entry,) in rows)
 
-    def grown(self, runs: Mapping[RunId, int]) -> tuple[RunId, ...]:
+    def runs_with_entry(self, runs: Mapping[RunId, int]) -> tuple[RunId, ...]:
         return tuple(run for run, number in runs.items() if self.entries(pack_run(run), number, 1))
 
     def find(self, saga: str) -> SagaRun | None:

@@ -31,6 +31,7 @@ from ..base import (
     KeyState,
     LatencyObserver,
     LogIdentity,
+    OperatorDecision,
     Proposal,
     ProposalResult,
     ReadResult,
@@ -39,7 +40,6 @@ from ..base import (
     RecordUnreadable,
     RegisteredResource,
     UndecodableRecord,
-    Word,
     adjust_reading,
     predates_lowering,
     result_from_reading,
@@ -306,17 +306,17 @@ class SQLiteLog:
     async def resources(self) -> Sequence[RegisteredResource]:
         return await self._read(lambda store: store.resources())
 
-    async def remember(self, name: str, past: str) -> None:
-        await self._write(lambda store: store.remember(name, past))
+    async def set_metadata(self, name: str, value: str) -> None:
+        await self._write(lambda store: store.set_metadata(name, value))
 
-    async def remembered(self) -> Mapping[str, str]:
-        return await self._read(lambda store: store.remembered())
+    async def read_metadata(self) -> Mapping[str, str]:
+        return await self._read(lambda store: store.read_metadata())
 
     @timed("decide")
-    def exchange(self, name: str, past: str, expected: str | None) -> asyncio.Future[str]:
+    def exchange(self, name: str, value: str, expected: str | None) -> asyncio.Future[str]:
         try:
             batcher, _ = self._require_open()
-            return batcher.submit(CompareAndSetOperation(name, past, expected), writes=True)
+            return batcher.submit(CompareAndSetOperation(name, value, expected), writes=True)
         except LogUnavailable as error:
             return failed_future(error)
 
@@ -340,18 +340,18 @@ class SQLiteLog:
     async def acknowledge(self, gid: str) -> bool:
         return await self._write(lambda store: store.acknowledge(gid))
 
-    async def give_word(self, word: Word) -> Word:
+    async def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
         try:
-            f"{word.subject}{word.reason}{word.by}".encode()
+            f"{decision.subject}{decision.reason}{decision.by}".encode()
         except ValueError as error:
             raise ProtocolError(
-                f"the log cannot store the operator decision {word!r}: {error}"
+                f"the log cannot store the operator decision {decision!r}: {error}"
             ) from error
-        return await self._write(lambda store: store.give_word(word))
+        return await self._write(lambda store: store.record_operator_decision(decision))
 
     @timed("read")
-    async def words(self) -> Sequence[Word]:
-        return await self._read(lambda store: store.words())
+    async def operator_decisions(self) -> Sequence[OperatorDecision]:
+        return await self._read(lambda store: store.operator_decisions())
 
     def start_saga(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
@@ -379,8 +379,8 @@ class SQLiteLog:
         key = pack_id(run)
         return await self._read(lambda store: store.journals.entries(key, first, limit))
 
-    async def grown(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
-        return await self._read(lambda store: store.journals.grown(runs))
+    async def runs_with_entry(self, runs: Mapping[RunId, int]) -> Sequence[RunId]:
+        return await self._read(lambda store: store.journals.runs_with_entry(runs))
 
     async def find_saga(self, saga: str) -> SagaRun | None:
         return await self._read(lambda store: store.journals.find(saga))

@@ -22,8 +22,8 @@ from ..base import (
     PERMANENT_TIMEOUT_MS,
     Incident,
     LogIdentity,
+    OperatorDecision,
     RegisteredResource,
-    Word,
 )
 from ..codec import TRANSACTION_BYTES, pack_transaction
 from ..kv import claims, journals, tombstones
@@ -97,12 +97,15 @@ def export_keys(connection: apsw.Connection, path: Path, layout: Keyspace) -> Ex
     store.begin()
     for resource in store.resources():
         yield layout.resources.key(resource.name.encode()), msgspec.json.encode(resource)
-    for name, value in store.remembered().items():
+    for name, value in store.read_metadata().items():
         yield layout.metadata.key(name.encode()), value.encode()
     for incident in store.incidents():
         yield layout.incidents.key(incident.gid.encode()), msgspec.json.encode(incident)
-    for word in store.words():
-        yield layout.operator_decisions.key(word.subject.encode()), msgspec.json.encode(word)
+    for decision in store.operator_decisions():
+        yield (
+            layout.operator_decisions.key(decision.subject.encode()),
+            msgspec.json.encode(decision),
+        )
 
 
 def read_identity_and_horizon(connection: apsw.Connection, path: Path) -> tuple[LogIdentity, bytes]:
@@ -235,7 +238,7 @@ class SQLiteImporter:
         elif key_range == KEYSPACE.incidents:
             self._store.report(msgspec.json.decode(value, type=Incident))
         elif key_range == KEYSPACE.operator_decisions:
-            self._store.give_word(msgspec.json.decode(value, type=Word))
+            self._store.record_operator_decision(msgspec.json.decode(value, type=OperatorDecision))
         # The other ranges are indexes of the same data.
 
     async def end(self, identity: LogIdentity, horizon: bytes) -> None:
@@ -297,7 +300,7 @@ class SQLiteImporter:
         self._execute(insert, start.saga, run, start.definition, start.body, tombstone.ended_ms)
 
     def _import_metadata(self, name: bytes, value: bytes) -> None:
-        self._store.remember(name.decode(), value.decode())
+        self._store.set_metadata(name.decode(), value.decode())
 
     def _import_resource(self, resource: RegisteredResource) -> None:
         clear = pack_transaction(resource.clear)

@@ -39,8 +39,8 @@ from ..base import (
     KeyAttempt,
     KeyState,
     LockNotHeld,
+    OperatorDecision,
     RegisteredResource,
-    Word,
 )
 from ..codec import BRANCH_BYTES, pack_branches, pack_transaction, unpack_transaction
 from ..journal import STEP_CLAIM_SPACE, SagaRun
@@ -573,10 +573,10 @@ class SQLiteStore:
             for name, identity, clear, swept_ms in rows
         )
 
-    def remember(self, name: str, value: str) -> None:
+    def set_metadata(self, name: str, value: str) -> None:
         self._connection.execute("INSERT OR REPLACE INTO past VALUES (?, ?)", (name, value))
 
-    def remembered(self) -> dict[str, str]:
+    def read_metadata(self) -> dict[str, str]:
         rows = self._connection.execute("SELECT name, past FROM past")
         return {str(name): str(value) for name, value in rows}
 
@@ -618,20 +618,22 @@ class SQLiteStore:
             self.finish([CompletionMark(xid.transaction, xid.branch)])
         return True
 
-    def give_word(self, word: Word) -> Word:
-        verdict = None if word.verdict is None else word.verdict.value
+    def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
+        verdict = None if decision.verdict is None else decision.verdict.value
         self._connection.execute(
             "INSERT INTO word VALUES (?, ?, ?, ?, ?) ON CONFLICT (subject) DO NOTHING",
-            (word.subject, verdict, word.reason, word.by, word.given_ms),
+            (decision.subject, verdict, decision.reason, decision.by, decision.given_ms),
         )
-        return next(decision for decision in self.words() if decision.subject == word.subject)
+        return next(
+            stored for stored in self.operator_decisions() if stored.subject == decision.subject
+        )
 
-    def words(self) -> tuple[Word, ...]:
+    def operator_decisions(self) -> tuple[OperatorDecision, ...]:
         rows = self._connection.execute(
             "SELECT subject, verdict, reason, given_by, given_ms FROM word ORDER BY given_ms, rowid"
         )
         return tuple(
-            Word(subject, None if verdict is None else Verdict(verdict), reason, by, ms)
+            OperatorDecision(subject, None if verdict is None else Verdict(verdict), reason, by, ms)
             for subject, verdict, reason, by, ms in rows
         )
 

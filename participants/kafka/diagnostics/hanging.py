@@ -170,7 +170,9 @@ class MarkerRepairer:
                 if record.unresolved or (is_pending and decided is Verdict.COMMIT):
                     continue  # recovery finishes the branch first, and reports a heuristic outcome
                 # A branch that needed an operator may have ended against the decision.
-                if verdict is None and all(word.subject != str(xid) for word in await log.words()):
+                if verdict is None and all(
+                    item.subject != str(xid) for item in await log.operator_decisions()
+                ):
                     verdict = decided if is_named or decided is Verdict.ABORT else None
             result = await self._repair_partition(lost, verdict, config, dry_run)
             found.setdefault(xid, []).append(

@@ -4,6 +4,6 @@
 explains what will happen to it. `resolve` and `acknowledge` apply operator decisions. `sagas`,
 `locks` and `check` cover sagas, locks and configuration.
 
-An operator decision is stored as a `Word`. A saga is *parked* if it has stopped and waits for an
-operator. The *horizon* is defined in `coordinator.log`.
+A saga is *parked* if it has stopped and waits for an operator. The *horizon* is defined in
+`coordinator.log`.
 """

@@ -222,7 +222,7 @@ async def _read_incidents(engine: TransactionEngine, snapshot: ClusterSnapshot) 
             snapshot.incidents.setdefault(xid.transaction, []).append(incident)
         elif is_restore(incident):
             snapshot.server_incidents.append(incident)
-    metadata = await engine.log.remembered()
+    metadata = await engine.log.read_metadata()
     engine.names.update_catalog(metadata)
     snapshot.server_incidents += pending_promotions(metadata)
 
@@ -236,7 +236,7 @@ async def _scan_log(log: Log, snapshot: ClusterSnapshot) -> None:
 
 
 async def _read_decisions(log: Log, snapshot: ClusterSnapshot) -> None:
-    for decision in await log.words():
+    for decision in await log.operator_decisions():
         xid = Xid.parse(decision.subject)
         transaction = TransactionId(decision.subject) if xid is None else xid.transaction
         snapshot.decisions.setdefault(transaction, []).append(decision)

@@ -14,7 +14,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import decode_description, label_transaction, shorten_message
 from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.log.base import DecisionRecord, Word
+from syncpoint.coordinator.log.base import DecisionRecord, OperatorDecision
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import (
     Branch,
@@ -301,7 +301,7 @@ class TransactionDetail(msgspec.Struct, frozen=True):
     attachment_bytes: int
     branches: list[BranchDetail]
     answers: ParticipantReports
-    words: list[Word]
+    words: list[OperatorDecision]
     next: NextTransactionAction
 
 

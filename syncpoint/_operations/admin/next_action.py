@@ -11,7 +11,7 @@ from enum import StrEnum
 import msgspec
 
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.log.base import DecisionRecord, Incident, Word
+from syncpoint.coordinator.log.base import DecisionRecord, Incident, OperatorDecision
 from syncpoint.coordinator.model import MemberId, TransactionId, Verdict, Xid
 
 from .snapshot import ClusterSnapshot, TransactionView, TransactionViewState
@@ -111,7 +111,7 @@ def incident_commands(incident: Incident) -> list[str]:
 
 
 def incident_choices(
-    incident: Incident, *, gone: bool = False, decision: Word | None = None
+    incident: Incident, *, gone: bool = False, decision: OperatorDecision | None = None
 ) -> list[IncidentChoice]:
     """Return an operator's options for an incident.
 
@@ -131,7 +131,7 @@ def forget_command(transaction: TransactionId) -> str:
     return f"syncpoint forget {transaction} --reason TEXT"
 
 
-def _decision_verb(decision: Word) -> str:
+def _decision_verb(decision: OperatorDecision) -> str:
     return "commit" if decision.verdict is Verdict.COMMIT else "rollback"
 
 

@@ -24,10 +24,10 @@ from syncpoint.coordinator.log.base import (
     DecisionRecord,
     Incident,
     Log,
+    OperatorDecision,
     Proposal,
     Recorded,
     UndecodableRecord,
-    Word,
 )
 from syncpoint.coordinator.log.incidents import (
     acknowledge_promotion,
@@ -89,7 +89,7 @@ def parse_reason(text: str) -> str:
 
 async def record_decision(
     log: Log, subject: str, verdict: Verdict | None, reason: str, by: str
-) -> Word:
+) -> OperatorDecision:
     """Record an operator's decision, and log it so that it appears next to its effects.
 
     Args:
@@ -102,14 +102,14 @@ async def record_decision(
     Returns:
         The stored decision, which is an earlier one if the subject already had one.
     """
-    proposed = Word(subject, verdict, reason, by, now_ms())
-    recorded = await log.give_word(proposed)
+    proposed = OperatorDecision(subject, verdict, reason, by, now_ms())
+    recorded = await log.record_operator_decision(proposed)
     if recorded == proposed:
         _log_decision(proposed)
     return recorded
 
 
-def _log_decision(decision: Word) -> None:
+def _log_decision(decision: OperatorDecision) -> None:
     xid = Xid.parse(decision.subject)
     transaction = TransactionId(decision.subject) if xid is None else xid.transaction
     branch = None if xid is None else xid.branch
@@ -131,13 +131,13 @@ def _log_decision(decision: Word) -> None:
     )
 
 
-def format_decision(decision: Word) -> str:
+def format_decision(decision: OperatorDecision) -> str:
     """Format an operator decision with its author, age and reason on one line."""
     ago = format_age(max(now_ms() - decision.given_ms, 0) / 1000)
     return f"{_describe_action(decision)}, by {decision.by} {ago} ago: {one_line(decision.reason)}"
 
 
-def _describe_action(decision: Word) -> str:
+def _describe_action(decision: OperatorDecision) -> str:
     """Describe a decision in a few words, such as "roll back branch 7f3a"."""
     xid = Xid.parse(decision.subject)
     about = "" if xid is None else f" branch {xid.branch}"
@@ -176,7 +176,7 @@ class Resolution(msgspec.Struct, frozen=True):
     branches: list[Branch] = []
     left: str = ""
     ending: BranchOutcome | None = None
-    word: Word | None = None
+    word: OperatorDecision | None = None
 
 
 class ResolveRejected(Exception):
@@ -385,7 +385,7 @@ async def _resolve_branch(coordinator: Coordinator, order: ResolveOrder) -> Reso
 async def _check_earlier_decisions(log: Log, gid: str, order: ResolveOrder) -> str:
     """Reject a conflicting decision on this branch; describe conflicts with other branches."""
     conflicts = ""
-    for decision in await log.words():
+    for decision in await log.operator_decisions():
         xid = Xid.parse(decision.subject)
         if xid is None or xid.transaction != order.transaction:
             continue
@@ -428,7 +428,7 @@ def _check_against_record(record: DecisionRecord, order: ResolveOrder) -> None:
         )
 
 
-def _check_against_decision(decision: Word, order: ResolveOrder) -> None:
+def _check_against_decision(decision: OperatorDecision, order: ResolveOrder) -> None:
     if decision.verdict is not order.verdict:
         raise ResolveRejected(
             f"a different decision is already recorded for branch {order.branch}: "
@@ -533,7 +533,7 @@ async def acknowledge_server_incident(log: Log, gid: str, reason: str, by: str) 
 
     The reason is logged, not stored: earlier releases expect a stored one to name a transaction.
     """
-    incidents = [*await log.incidents(), *pending_promotions(await log.remembered())]
+    incidents = [*await log.incidents(), *pending_promotions(await log.read_metadata())]
     incident = next((incident for incident in incidents if incident.gid == gid), None)
     if incident is None:
         return None

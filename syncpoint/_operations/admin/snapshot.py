@@ -28,8 +28,8 @@ from syncpoint.coordinator.log.base import (
     DecisionRecord,
     Incident,
     LogMaintenance,
+    OperatorDecision,
     UndecodableRecord,
-    Word,
     scan_all_records,
 )
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
@@ -172,7 +172,7 @@ class ClusterSnapshot(msgspec.Struct):
     unreadable: dict[TransactionId, str] = msgspec.field(default_factory=dict)
     incidents: dict[TransactionId, list[Incident]] = msgspec.field(default_factory=dict)
     server_incidents: list[Incident] = msgspec.field(default_factory=list)
-    decisions: dict[TransactionId, list[Word]] = msgspec.field(default_factory=dict)
+    decisions: dict[TransactionId, list[OperatorDecision]] = msgspec.field(default_factory=dict)
     in_flight: dict[TransactionId, tuple[MemberId, InFlightTransaction]] = msgspec.field(
         default_factory=dict
     )
@@ -193,7 +193,7 @@ class ClusterSnapshot(msgspec.Struct):
         """Return whether any source reports the transaction."""
         return any(transaction in source for source in self.sources)
 
-    def acknowledged(self, transaction: TransactionId) -> dict[str, Word]:
+    def acknowledged(self, transaction: TransactionId) -> dict[str, OperatorDecision]:
         """Return the operator acknowledgements of a transaction's incidents, by branch id."""
         decisions = self.decisions.get(transaction, ())
         return {

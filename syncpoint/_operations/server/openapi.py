@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.log.base import Word
+from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.members.base import DrainOrder
 from syncpoint.coordinator.model import Verdict
 from syncpoint.coordinator.participant import Finding, Level
@@ -155,7 +155,7 @@ PUBLISHED_NAMES: dict[type[Any], str] = {
     AuditQuery: "WantedAudit",
     SagaQuery: "WantedSagas",
     StateFilter: "Which",
-    Word: "Word",
+    OperatorDecision: "Word",
     TransactionViewState: "coordinator.operating.picture.State",
     MemberWorkState: "coordinator.server.answers.Work",
     SagaState: "saga.model.State",

@@ -143,7 +143,7 @@ async def read_id_assignments(url: str) -> dict[str, str]:
     log, _ = open_log(url)
     await log.open()
     try:
-        notes = await log.remembered()
+        notes = await log.read_metadata()
     finally:
         await log.close()
     uses = [

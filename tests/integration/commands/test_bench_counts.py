@@ -107,7 +107,7 @@ async def test_housekeeping_metadata_is_not_a_decision_write(tmp_path: Path) -> 
     await log.open()
     counter = LogUsageCounter(log)
     before = counter.usage()
-    await log.remember("accounts", "history")
+    await log.set_metadata("accounts", "history")
     await log.exchange(timeline_key("accounts"), "1", None)
     assert counter.usage().since(before).decision_writes == 0
     await log.exchange("events/0", "branch", None)

@@ -13,7 +13,7 @@ from syncpoint import Status, TransactionAborted
 from syncpoint._demo.apps.transfer import MOVE
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.log.base import Word
+from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.postgres import PostgreSQL
 from tests.integration.commands.running import run_in_thread, run_json, stopped
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
@@ -27,12 +27,12 @@ def resolve(config: Path, *arguments: str) -> int:
     return main(["resolve", *arguments, "--config", str(config)])
 
 
-def operator_decisions(config: Path) -> list[Word]:
-    async def read() -> list[Word]:
+def operator_decisions(config: Path) -> list[OperatorDecision]:
+    async def read() -> list[OperatorDecision]:
         coordinator = Coordinator.from_config(config)
         await coordinator.open(sweep=False, tolerate_unreachable=True)
         try:
-            return list(await coordinator.engine().log.words())
+            return list(await coordinator.engine().log.operator_decisions())
         finally:
             await coordinator.close()
 

@@ -19,7 +19,7 @@ from syncpoint._operations.cli.identity import operator_name
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.coordinator.log.base import Incident, Log, Proposal, Word
+from syncpoint.coordinator.log.base import Incident, Log, OperatorDecision, Proposal
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -82,8 +82,8 @@ class ResolveHarness:
     def record(self, branch: Branch, decision: Decision) -> None:
         self.with_log(lambda log: log.propose(Proposal(branch.xid.transaction, decision)))
 
-    def words(self) -> list[Word]:
-        return list(self.with_log(lambda log: log.words()))
+    def operator_decisions(self) -> list[OperatorDecision]:
+        return list(self.with_log(lambda log: log.operator_decisions()))
 
     def incidents(self) -> list[Incident]:
         return list(self.with_log(lambda log: log.incidents()))
@@ -109,7 +109,7 @@ def test_decision_is_recorded_before_branch_is_resolved(harness: ResolveHarness,
     harness.stock.failures[verb] = 1
     with pytest.raises(TransactionError, match="has been recorded; run the same command again"):
         harness.resolve(branch, verb)
-    assert [decision.subject for decision in harness.words()] == [str(branch.xid)]
+    assert [decision.subject for decision in harness.operator_decisions()] == [str(branch.xid)]
     assert len(harness.incidents()) == 1 and harness.stock.prepared
 
 
@@ -159,7 +159,7 @@ def test_decision_can_be_repeated_but_not_changed(
     assert "rollback" not in harness.stock.calls
     assert harness.resolve(branch, "commit") == 0
     assert harness.incidents() == [] and not harness.stock.prepared
-    assert [decision.verdict for decision in harness.words()] == [Verdict.COMMIT]
+    assert [decision.verdict for decision in harness.operator_decisions()] == [Verdict.COMMIT]
 
 
 def test_concurrent_operator_decision_wins(
@@ -167,15 +167,15 @@ def test_concurrent_operator_decision_wins(
 ) -> None:
     """The other decision is recorded between our check and our write."""
     branch = harness.quarantined()
-    other = Word(str(branch.xid), Verdict.ABORT, "other", "bob@host", now_ms())
+    other = OperatorDecision(str(branch.xid), Verdict.ABORT, "other", "bob@host", now_ms())
 
     async def not_yet(*_: Any) -> str:
-        await harness.coordinator.engine().log.give_word(other)
+        await harness.coordinator.engine().log.record_operator_decision(other)
         return ""
 
     monkeypatch.setattr(resolving, "_check_earlier_decisions", not_yet)
     assert harness.resolve(branch, "commit") == 4
-    assert harness.words() == [other] and "commit" not in harness.stock.calls
+    assert harness.operator_decisions() == [other] and "commit" not in harness.stock.calls
     assert "word" not in records.whats(branch.xid.transaction), "nobody here has given it"
 
 
@@ -209,7 +209,7 @@ def test_resolve_never_contradicts_log_record(
     harness.with_log(lambda log: log.report(incident))
     harness.stock.calls.clear()
     assert harness.resolve(branch, verb) == code
-    assert (verb in harness.stock.calls) == (code == 0) == bool(harness.words())
+    assert (verb in harness.stock.calls) == (code == 0) == bool(harness.operator_decisions())
 
 
 def test_resolve_requires_quarantined_branch(
@@ -221,7 +221,7 @@ def test_resolve_requires_quarantined_branch(
     for branch, expected in ((prepared, "is not quarantined"), (hazard, "syncpoint forget")):
         assert harness.resolve(branch, "rollback") == 4
         assert expected in capsys.readouterr().err
-    assert "rollback" not in harness.stock.calls and harness.words() == []
+    assert "rollback" not in harness.stock.calls and harness.operator_decisions() == []
 
 
 def test_resolve_reports_heuristic_outcome_with_evidence(
@@ -241,9 +241,9 @@ def test_resolve_reports_unconfigured_participant(harness: ResolveHarness) -> No
     harness.coordinator = harness.create_coordinator()
     with pytest.raises(TransactionError, match="stock is not configured here; nothing was rec"):
         harness.resolve(branch, "commit")
-    assert harness.words() == []
+    assert harness.operator_decisions() == []
     assert harness.forget(branch) == 4, "it may still be prepared there"
-    assert harness.words() == [] and len(harness.incidents()) == 1
+    assert harness.operator_decisions() == [] and len(harness.incidents()) == 1
 
 
 def test_resolve_rejects_abort_of_delegated_transaction(
@@ -257,7 +257,7 @@ def test_resolve_rejects_abort_of_delegated_transaction(
     harness.with_log(lambda log: log.record_answer(transaction, Verdict.ABORT))
     harness.stock.prepared[str(branch.xid)] = branch
     assert harness.resolve(branch, "abort") == 0
-    assert not harness.stock.prepared and harness.words() == []
+    assert not harness.stock.prepared and harness.operator_decisions() == []
 
 
 def test_resolve_leaves_failed_rollback_to_sweep(

@@ -20,7 +20,7 @@ from syncpoint._operations.admin.snapshot import (
 )
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.log.base import DecisionRecord, Incident, Word
+from syncpoint.coordinator.log.base import DecisionRecord, Incident, OperatorDecision
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     ABORT,
@@ -167,7 +167,8 @@ def test_next_action_of_unreadable_record() -> None:
     [
         (None, {}, "then give branch bbbbbbbbbbbbbbbb of ledger the same outcome as the others",
          [f"{RESOLVE} commit --reason TEXT", f"{RESOLVE} rollback --reason TEXT"]),
-        (None, {"decisions": {ID: [Word(str(XID), Verdict.ABORT, "why", "ann@host", 0)]}},
+        (None,
+         {"decisions": {ID: [OperatorDecision(str(XID), Verdict.ABORT, "why", "ann@host", 0)]}},
          "has not yet applied the decision of ann@host: run the command again",
          [f"{RESOLVE} rollback --reason TEXT"]),
         (None, {"held": {}}, "is not prepared any more", [FORGET]),
@@ -219,7 +220,7 @@ def test_next_action_of_finished_transaction(verdict: Verdict | None, said: str)
 
 
 def test_next_action_mentions_acknowledged_branch() -> None:
-    decision = Word(str(XID), None, "refunded", "ann", 0)
+    decision = OperatorDecision(str(XID), None, "refunded", "ann", 0)
     action = predict(
         make_view(TransactionViewState.FINISHED),
         Verdict.COMMIT,

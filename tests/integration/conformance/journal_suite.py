@@ -221,12 +221,12 @@ async def grown_reports_only_runs_with_new_entries(harness: LogHarness) -> None:
     await asyncio.gather(*(one.start_saga(start, b"first") for start in starts))
     runs = [start.run for start in starts]
     other_run = RunId(harness.draw())
-    assert await other.grown({}) == ()
-    assert await other.grown({**dict.fromkeys(runs, 1), other_run: 0}) == ()
+    assert await other.runs_with_entry({}) == ()
+    assert await other.runs_with_entry({**dict.fromkeys(runs, 1), other_run: 0}) == ()
     for run in runs[::70]:
         await one.append(run, 1, b"second")
-    assert sorted(await other.grown(dict.fromkeys(runs, 1))) == runs[::70]
-    assert sorted(await other.grown(dict.fromkeys(runs[:2], 0))) == runs[:2]
+    assert sorted(await other.runs_with_entry(dict.fromkeys(runs, 1))) == runs[::70]
+    assert sorted(await other.runs_with_entry(dict.fromkeys(runs[:2], 0))) == runs[:2]
 
 
 @journal_check

@@ -15,9 +15,9 @@ from syncpoint.coordinator.log.base import (
     KeyAttempt,
     KeyState,
     Log,
+    OperatorDecision,
     Proposal,
     Recorded,
-    Word,
 )
 from syncpoint.coordinator.model import (
     ABORT,
@@ -205,8 +205,8 @@ async def resource_is_registered_and_swept(harness: LogHarness) -> None:
     await one.register("stock", "system 8, database 1", REGISTERED_MS)
     assert [resource.name for resource in await other.resources()] == ["orders", "stock"]
     for metadata in ("{}", '{"é": 1}'):
-        await one.remember("orders", metadata)
-        assert await other.remembered() == {"orders": metadata}
+        await one.set_metadata("orders", metadata)
+        assert await other.read_metadata() == {"orders": metadata}
 
 
 @check
@@ -219,7 +219,7 @@ async def metadata_exchange_is_compare_and_set(harness: LogHarness) -> None:
     assert await one.exchange("events/2", "late", "never kept") == ""
     calls = [log.exchange("events/1", str(n), "second") for n, log in enumerate((one, other) * 4)]
     (kept,) = set(await asyncio.gather(*calls))
-    assert await other.remembered() == {"events/1": kept}
+    assert await other.read_metadata() == {"events/1": kept}
     for name in ("events/2", "events/3"):
         await one.exchange(name, "old", None)
     names = ("events/1", "events/2", "events/3")
@@ -278,20 +278,20 @@ async def incident_is_kept_until_acknowledged(harness: LogHarness) -> None:
 @check
 async def operator_decision_is_written_once(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
-    assert list(await one.words()) == []
+    assert list(await one.operator_decisions()) == []
     transaction = harness.draw()
     gid = str(harness.branch(transaction, "orders").xid)
-    later = Word(gid, Verdict.COMMIT, "the payment stands", "ann", 2_000)
-    earlier = Word(str(transaction), None, "seen", "bob", 1_000)
-    assert await one.give_word(later) == later
-    assert await other.give_word(earlier) == earlier
+    later = OperatorDecision(gid, Verdict.COMMIT, "the payment stands", "ann", 2_000)
+    earlier = OperatorDecision(str(transaction), None, "seen", "bob", 1_000)
+    assert await one.record_operator_decision(later) == later
+    assert await other.record_operator_decision(earlier) == earlier
     for second in (
-        Word(gid, Verdict.ABORT, "changed my mind", "ann", 3_000),
-        Word(gid, None, "seen", "bob", 500),
+        OperatorDecision(gid, Verdict.ABORT, "changed my mind", "ann", 3_000),
+        OperatorDecision(gid, None, "seen", "bob", 500),
         later,
     ):
-        assert await other.give_word(second) == later
-    assert list(await one.words()) == [earlier, later]
+        assert await other.record_operator_decision(second) == later
+    assert list(await one.operator_decisions()) == [earlier, later]
     assert (await one.read(transaction)).record is None, (
         "an operator decision writes no decision record"
     )
@@ -303,15 +303,18 @@ async def operator_decision_race_has_one_winner(harness: LogHarness) -> None:
     for number in range(10):
         verdicts = (Verdict.COMMIT, Verdict.ABORT, None)
         decisions = [
-            Word(f"gid {number}", verdict, f"reason {index}", "ann", number)
+            OperatorDecision(f"gid {number}", verdict, f"reason {index}", "ann", number)
             for index, verdict in enumerate(verdicts)
         ]
         stored = await asyncio.gather(
-            *(log.give_word(decision) for log, decision in zip(logs, decisions, strict=True))
+            *(
+                log.record_operator_decision(decision)
+                for log, decision in zip(logs, decisions, strict=True)
+            )
         )
         assert set(stored) <= set(decisions)
         assert len(set(stored)) == 1
-        assert (await logs[0].words())[-1] == stored[0]
+        assert (await logs[0].operator_decisions())[-1] == stored[0]
 
 
 @check
@@ -323,14 +326,16 @@ async def operator_decisions_and_incidents_are_independent(harness: LogHarness) 
     gid = str(decision.branches[0].xid)
     incident = Incident(gid, "orders", BranchOutcomeKind.HEURISTIC_ROLLBACK, "it was gone", 1_000)
     await log.report(incident)
-    word = await log.give_word(Word(gid, None, "paid by hand", "ann", 2_000))
+    word = await log.record_operator_decision(
+        OperatorDecision(gid, None, "paid by hand", "ann", 2_000)
+    )
     assert list(await log.incidents()) == [incident]
     record = (await log.read(transaction)).record
     assert record is not None and not record.finished
     await log.acknowledge(gid)
     await log.raise_horizon(harness.draw())
     assert await log.forget(10, claims_before_ms=1 << 46) == 1
-    assert list(await log.words()) == [word], "operator decisions are never purged"
+    assert list(await log.operator_decisions()) == [word], "operator decisions are never purged"
 
 
 @check
@@ -350,10 +355,12 @@ async def reopening_keeps_everything(harness: LogHarness) -> None:
     await log.record_answer(pending, Verdict.COMMIT)
     horizon = await log.raise_horizon(harness.draw())
     resource = await log.register("orders", "system 7", REGISTERED_MS)
-    await log.remember("orders", "its past")
+    await log.set_metadata("orders", "its past")
     incident = Incident("sp:foreign", "stock", None, "below the horizon", 1_000)
     await log.report(incident)
-    word = await log.give_word(Word("sp:foreign", Verdict.ABORT, "no such order", "ann", 1_500))
+    word = await log.record_operator_decision(
+        OperatorDecision("sp:foreign", Verdict.ABORT, "no such order", "ann", 1_500)
+    )
     await harness.close()
     log = await harness.open()
     assert harness.identity == identity
@@ -367,9 +374,9 @@ async def reopening_keeps_everything(harness: LogHarness) -> None:
     )
     assert await log.read_key(KEY) == KeyState(transaction, True, b"result", attempt)
     assert await log.resources() == (resource,)
-    assert await log.remembered() == {"orders": "its past"}
+    assert await log.read_metadata() == {"orders": "its past"}
     assert list(await log.incidents()) == [incident]
-    assert list(await log.words()) == [word]
+    assert list(await log.operator_decisions()) == [word]
 
 
 @check

@@ -17,10 +17,10 @@ from syncpoint.coordinator.log.base import (
     KeyAttempt,
     KeyState,
     LockNotHeld,
+    OperatorDecision,
     Proposal,
     ProposalResult,
     Recorded,
-    Word,
 )
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.state import HeldClaim, LogState
@@ -298,31 +298,33 @@ class AlwaysReportsCreated(LogState):
 
 
 class OperatorDecisionOverwritten(LogState):
-    def give_word(self, word: Word) -> Word:
-        self._operator_decisions[word.subject] = word
-        return word
+    def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
+        self._operator_decisions[decision.subject] = decision
+        return decision
 
 
 class ReturnsProposedOperatorDecision(LogState):
-    def give_word(self, word: Word) -> Word:
-        super().give_word(word)
-        return word
+    def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
+        super().record_operator_decision(decision)
+        return decision
 
 
 class OneOperatorDecisionForAll(LogState):
-    def give_word(self, word: Word) -> Word:
-        return next(iter(self._operator_decisions.values()), None) or super().give_word(word)
+    def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
+        return next(
+            iter(self._operator_decisions.values()), None
+        ) or super().record_operator_decision(decision)
 
 
 class OperatorDecisionsUnsorted(LogState):
-    def words(self) -> Sequence[Word]:
+    def operator_decisions(self) -> Sequence[OperatorDecision]:
         return tuple(self._operator_decisions.values())
 
 
 class OperatorDecisionAcknowledges(LogState):
-    def give_word(self, word: Word) -> Word:
-        self.acknowledge(word.subject)
-        return super().give_word(word)
+    def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
+        self.acknowledge(decision.subject)
+        return super().record_operator_decision(decision)
 
 
 class AcknowledgeDeletesOperatorDecision(LogState):

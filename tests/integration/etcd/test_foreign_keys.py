@@ -74,7 +74,11 @@ async def test_foreign_keys_are_skipped_and_logged_once(
         for unfinished_only in (True, False):
             page = await log.scan(None, PAGE_SIZE, unfinished_only=unfinished_only)
             assert ([record.transaction for record in page.records], page.after) == (ids, None)
-        assert (*await log.incidents(), *await log.resources(), *await log.words()) == ()
+        assert (
+            *await log.incidents(),
+            *await log.resources(),
+            *await log.operator_decisions(),
+        ) == ()
     skipped = [
         vars(record) for record in records.all if getattr(record, "what", "") == "passed-over"
     ]

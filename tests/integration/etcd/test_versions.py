@@ -20,9 +20,9 @@ from syncpoint.coordinator.log.base import (
     Incident,
     KeyAttempt,
     KeyState,
+    OperatorDecision,
     Proposal,
     RegisteredResource,
-    Word,
 )
 from syncpoint.coordinator.log.etcd import EtcdLog
 from syncpoint.coordinator.log.etcd import log as opening
@@ -57,7 +57,7 @@ SAGA = SagaStart("order-17", RunId(id_floor(CREATED_MS + 9)), "place_order", b"a
 ENTRIES = (b"first step", b"second step")
 ATTEMPT = KeyAttempt(COMMITTED, 10_000, MEMBER)
 INCIDENT = Incident("sp:x", "stock", None, "seen", CREATED_MS)
-OPERATOR_DECISION = Word("sp:gone", Verdict.ABORT, "no such order", "ann", CREATED_MS)
+OPERATOR_DECISION = OperatorDecision("sp:gone", Verdict.ABORT, "no such order", "ann", CREATED_MS)
 
 
 def branch(transaction: TransactionId, identity: BranchId, participant: str) -> Branch:
@@ -120,7 +120,7 @@ async def test_format_1_log_is_read_and_used(client: EtcdStore, url: EtcdURL) ->
         orders = RegisteredResource("orders", "system 7", COMMITTED, CREATED_MS)
         assert list(await log.resources()) == [orders]
         assert list(await log.incidents()) == [INCIDENT]
-        assert list(await log.words()) == [OPERATOR_DECISION]
+        assert list(await log.operator_decisions()) == [OPERATOR_DECISION]
         assert await log.find_saga(SAGA.saga) == SagaRun(SAGA, len(ENTRIES))
         assert tuple(await log.entries(SAGA.run, 0, 10)) == ENTRIES
 
@@ -152,7 +152,7 @@ async def test_current_writes_match_format_1(client: EtcdStore, url: EtcdURL) ->
         await log.register("orders", "system 7", CREATED_MS)
         await log.swept("orders", COMMITTED, CREATED_MS)
         await log.report(INCIDENT)
-        await log.give_word(OPERATOR_DECISION)
+        await log.record_operator_decision(OPERATOR_DECISION)
     finally:
         await log.close()
     prefix = Keyspace(url.prefix).everything

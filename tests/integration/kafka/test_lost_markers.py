@@ -17,7 +17,7 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.engine import recovery
-from syncpoint.coordinator.log.base import Word
+from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.model import TransactionId
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.client import requests
@@ -212,7 +212,9 @@ async def test_lost_marker_with_uncertain_outcome_is_not_written(shop: Shop, cau
     if cause == "acknowledged":
         record = (await log.read(transaction)).record
         assert record is not None
-        await log.give_word(Word(str(record.decision.named[0].xid), None, "resent", "ada", 0))
+        await log.record_operator_decision(
+            OperatorDecision(str(record.decision.named[0].xid), None, "resent", "ada", 0)
+        )
     evidence = await shop.evidence()
     assert "is not known" in evidence
     assert await stable_offset_lag(shop.servers, shop.topic)

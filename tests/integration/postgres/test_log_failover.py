@@ -79,7 +79,7 @@ async def test_found_rows_are_withheld_until_replicated(postgres_server, find):
 async def test_failed_compare_waits_for_replication(postgres_server):
     admin, url = postgres_server.url(), new_log(postgres_server)
     async with open_log_with_harness(f"{url}&application_name=finder&{QUIET_SESSION}") as (log, _):
-        await log.remember("server", "first")
+        await log.set_metadata("server", "first")
         async with missing_standby(admin):
             finding = asyncio.create_task(log.exchange("server", "other", None))
             for _ in range(2):
@@ -200,14 +200,14 @@ async def test_older_copy_stops_heartbeats_and_stays_rejected(primary):
     with closing(BaseBackup(primary)) as copy:
         await asyncio.to_thread(copy.take)
         query(primary.url(), "SELECT pg_logical_emit_message(true, 'test', repeat('x', 1000000))")
-        await log.remember("server", "lost")
+        await log.set_metadata("server", "lost")
         await members.join(MEMBER, Heartbeat(clock_ms=1, count=1))
         await asyncio.to_thread(replace_server, primary, copy)
         with pytest.raises(LogUnavailable, match="an older copy"):
             await members.send_heartbeat(Heartbeat(clock_ms=2, count=2))
         send_heartbeats(url, 1000)
         with pytest.raises(LogUnavailable, match="an older copy"):
-            await log.remembered()
+            await log.read_metadata()
         with pytest.raises(ConfigurationError, match="an older copy"):
             await members.leave()
         await log.close()

@@ -87,7 +87,7 @@ async def test_running_process_survives_two_promotions_with_revoked_functions(se
                 query(standby.url(), "SELECT pg_promote()")
                 assert (await log.read(decided)).record.decision == COMMIT
                 assert not await log.incidents()
-            assert len(pending_promotions(await log.remembered())) == 2
+            assert len(pending_promotions(await log.read_metadata())) == 2
 
 
 async def test_reads_wait_for_standby_without_pg_logical_emit_message(server):

@@ -148,7 +148,7 @@ async def test_participant_promotion_reports_the_lost_commits(server, tmp_path, 
         await asyncio.to_thread(standby.replace_origin)
         await coordinator.open(sweep=False)
         report = await coordinator.recover()
-        stored = pending_promotions(await coordinator.engine().log.remembered())
+        stored = pending_promotions(await coordinator.engine().log.read_metadata())
         await coordinator.close()
     assert {Xid.parse(incident.gid).transaction for incident in report.incidents} == lost
     (promotion,) = stored

@@ -119,7 +119,7 @@ def test_blocking_close_abandons_requests_to_frozen_log(kind, request, monkeypat
         engine = coordinator.engine()
         engine.record_completion(CompletionMark(engine.generate_id(), BranchId("1" * 16)))
         requests = [engine.log.propose(Proposal(engine.generate_id(), ABORT)) for _ in range(200)]
-        requests.append(engine.log.remember("name", "value"))
+        requests.append(engine.log.set_metadata("name", "value"))
         return asyncio.gather(*requests, return_exceptions=True)
 
     with frozen(kind, request):

@@ -13,7 +13,7 @@ import pytest
 from syncpoint._operations import cli
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Incident, Word
+from syncpoint.coordinator.log.base import Incident, OperatorDecision
 from syncpoint.coordinator.log.journal import SagaUndecided
 from syncpoint.coordinator.model import BranchOutcomeKind, Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -35,11 +35,11 @@ async def populate(url: str, agreement: object) -> tuple[object, list[object]]:
         with suppress(ProtocolError, SagaUndecided):
             await generator.call()(log)
     await log.register("accounts", "a database", 5)
-    await log.remember("accounts", "its past")
+    await log.set_metadata("accounts", "its past")
     await log.report(
         Incident("a gid", "accounts", BranchOutcomeKind.HEURISTIC_ROLLBACK, "evidence", 5)
     )
-    await log.give_word(Word("a gid", Verdict.COMMIT, "seen", "ann", 6))
+    await log.record_operator_decision(OperatorDecision("a gid", Verdict.COMMIT, "seen", "ann", 6))
     contents = await read_contents(log, generator, agreement)
     await harness.close()
     return generator, contents
@@ -49,9 +49,9 @@ async def read_contents(log: object, generator: object, agreement: object) -> li
     resources, incidents, operator_decisions = await asyncio.gather(
         log.resources(),
         log.incidents(),
-        log.words(),  # type: ignore[attr-defined]
+        log.operator_decisions(),  # type: ignore[attr-defined]
     )
-    kept = (*resources, *incidents, *operator_decisions, await log.remembered())  # type: ignore[attr-defined]
+    kept = (*resources, *incidents, *operator_decisions, await log.read_metadata())  # type: ignore[attr-defined]
     return [*await agreement.read_all(log, generator), *kept]  # type: ignore[attr-defined]
 
 

@@ -148,7 +148,7 @@ async def test_brokers_may_expire_idle_id(monkeypatch: pytest.MonkeyPatch) -> No
     await asyncio.sleep(8 * 86_400)
     cluster.village.broker.ids.clear()
     await cluster.begin(process)
-    assert len(await cluster.village.log.remembered()) == 1
+    assert len(await cluster.village.log.read_metadata()) == 1
 
 
 @virtual

@@ -151,7 +151,7 @@ def _jobs(log, history: History, kept: int):
     async def watch_sagas() -> None:
         runs = (await log.sagas(None, PAGE_SIZE)).runs
         assert len(runs) == history.due
-        assert not await log.grown({run.start.run: run.entries for run in runs})
+        assert not await log.runs_with_entry({run.start.run: run.entries for run in runs})
 
     async def purge_keys() -> None:
         await log.forget(PAGE_SIZE, claims_before_ms=before_ms)

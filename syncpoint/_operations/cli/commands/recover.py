@@ -184,7 +184,9 @@ async def _run_rounds(
             waits = remaining > 0 and not (report.dry_run or report.settled or latest.unreachable)
             if latest.clean or (quiet and not waits):
                 _add_skipped(report)
-                report.promotions = pending_promotions(await coordinator.engine().log.remembered())
+                report.promotions = pending_promotions(
+                    await coordinator.engine().log.read_metadata()
+                )
                 return
             await asyncio.sleep(min(RETRY_INTERVAL, remaining) if quiet else ROUND_INTERVAL)
     finally:

@@ -13,7 +13,7 @@ from enum import StrEnum
 import msgspec
 
 from syncpoint.coordinator.description import UNNAMED, TransactionDescription
-from syncpoint.coordinator.log.base import Word
+from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.members.base import DrainOrder
 from syncpoint.coordinator.participant import Finding
 from syncpoint.saga.child_sagas.relatives import Relative
@@ -110,7 +110,7 @@ class TransactionResponse(TransactionBase, frozen=True, kw_only=True):
     branches: Sequence[BranchResponse]
     blocked: Sequence[BlockedSessionDetail]
     blocked_unknown: Mapping[str, str]
-    words: Sequence[Word]
+    words: Sequence[OperatorDecision]
     next: NextTransactionAction
     options: Sequence[AvailableAction]
     timeline: Sequence[TimelineEvent]

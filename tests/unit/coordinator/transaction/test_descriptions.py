@@ -360,7 +360,7 @@ async def test_catalog_is_bounded_and_branch_ids_stay_unique(monkeypatch):
         for number in range(100):
             async with shop.coordinator.transaction(name=f"order {number}"):
                 await shop.write()
-        (catalog,) = (await shop.coordinator.engine().log.remembered()).values()
+        (catalog,) = (await shop.coordinator.engine().log.read_metadata()).values()
     assert len(catalog) <= 500 and "order 49" in catalog and "order 50" not in catalog
     assert len(shop.stock.store.ended.keys() | shop.ledger.store.ended.keys()) == 200
     assert (await shop.descriptions())[-1].name == "order 99"
