@@ -15,8 +15,7 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 
 from ..config import Address, KafkaConnectionConfig
 from . import requests
-from .cluster import RequestRetryBudget
-from .pool import BrokerConnectionPool, KafkaUnavailable
+from .pool import BrokerConnectionPool, KafkaUnavailable, RequestRetryBudget
 from .requests import KafkaErrorCode, KafkaRequest, format_error_code
 from .responses import required_acl
 

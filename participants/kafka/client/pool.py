@@ -22,6 +22,7 @@ from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS, enable_keepalive
+from syncpoint.coordinator.runtime.retry import Backoff
 from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 
 from ..config import Address, KafkaConnectionConfig
@@ -205,6 +206,8 @@ MAX_CONNECTIONS = 8
 MAX_THROTTLED_CONNECTIONS = 8
 """Additional connections allowed per broker when some are throttled."""
 
+INITIAL_BACKOFF, MAX_BACKOFF = 0.01, 0.25
+
 _CLOSE_TIMEOUT = 1.0
 _SASL_ERRORS: dict[int, str] = {
     KafkaErrorCode.UNSUPPORTED_SASL_MECHANISM: "the broker does not offer this sasl_mechanism",
@@ -226,6 +229,27 @@ class KafkaUnavailable(TransactionError):
     def __init__(self, message: str, *, sent: bool = True) -> None:
         super().__init__(message)
         self.sent = sent
+
+
+class RequestRetryBudget:
+    """Allows retries, with exponential backoff, for `seconds` from its creation."""
+
+    __slots__ = ("_backoff", "_clock", "_deadline")
+
+    def __init__(self, seconds: float) -> None:
+        self._clock = asyncio.get_running_loop().time
+        self._deadline = self._clock() + seconds
+        self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+
+    @property
+    def remaining(self) -> float:
+        """Seconds until the deadline; zero or negative once it has passed."""
+        return self._deadline - self._clock()
+
+    async def back_off(self) -> bool:
+        """Sleep before a retry, at most until the deadline. Return whether time remains."""
+        await asyncio.sleep(min(self._backoff.advance(), max(self.remaining, 0)))
+        return self.remaining > 0
 
 
 class BrokerConnectionPool:

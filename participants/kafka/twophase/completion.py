@@ -49,9 +49,8 @@ from ..client.cluster import (
     KafkaCluster,
     KafkaUnavailable,
     RequestRefused,
-    RequestRetryBudget,
 )
-from ..client.pool import BrokerConnection
+from ..client.pool import BrokerConnection, RequestRetryBudget
 from ..client.requests import KafkaErrorCode, KafkaRequest, format_error_code
 from ..client.responses import (
     FENCE_TIMEOUT_MS,

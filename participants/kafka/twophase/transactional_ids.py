@@ -37,9 +37,9 @@ from ..client.cluster import (
     KafkaCluster,
     KafkaUnavailable,
     ProducerIdAndEpoch,
-    RequestRetryBudget,
     TransactionDescription,
 )
+from ..client.pool import RequestRetryBudget
 from ..client.requests import TRANSACTION_VERSION, KafkaErrorCode, format_error_code
 
 MIN_TRANSACTION_VERSION = 2
