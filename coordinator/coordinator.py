@@ -28,7 +28,7 @@ from .members.base import Membership
 from .model import Status, parse_transaction_id
 from .participant import DependentParticipant, Participant, ParticipantBinding
 from .passwords import redacted_repr
-from .runtime import asyncio_compat, fork, greenlets, process_hooks
+from .runtime import asyncio_compat, greenlets, process_hooks
 from .runtime.log_setup import log_event
 from .runtime.loop_thread import LoopWatchdog
 from .runtime.payloads import PayloadCodec, Payloads
@@ -128,7 +128,7 @@ class Coordinator:
         """Counters and timings. `coordinator.metrics` exports them to Prometheus."""
         self._watchdog: LoopWatchdog | None = None
         self._open_lock = threading.Lock()
-        self._fork_generation = fork.number
+        self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @classmethod
@@ -289,8 +289,8 @@ class Coordinator:
 
     def _reset_after_fork(self) -> None:
         """Drop inherited state in a forked child, which must not touch the parent's sockets."""
-        if self._fork_generation != fork.number:
-            self._fork_generation = fork.number
+        if self._pid != os.getpid():
+            self._pid = os.getpid()
             self._engine = self._log = self._recovery_task = self._recovery = self._registry = None
             self._watchdog, self._open_lock = None, threading.Lock()
 
@@ -395,7 +395,7 @@ class Coordinator:
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The event loop that the coordinator is open on. None if closed, and in a forked child."""
-        if self._engine is None or self._fork_generation != fork.number or self._is_loop_closed:
+        if self._engine is None or self._pid != os.getpid() or self._is_loop_closed:
             return None
         return self._loop
 
@@ -410,7 +410,7 @@ class Coordinator:
             raise CoordinatorClosed(
                 "the coordinator is not open: use it inside `async with coordinator:`"
             )
-        if self._fork_generation != fork.number:
+        if self._pid != os.getpid():
             raise TransactionError(
                 "the coordinator was opened before a fork: the child process must open its own"
             )

@@ -64,13 +64,14 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 
 from .coordinator import Coordinator
-from .engine.engine import TransactionEngine, now_ms
+from .engine.engine import TransactionEngine
 from .engine.recovery import SweepResult
 from .engine.saga_metrics import SAGA_METRICS, MetricValues, SagaMetric
 from .engine.stats import CoordinatorStats, Histogram
 from .log.incidents import incident_kind
 from .model import Outcome, TransactionId, id_floor, id_time_ms
 from .participant import PreparedSlotReporter
+from .runtime.scheduling import now_ms
 
 PREFIX = "syncpoint"
 

@@ -14,9 +14,9 @@ from typing import Literal
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import MemberId, SagaStart, TransactionId, id_time_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from .core.events import (
     ActivationCompleted,

@@ -15,7 +15,6 @@ backoff and full jitter; a sweep tries once per round.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -103,7 +102,7 @@ from ..runtime import failpoint
 from ..runtime.log_setup import describe_error_type, find_sqlstate
 from ..runtime.payloads import Payloads
 from ..runtime.retry import RetryAbandoned, RetryMode, retry_with_backoff
-from ..runtime.scheduling import add_listener, get_deadline_timer
+from ..runtime.scheduling import add_listener, get_deadline_timer, now_ms
 from ..sanitize import get_error_message
 from ..tracing import TransactionSpans
 from .names import RegisteredName
@@ -516,7 +515,7 @@ class ActionExecutor(Described):
         branch, ending = action.branch, action.ending
         self.context.stats.heuristics[branch.participant, ending.kind] += 1
         self.event_logger.heuristic(branch, ending)
-        gid, noticed_ms = str(branch.xid), int(time.time() * 1000)
+        gid, noticed_ms = str(branch.xid), now_ms()
         incident = Incident(gid, branch.participant, ending.kind, ending.evidence, noticed_ms)
         await self._retry(LOG_TARGET, lambda: self.context.log.report(incident))
         return None

@@ -74,7 +74,7 @@ from ..runtime import failpoint
 from ..runtime.log_setup import log_event, log_transaction, retry_level
 from ..runtime.payloads import Payloads
 from ..runtime.retry import RetryMode
-from ..runtime.scheduling import stop_tasks
+from ..runtime.scheduling import now_ms, stop_tasks
 from . import transaction_logging
 from .branch_sessions import BranchSessionLister
 from .deadlocks import DeadlockDetector
@@ -229,11 +229,6 @@ MAX_REPORTED_LOCK_WAITS = 100
 def generate_member_id() -> MemberId:
     """Generate a member id for one opening of a coordinator."""
     return MemberId(secrets.token_hex(8))
-
-
-def now_ms() -> int:
-    """Return the wall clock in Unix milliseconds. For ids and display, never for safety."""
-    return int(time.time() * 1000)
 
 
 LOG_ACCESS_ERRORS = LogUnavailable, ConfigurationError

@@ -16,8 +16,7 @@ from ..log.base import CLOSE_SECONDS, Log
 from ..participant import CloneDetector, OptionalPrepare, Participant, ParticipantBinding
 from ..passwords import redacted_repr
 from ..runtime.log_setup import log_event
-from ..runtime.scheduling import run_concurrently
-from .engine import now_ms
+from ..runtime.scheduling import now_ms, run_concurrently
 from .prepare_support import ModeAdvisor
 
 logger = logging.getLogger("syncpoint.coordinator")

@@ -34,9 +34,9 @@ from ..members.watch import wait_for_member_failure
 from ..model import Branch, BranchOutcomeKind, MemberId, Outcome, Phase, TransactionId, Xid
 from ..participant import Participant
 from ..runtime.log_setup import log_branch, log_event, log_transaction
-from ..runtime.scheduling import stop_tasks
+from ..runtime.scheduling import now_ms, stop_tasks
 from .driver import TransactionDriver
-from .engine import TransactionEngine, UnlistedParticipant, now_ms
+from .engine import TransactionEngine, UnlistedParticipant
 from .recovery_rules import (
     InDoubtTracker,
     RecoveryAssignment,

@@ -23,7 +23,8 @@ from ..log.incidents import (
 from ..model import Branch, BranchOutcomeKind, Verdict, id_time_ms
 from ..participant import Promotable, RestoreDetector
 from ..runtime.log_setup import log_event
-from .engine import TransactionEngine, now_ms
+from ..runtime.scheduling import now_ms
+from .engine import TransactionEngine
 
 # Report a participant that is on a new timeline, and the commits that it has lost.
 #

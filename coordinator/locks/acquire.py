@@ -20,13 +20,14 @@ from weakref import WeakKeyDictionary
 
 from uuid_utils import uuid7
 
-from ..engine.engine import TransactionEngine, now_ms
+from ..engine.engine import TransactionEngine
 from ..errors import ConfigurationError, LockTimeout, TransactionError
 from ..log.base import KeyAttempt, KeyState, Log
 from ..log.journal import Journal, get_run
 from ..model import LOCKS, Claim, MemberId, RunId, TransactionId, id_floor, id_time_ms
 from ..runtime.log_setup import log_event, retry_level
 from ..runtime.retry import Backoff, jitter
+from ..runtime.scheduling import now_ms
 
 # Rules for lock names, fencing tokens and expiry. No I/O.
 #

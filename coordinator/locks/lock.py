@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -11,12 +12,12 @@ from types import MappingProxyType, TracebackType
 from typing import Any, Protocol
 
 from ..config import Settings
-from ..engine.engine import TransactionEngine, now_ms
+from ..engine.engine import TransactionEngine
 from ..errors import ConfigurationError, LockLost, ProtocolError, TransactionError
 from ..log.base import KeyAttempt
 from ..model import HeldLock, LogId
-from ..runtime import fork
 from ..runtime.loop_thread import run_or_undo
+from ..runtime.scheduling import now_ms
 from . import acquire
 
 RELEASE_WAIT_SECONDS = 1.0
@@ -119,7 +120,7 @@ class Lock:
         """
         if self._lost is not None:
             raise LockLost(*self._lost)
-        if self._held and self._process != fork.number:
+        if self._held and self._process != os.getpid():
             raise LockLost(
                 self.names[0], "it was acquired before a fork, and belongs to the parent process"
             )
@@ -188,7 +189,7 @@ class Lock:
     async def _acquire(self) -> None:
         engine = self._engine = self.coordinator.engine()
         self._retention_ms = int(engine.settings.key_retention * 1000)
-        self._lost, self._process = None, fork.number
+        self._lost, self._process = None, os.getpid()
         deadline = engine.loop.time() + self._wait
         try:
             for name in self.names:
@@ -231,7 +232,7 @@ class Lock:
     def _begin(self, owner: object) -> None:
         """Check that `owner`, a task or thread, may enter the block, and reserve this object."""
         self.coordinator.refuse_lock()
-        if self._owner is not None and self._process == fork.number:
+        if self._owner is not None and self._process == os.getpid():
             raise TransactionError(
                 f"{self!r} is already in use by a block: call lock() for each block"
             )
@@ -248,7 +249,7 @@ class Lock:
                 "would wait for "
                 "itself: pass the lock object on instead"
             )
-        self._owner, self._process = owner, fork.number
+        self._owner, self._process = owner, os.getpid()
 
     def _enter(self) -> None:
         """Add the acquired lock to `current_locks`."""
@@ -260,7 +261,7 @@ class Lock:
         if token is not None:
             with suppress(ValueError):  # a framework may leave the block in another context
                 _current_locks.reset(token)
-        return self._process == fork.number
+        return self._process == os.getpid()
 
     def _raise_if_lost(self, error: BaseException | None) -> None:
         """Raise `LockLost` if the lock was lost and the block raised nothing itself.
@@ -339,7 +340,7 @@ class BlockingLock(Lock):
 def current_locks() -> Sequence[Lock]:
     """Return the locks whose blocks enclose the calling task or thread, outermost first."""
     locks = _current_locks.get()
-    return locks and [lock for lock in locks if lock._held and lock._process == fork.number]
+    return locks and [lock for lock in locks if lock._held and lock._process == os.getpid()]
 
 
 def check_seconds(name: str, value: float, maximum: float, minimum: float = 0.001) -> float:

@@ -6,13 +6,13 @@ Each call is one atomic step of a `LogState`. Nothing survives the process.
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Mapping, Sequence
 
 from ..config import Settings
 from ..errors import LogUnavailable
 from ..model import Claim, LogId, RunId, SagaStart, TransactionId, Verdict
 from ..participant import Finding, Level, LogCheck
+from ..runtime.scheduling import now_ms
 from .base import (
     CompletionMark,
     Incident,
@@ -34,7 +34,7 @@ from .state import LogState
 
 def new_log_state() -> LogState:
     """Return an empty log state with a new identity."""
-    return LogState(LogIdentity(LogId(secrets.token_hex(8)), time.time_ns() // 1_000_000))
+    return LogState(LogIdentity(LogId(secrets.token_hex(8)), now_ms()))
 
 
 class MemoryLog:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -23,7 +22,7 @@ import msgspec
 
 from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError, TransactionError
 from ..model import MemberId
-from ..runtime.scheduling import stop_tasks
+from ..runtime.scheduling import now_ms, stop_tasks
 from ..stores.base import KeyValueStore
 from ..stores.operations import (
     Compare,
@@ -377,13 +376,13 @@ class KVMembership:
             if self._store is None or self._member is None:
                 raise LogUnavailable("the coordinator is closed: no lock can be taken")
             self._registration_due = self._registration_due or 0.0
-            started, now_ms = clock(), int(time.time() * 1000)
+            started, local_ms = clock(), now_ms()
             if started < self._registration_due:
                 return
             # The margin covers the time until the next refresh, and other processes' clock skew.
-            expires_ms = now_ms + int((4 * seconds + REGISTRATION_REFRESH_SECONDS) * 1000)
+            expires_ms = local_ms + int((4 * seconds + REGISTRATION_REFRESH_SECONDS) * 1000)
             registration = HolderRegistration(socket.gethostname(), identify_process(), expires_ms)
-            await self._holders.register(self._store, self._member, registration, now_ms)
+            await self._holders.register(self._store, self._member, registration, local_ms)
             self._registration_due = started + REGISTRATION_REFRESH_SECONDS
 
     async def find_holder(self, member: MemberId) -> Heartbeat | None:
@@ -405,7 +404,7 @@ class KVMembership:
                 # Its clock is unknown. The slowest one that is known errs in the holder's favor.
                 fresh = {self._member_id(pair) for pair in detector.confirmed}
                 clocks = [alive[name].clock_ms for name in fresh if name in alive]
-                clock_ms = min([int(time.time() * 1000), *filter(None, clocks)])
+                clock_ms = min([now_ms(), *filter(None, clocks)])
                 return Heartbeat(
                     clock_ms, 0, host=registration.host, process=registration.process.pid
                 )

@@ -7,6 +7,7 @@ Python. Here, setting or clearing a deadline is one dictionary operation.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from contextvars import Context, copy_context
@@ -17,6 +18,11 @@ from typing import Any, TypeVar
 _T = TypeVar("_T")
 
 OVERDUE_TOLERANCE = 0.05
+
+
+def now_ms() -> int:
+    """Return the wall clock in Unix milliseconds. For ids and display, never for safety."""
+    return int(time.time() * 1000)
 
 
 class DeadlineTimer:

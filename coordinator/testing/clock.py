@@ -13,9 +13,9 @@ from syncpoint.saga.worker.clock import WorkerClock
 from syncpoint.saga.worker.engine import SagaEngine
 
 from ..coordinator import Coordinator
-from ..engine.engine import now_ms
 from ..errors import ConfigurationError
 from ..model import RunId, id_floor
+from ..runtime.scheduling import now_ms
 
 STEP_SECONDS = 1.0
 """Real time for which the fake clock waits for running steps before it advances anyway."""

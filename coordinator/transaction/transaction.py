@@ -15,6 +15,7 @@ until it leaves the scope. Otherwise the rest of its work would commit in a new 
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
 import traceback
@@ -54,7 +55,7 @@ from ..model import (
     id_time_ms,
 )
 from ..participant import Participant, WaitReporter
-from ..runtime import asyncio_compat, fork
+from ..runtime import asyncio_compat
 from ..runtime import frames as places
 from ..runtime.log_setup import describe_error_type
 from ..runtime.loop_thread import get_blocking_location, run_on_loop
@@ -171,7 +172,7 @@ class GlobalTransaction:
         self.loop = driver.loop
         self.log_id = engine.identity.id
         """The id of the decision log."""
-        self._fork_generation = fork.number
+        self._pid = os.getpid()
         self.token: ConcurrencySlot | None = None
         """The transaction's concurrency slot, once admitted; see `coordinator.engine.limiter`."""
         self.has_external_connection = False
@@ -467,7 +468,7 @@ class GlobalTransaction:
         Raises:
             TransactionError: This is a forked child, in which that loop does not run.
         """
-        if self._fork_generation != fork.number:
+        if self._pid != os.getpid():
             coroutine.close()
             raise TransactionError(
                 "the transaction was begun before a fork: only the parent process can continue it"

@@ -20,7 +20,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import CycleMember
-from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, one_line
 from syncpoint.coordinator.model import (
     Branch,
@@ -34,6 +34,7 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate, log_event, log_transaction
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.transaction.decorator import is_retryable, walk_causes
 from syncpoint.coordinator.transaction.remote import CalleeTransaction, CalleeVotes
 

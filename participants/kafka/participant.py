@@ -7,6 +7,7 @@ the `twophase` and `producer` packages.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
@@ -36,7 +37,6 @@ from syncpoint.coordinator.participant import (
     ResourceBranchState,
     SendRequest,
 )
-from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.schema.postgresql import DatabaseSchema
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -415,7 +415,7 @@ class Kafka:
         """
         aiokafka_compat.verify()
         manager = self._manager
-        if manager is not None and (manager.process != fork.number or manager.loop.is_closed()):
+        if manager is not None and (manager.process != os.getpid() or manager.loop.is_closed()):
             await self.close()
         if self._manager is not None:
             raise ConfigurationError(
@@ -447,7 +447,7 @@ class Kafka:
         manager, self._manager = self._manager, None
         if manager is None:
             return
-        if manager.process != fork.number:
+        if manager.process != os.getpid():
             _inherited_from_parent.append(manager)
         elif not manager.loop.is_closed():  # else its loop ended without closing the coordinator
             await manager.close()
@@ -731,7 +731,7 @@ class Kafka:
                 f"participant {self._name!r} is not open: name it in Coordinator(participants="
                 "[...]), and work inside `async with coordinator`"
             )
-        if self._manager.process != fork.number:
+        if self._manager.process != os.getpid():
             raise ConfigurationError(
                 f"participant {self._name!r} was opened before a fork: the child process must open "
                 "a coordinator of its own"

@@ -11,6 +11,7 @@ error names the fix.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Set
 from typing import Protocol
 from weakref import WeakKeyDictionary
@@ -18,7 +19,6 @@ from weakref import WeakKeyDictionary
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import Branch, BranchId, LogId, Xid
 from syncpoint.coordinator.participant import Participant, ParticipantBinding
-from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .client.cluster import KafkaCluster, ProducerIdAndEpoch, RequestRefused
@@ -135,7 +135,7 @@ class KafkaResourceManager:
     ) -> None:
         self.binding = binding
         self.loop = asyncio.get_running_loop()
-        self.process = fork.number
+        self.process = os.getpid()
         self.cluster = cluster
         self.id_pool = TransactionalIdPool(participant.name, cluster, binding)
         self.completer = KafkaBranchCompleter(participant.name, cluster, self.id_pool)

@@ -7,6 +7,7 @@ the modules in `twophase`, and PostgreSQL's documentation of PREPARE TRANSACTION
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from functools import partial
@@ -41,7 +42,6 @@ from syncpoint.coordinator.participant import (
     ParticipantBinding,
     SendRequest,
 )
-from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.schema.postgresql import PostgresSchema
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -304,7 +304,7 @@ class PostgreSQL:
                 too old or a standby.
         """
         manager = self._manager
-        if manager is not None and manager.process != fork.number:
+        if manager is not None and manager.process != os.getpid():
             await self.close()
         elif manager is not None and manager.loop.is_closed():
             with suppress(RuntimeError):  # its loop ended without closing the coordinator
@@ -348,7 +348,7 @@ class PostgreSQL:
         if manager is None:
             return
         unenlisted.unwatch(self._database)
-        if manager.process == fork.number:
+        if manager.process == os.getpid():
             manager.close()
             await manager.wait_closed()
         else:
@@ -610,7 +610,7 @@ class PostgreSQL:
                 f"participant {self._name!r} is not open: name it in Coordinator(participants="
                 "[...]), and work inside `async with coordinator`"
             )
-        if self._manager.process != fork.number:
+        if self._manager.process != os.getpid():
             raise ConfigurationError(
                 f"participant {self._name!r} was opened before a fork: the child process must open "
                 "a coordinator of its own"

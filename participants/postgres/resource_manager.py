@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import random
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
@@ -22,7 +23,6 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.model import Branch, BranchId, LogLocation, TransactionId
 from syncpoint.coordinator.participant import ParticipantBinding
-from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.runtime.log_setup import log_transaction
 from syncpoint.coordinator.runtime.scheduling import Mutex
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
@@ -114,7 +114,7 @@ class PostgresResourceManager:
     ) -> None:
         self.binding = binding
         self.loop = asyncio.get_running_loop()
-        self.process = fork.number
+        self.process = os.getpid()
         self.branches: dict[BranchId, PostgresBranch] = {}
         self.in_doubt: dict[BranchId, InDoubtPrepare] = {}
         pool_limit = BackendLimit(participant.name, participant.pool_size, self.connect)

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId, SagaStart
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from .store import ENTRIES_PER_READ
 

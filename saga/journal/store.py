@@ -10,7 +10,6 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     IdempotencyKeyConflict,
@@ -24,6 +23,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.log.journal import Journal, SagaRun, get_run
 from syncpoint.coordinator.model import RunId, parse_transaction_id
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ..core import interventions
 from ..core.failing import FailingOperation

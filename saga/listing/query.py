@@ -19,7 +19,6 @@ import msgspec
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
@@ -29,6 +28,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.log.journal import ID_LIMIT, Journal, RunSearch, SagaRun, id_to_number
 from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.payloads import PREFIX, is_encoded
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ..core.failing import FailureThreshold
 from ..core.model import AttemptFailed, ChildBlocked, SagaCompensating, SagaParked, SagaState

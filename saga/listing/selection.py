@@ -8,10 +8,10 @@ from typing import Protocol
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.model import RunId, parse_transaction_id
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ..core.model import SagaState
 from ..journal.store import get_service

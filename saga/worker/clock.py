@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.check import TOLERANCE_MS
 from syncpoint.coordinator.model import RunId, TransactionId, id_floor, id_time_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 _TIME_CHARACTERS = 13
 

@@ -12,6 +12,7 @@ import pytest
 
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.model import id_time_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.virtual_time import (
     VirtualClockLoop,
     VirtualLoop,
@@ -46,13 +47,13 @@ async def test_marker_leaves_the_test_id_unchanged(request, seconds):
 
 @virtual_clock
 async def test_clocks_and_ids_follow_the_loop():
-    started, started_ms = time.monotonic(), engine.now_ms()
+    started, started_ms = time.monotonic(), now_ms()
     await asyncio.sleep(3600)
     assert time.monotonic() - started == 3600
-    assert engine.now_ms() - started_ms == pytest.approx(3_600_000, abs=1)
+    assert now_ms() - started_ms == pytest.approx(3_600_000, abs=1)
     ids = [str(engine.uuid7()) for _ in range(10)]
     assert ids == sorted(ids)
-    assert id_time_ms(ids[0]) == engine.now_ms()
+    assert id_time_ms(ids[0]) == now_ms()
 
 
 @virtual_clock

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
@@ -21,7 +20,7 @@ import msgspec
 from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...model import LogId, id_floor, id_time_ms
 from ...runtime.log_setup import log_event
-from ...runtime.scheduling import stop_tasks
+from ...runtime.scheduling import now_ms, stop_tasks
 from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack
 from ...stores.operations import (
     Compare,
@@ -121,7 +120,7 @@ async def record_rollback(
             return
         # A wrong clock must not keep the finding from being stored.
         horizon_ms = id_time_ms(parse_horizon(horizon[0] if horizon else None))
-        present_ms = max(_now_ms(), horizon_ms, opened.created_ms, decided_ms) + 1
+        present_ms = max(now_ms(), horizon_ms, opened.created_ms, decided_ms) + 1
         raised = stamp_label(label, origin, present_ms)
         incident = await _describe_restore(client, layout, label, cause, present_ms)
         unchanged = (
@@ -189,7 +188,7 @@ async def _find_or_create(
     label_pair = await client.get(Get(layout.identity))
     if label_pair.pairs:
         return label_pair.pairs[0]
-    created_ms = _now_ms()
+    created_ms = now_ms()
     server_ms = min(await read_server_clocks(location), default=created_ms)
     if created_ms - server_ms > TOLERANCE_MS:
         created_ms = server_ms  # A horizon in the future would stop every correct clock.
@@ -251,7 +250,7 @@ async def _raise_after_restore(
     cause: str = "",
 ) -> None:
     """Keep decisions made after the backup from being made again; a `cause` becomes an incident."""
-    present_ms = _now_ms() + 1  # ids of the current millisecond may be in use
+    present_ms = now_ms() + 1  # ids of the current millisecond may be in use
     present = pack_transaction(id_floor(present_ms))
     newer = Get(layout.records.key(present), layout.records.end, limit=PAGE_SIZE, keys_only=True)
     step = KVTransaction(then=(Get(layout.horizon), newer))
@@ -279,10 +278,6 @@ def stamp_label(label: LogLabel, origin: StoreIdentity, created_ms: int) -> LogL
     return msgspec.structs.replace(
         label, created_ms=created_ms, cluster=f"{origin.cluster:016x}", surplus=surplus
     )
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 # Handling of a store that is restored to an earlier state while the log is open.
@@ -433,7 +428,7 @@ async def lower_horizon(
         horizons = (await client.get(Get(layout.horizon))).pairs
         if not labels or not horizons:
             return False
-        label, present_ms = read_label(labels[0], location), time.time_ns() // 1_000_000 + 1
+        label, present_ms = read_label(labels[0], location), now_ms() + 1
         newest_ms = await _find_newest_record(client, layout, present_ms)
         ahead_ms = max(id_time_ms(parse_horizon(horizons[0])), newest_ms)
         if ahead_ms < present_ms:

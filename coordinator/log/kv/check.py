@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import time
-
 from ...config import Settings
 from ...model import LogId, id_floor
 from ...participant import Finding, Level
+from ...runtime.scheduling import now_ms
 from ...stores.base import KeyValueStore, StoreIdentity
 from ...stores.operations import Get, GetResult, KVTransaction
 from ..base import PAGE_SIZE, Incident, OperatorDecision, RegisteredResource
@@ -79,7 +78,7 @@ async def check_contents(
 async def _check_foreign_keys(client: KeyValueStore, layout: Keyspace) -> list[Finding]:
     """Report keys that the log skips because their names or values are invalid."""
     # No id is in the future, whereas keys typed by hand sort after the present.
-    present = pack_transaction(id_floor(time.time_ns() // 1_000_000))
+    present = pack_transaction(id_floor(now_ms()))
     by_id = layout.records, layout.pending, layout.runs, layout.active_runs
     by_kind: dict[KeyRange, JsonValueType] = {
         layout.resources: RegisteredResource,

@@ -14,6 +14,7 @@ from contextlib import aclosing
 
 from msgspec.structs import replace
 
+from ...runtime.scheduling import now_ms
 from ...stores.operations import Get, GetResult, KeyValue
 from ..codec import TRANSACTION_BYTES
 from ..journal import RunSearch, SagaRun, contains_any, pack_number
@@ -145,7 +146,7 @@ async def _iter_windows(
         return
     low, high, span = _number(keys, oldest[0]), search.high, 10_000 * _MILLISECOND
     # Windows before the present are bounded, and one window normally covers all after it.
-    now = min(max(time.time_ns() // 1_000_000 * _MILLISECOND, low), high)
+    now = min(max(now_ms() * _MILLISECOND, low), high)
     reader = _RangeReader(store, containing)
     while low < high:
         if search.newest_first:

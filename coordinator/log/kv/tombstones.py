@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from contextlib import suppress
 
@@ -13,6 +12,7 @@ import msgspec
 
 from ...errors import LogFull
 from ...model import RunId, SagaStart
+from ...runtime.scheduling import now_ms
 from ...stores.operations import Delete, Get, KVTransaction, Put
 from ..codec import unpack_transaction
 from ..journal import SagaRun
@@ -74,7 +74,7 @@ async def count_surplus(store: LogStore, maximum: int, *, added: int, expired: b
 async def _count_new_ids(store: LogStore, segments: list[_Segment], pages: int) -> None:
     index = store.layout.tombstones_by_age
     # An id from a clock that was ahead must not hide those that are added before it.
-    end = index.key((time.time_ns() // 1_000_000).to_bytes(8, "big"))
+    end = index.key(now_ms().to_bytes(8, "big"))
     for _ in range(pages):
         start = index.key(segments[-1].last + b"\0") if segments else index.start
         if start >= end:

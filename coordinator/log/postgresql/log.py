@@ -6,7 +6,6 @@ A write is acknowledged once the server and its synchronous standbys, if any, ha
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 
@@ -17,6 +16,7 @@ from ...errors import ConfigurationError, LogFull, LogUnavailable, one_line
 from ...model import DecisionWrite, LogId, LogLocation, TransactionId
 from ...participant import Finding, Level, LogCheck
 from ...runtime.log_setup import log_event
+from ...runtime.scheduling import now_ms
 from ...stores.base import REQUEST_SECONDS, StoreIdentity, StoreRolledBack
 from ...stores.operations import Get, KVTransaction, Put
 from ...stores.postgresql.client import (
@@ -264,7 +264,7 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
             "If it was not a synchronous standby, end all processes and run `syncpoint log "
             "restored`"
         )
-        promotion = promotion_incident(DECISION_LOG, evidence, time.time_ns() // 1_000_000)
+        promotion = promotion_incident(DECISION_LOG, evidence, now_ms())
     updated = advance_timeline(stored, timeline, promotion)
     with suppress(LogFull):  # a full log must still open
         if await metadata.exchange(store, key, updated, stored) == updated and promotion:

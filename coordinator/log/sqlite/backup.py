@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -23,6 +22,7 @@ import msgspec
 from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...model import LogId, id_floor, id_time_ms
 from ...runtime.posix import fsync_path
+from ...runtime.scheduling import now_ms
 from ..codec import pack_transaction, unpack_transaction
 from . import schema
 from .file import (
@@ -395,7 +395,7 @@ def _verify_and_raise_horizon(copied: Path, source: Path, replaced: _ReplacedLog
                 f"{replaced.log}: name a backup of that one, or move its file away first"
             )
         # Ids of the current millisecond may be in use.
-        present_ms = time.time_ns() // 1_000_000 + 1
+        present_ms = now_ms() + 1
         newest_ms = max(summary.newest_ms, replaced.newest_ms)
         if newest_ms >= present_ms:
             raise ConfigurationError(

@@ -24,6 +24,7 @@ import apsw
 from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...model import LogId, TransactionId, id_floor
 from ...runtime.posix import fsync_path, require_posix
+from ...runtime.scheduling import now_ms
 from ..base import METADATA_NAME, LogIdentity
 from ..codec import pack_transaction, unpack_transaction
 from . import schema
@@ -413,7 +414,7 @@ def read_schema_version(connection: apsw.Connection, path: Path) -> int:
 
 def _create_tables(connection: apsw.Connection) -> None:
     """Create the schema and the identity of a new log in one transaction."""
-    created_ms = time.time_ns() // 1_000_000
+    created_ms = now_ms()
     with connection:
         connection.execute(schema.TABLES)
         connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")

@@ -7,7 +7,6 @@ again.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -17,6 +16,7 @@ import msgspec
 
 from ...model import Claim, LogId, id_floor
 from ...runtime.posix import fsync_path
+from ...runtime.scheduling import now_ms
 from ..base import (
     METADATA_NAME,
     PERMANENT_TIMEOUT_MS,
@@ -330,7 +330,7 @@ def lower_horizon(path: Path) -> bool:
             fix = "end all processes that use it, and try again"
             raise file.unusable_log_error(path, "another process has it open", fix) from error
         ahead_ms = read_summary(connection, path).newest_ms
-        present_ms = time.time_ns() // 1_000_000 + 1
+        present_ms = now_ms() + 1
         if ahead_ms < present_ms:
             return False
         identity, present = file.read_identity(connection, path), id_floor(present_ms)

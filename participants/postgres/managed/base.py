@@ -37,7 +37,6 @@ from psycopg.rows import Row
 from syncpoint.coordinator.engine.limiter import ConcurrencySlot
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.model import Xid
-from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_branch
 from syncpoint.coordinator.transaction.decorator import is_stale_plan_error
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
@@ -188,7 +187,7 @@ class BaseManagedConnection(BaseConnection[Row]):
         self._rebound: weakref.WeakSet[Any] | None = None
         """After a change of session, the cursors and blocks that have been moved to the new one."""
         self._latest_cursor: weakref.ref[Any] | None = None
-        self._process = fork.number
+        self._process = os.getpid()
         self._guard = threading.Lock()
         self._end_reason = ""
         self._lost = self._is_end_known = False
@@ -264,7 +263,7 @@ class BaseManagedConnection(BaseConnection[Row]):
             not self._end_reason  # also set if the connection was abandoned
             and self.pgconn.status == ConnStatus.OK
             and self.terms.deadline > now
-            and self._process == fork.number
+            and self._process == os.getpid()
         )
 
     @property
@@ -532,7 +531,7 @@ class BaseManagedConnection(BaseConnection[Row]):
     def _check_usable(self) -> None:
         if self.is_usable:
             return
-        if self._process != fork.number:
+        if self._process != os.getpid():
             raise TransactionError(
                 "this connection belongs to the process that forked this one: open a coordinator "
                 "here, and begin a transaction of its own"

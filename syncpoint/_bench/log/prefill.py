@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Generator
 from itertools import pairwise
 from pathlib import Path
@@ -31,6 +30,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 
 # Synthetic log records that resemble a transfer's: a commit of two branches with tokens.
@@ -80,7 +80,7 @@ def prefill_log(path: Path, finished: int) -> Generator[int, None, None]:
     The file must not be opened elsewhere until the last step is done.
     """
     log = asyncio.run(_create_log(path))
-    oldest_ms = int(time.time() * 1000) - _OLDEST_MS
+    oldest_ms = now_ms() - _OLDEST_MS
     commits = CommitFactory(log)
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import apsw
 from syncpoint._bench.log.prefill import create_transaction_id
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.sqlite import SQLiteLog
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 ENTRIES = 4
 BODY, ENTRY = bytes(100), bytes(250)
@@ -23,7 +23,7 @@ async def prefill_sagas(path: Path, finished: int) -> None:
     log = SQLiteLog(path)
     await log.open()
     await log.close()
-    ended_ms = int(time.time() * 1000) - _AGE_MS
+    ended_ms = now_ms() - _AGE_MS
     runs = [pack_transaction(create_transaction_id(ended_ms, number)) for number in range(finished)]
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:

@@ -12,7 +12,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import decode_description, label_transaction, shorten_message
-from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.log.base import DecisionRecord, OperatorDecision
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
@@ -36,6 +36,7 @@ from syncpoint.coordinator.participant import (
     ResourceBranchState,
     RunningBranchReporter,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.transaction.fingerprint_codec import split_attachment
 
 from .collect import take_snapshot

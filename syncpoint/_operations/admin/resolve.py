@@ -16,7 +16,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import AbortCause, AbortReason
-from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.recovery import read_record, scan_participants
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
@@ -51,6 +51,7 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.passwords import mask_passwords
 from syncpoint.coordinator.runtime.log_setup import log_event, log_transaction
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from .collect import take_snapshot
 from .detail import parse_id

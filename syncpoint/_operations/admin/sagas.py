@@ -13,7 +13,6 @@ from typing import Any, cast
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.stats import SagaCensus
 from syncpoint.coordinator.errors import (
     LogUnavailable,
@@ -26,6 +25,7 @@ from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import MemberId, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.payloads import is_encoded
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.child_sagas.relatives import Relative, find_children, find_parent
 from syncpoint.saga.core.failing import FailingOperation, FailureThreshold
 from syncpoint.saga.core.model import JournalEntry, SagaState

@@ -22,7 +22,7 @@ from syncpoint.coordinator.description import (
     TransactionDescription,
     decode_description,
 )
-from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS, now_ms
+from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS
 from syncpoint.coordinator.log.base import (
     PAGE_SIZE,
     DecisionRecord,
@@ -44,6 +44,7 @@ from syncpoint.coordinator.model import (
     id_time_ms,
 )
 from syncpoint.coordinator.runtime.payloads import Payloads
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 COMPLETED_BRANCH_STATES = frozenset({"ended", "gone"})
 

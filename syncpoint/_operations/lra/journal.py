@@ -14,9 +14,9 @@ from functools import reduce
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId, SagaStart
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.lra.protocol import ActionStatus
 from syncpoint.saga.core.model import (
     CancelRequested,

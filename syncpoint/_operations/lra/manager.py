@@ -18,7 +18,6 @@ from contextlib import suppress
 from urllib.parse import quote
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
@@ -30,7 +29,7 @@ from syncpoint.coordinator.runtime.log_setup import (
     log_event,
     retry_level,
 )
-from syncpoint.coordinator.runtime.scheduling import stop_tasks
+from syncpoint.coordinator.runtime.scheduling import now_ms, stop_tasks
 from syncpoint.participants.lra.protocol import ActionStatus, Links, ParticipantStatus
 from syncpoint.saga.journal.retention import build_tombstone, purge_sagas
 from syncpoint.saga.worker.engine import PURGE_INTERVAL, next_poll_delay

@@ -14,7 +14,6 @@ import errno
 import hashlib
 import logging
 import os
-import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from io import BytesIO
@@ -27,6 +26,7 @@ from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError, o
 from syncpoint.coordinator.passwords import mask_passwords
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.runtime.posix import fsync_path, require_posix
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from .access.tokens import AuthMethod, Principal, Role
 
@@ -335,7 +335,7 @@ def build_entry(
     """Return an entry with the current time, its hash, and truncated texts without secrets."""
     entry = AuditEntry(
         number=number,
-        at_ms=int(time.time() * 1000),
+        at_ms=now_ms(),
         by=_truncate(principal.name),
         role=principal.role,
         way=principal.way,

@@ -20,9 +20,9 @@ from starlette.responses import HTMLResponse, Response
 from starlette.routing import BaseRoute
 from starlette.staticfiles import StaticFiles
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.passwords import SecretMasker
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.listing.selection import PARKED
 

@@ -10,7 +10,7 @@ from math import log2
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.timeline import EventLine, Said, StepLine, Timeline, WaitLine, Work
 
 from ..admin.formatting import (

@@ -24,8 +24,8 @@ import httpx
 
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.daemon import DaemonHTTPServer, listen
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import TransactionId, id_time_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.faults.timing import pace
 from tests.support.coordinator.dashboard import API, DashboardHarness
 from tests.support.waiting import until

@@ -14,8 +14,8 @@ from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint._demo.kill import stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import BranchId, Xid, id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.postgres import PostgreSQL
 from tests.integration.commands.running import crash, run_in_thread, stopped
 from tests.support.coordinator.demo_databases import DatabaseEnvironment, service

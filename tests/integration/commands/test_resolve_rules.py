@@ -17,7 +17,6 @@ from syncpoint._operations.admin.resolve import parse_order
 from syncpoint._operations.cli.commands import recover
 from syncpoint._operations.cli.identity import operator_name
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.base import Incident, Log, OperatorDecision, Proposal
 from syncpoint.coordinator.model import (
@@ -34,6 +33,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.unit.scripted import ScriptedParticipant
 

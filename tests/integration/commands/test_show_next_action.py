@@ -19,7 +19,6 @@ from syncpoint._operations.admin.snapshot import (
     TransactionViewState,
 )
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import DecisionRecord, Incident, OperatorDecision
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
@@ -35,6 +34,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 ID = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 XID = Xid(LogId("a" * 16), MemberId("d" * 16), ID, BranchId("b" * 16))

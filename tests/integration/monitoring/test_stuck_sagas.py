@@ -14,8 +14,8 @@ from syncpoint import Coordinator, Sagas, Settings
 from syncpoint._operations.admin import sagas as stuck_sagas
 from syncpoint._operations.lra import driver
 from syncpoint._operations.server.access.tokens import Role
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.metrics import Metrics
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.coordinator.encryption import NEW_KEY, aes_codec
 from tests.support.coordinator.lra.harness import MockParticipants, lra_coordinator
 from tests.support.coordinator.server_app import ServerHarness

@@ -10,8 +10,8 @@ from contextvars import Context
 import pytest
 
 from syncpoint import Coordinator, LockLost, TransactionAborted
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.testing import crash_at
 from tests.support.coordinator.mysql_config import format_postgres_table, shop
 from tests.support.coordinator.server_app import ServerHarness

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import TransactionId, id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.participants.postgres.durable_bank import DurableBank
 from tests.support.participants.postgres.private_server import PrivateServer

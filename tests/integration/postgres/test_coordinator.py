@@ -19,8 +19,8 @@ from syncpoint import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.durable_bank import QUICK, DurableBank
 from tests.support.servers.postgres import query
@@ -195,7 +195,7 @@ async def test_closed_coordinator_error_explains_usage(bank: DurableBank) -> Non
 async def test_coordinator_must_be_reopened_after_fork() -> None:
     coordinator = Coordinator("memory:", cluster="bank", settings=QUICK)
     async with coordinator:
-        coordinator._fork_generation = os.getppid()
+        coordinator._pid = os.getppid()
         with pytest.raises(TransactionError, match="before a fork"):
             async with coordinator.transaction():
                 pass

@@ -73,8 +73,8 @@ def test_audit_hook_is_added_once(report):
 def test_disabled_checks_install_no_hooks(report):
     # asyncio.run handles SIGINT, and an open coordinator has threads.
     assert set(report["disabled"]["changed"]) <= {"signals", "threads"}
-    # The first saga registers an exit handler, and the first coordinator a fork handler.
-    assert report["disabled"]["registered"] == ["register", "register_at_fork"]
+    # The first saga registers an exit handler.
+    assert report["disabled"]["registered"] == ["register"]
     assert report["disabled, closed"] == UNCHANGED
 
 

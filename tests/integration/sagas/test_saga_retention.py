@@ -10,9 +10,9 @@ import pytest
 
 from syncpoint import Coordinator, Settings, TransactionError
 from syncpoint.coordinator.barrier import BarrierRow
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.postgres.sql.barrier_table import TABLE
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.retention import PURGE_BATCH_SIZE, SagaPurgeResult, purge_sagas

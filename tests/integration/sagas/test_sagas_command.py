@@ -14,9 +14,9 @@ import pytest
 
 from syncpoint._operations.cli.commands import sagas as saga_list
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import escape_text
 from syncpoint.saga.core.model import (
     AttemptFailed,

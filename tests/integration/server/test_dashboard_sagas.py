@@ -17,8 +17,8 @@ from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.api.members import list_members
 from syncpoint._operations.server.api.schemas import MemberWorkState
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import (
     CancelRequested,
     EventAwaited,

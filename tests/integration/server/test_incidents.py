@@ -21,8 +21,8 @@ from syncpoint._demo.apps.transfer import BEFORE_DECISION
 from syncpoint._demo.kill import stopped_at
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.integration.server.pages import trigger_live_update
 from tests.support.browser import browser, log_in, open_page, switch_user
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service

@@ -15,7 +15,7 @@ from syncpoint._operations.admin.formatting import InvalidResult, parse_step_res
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import (
     AttemptFailed,
     JournalEntry,

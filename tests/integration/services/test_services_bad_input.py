@@ -12,9 +12,9 @@ from fastapi.responses import StreamingResponse
 from uuid_utils import uuid7
 
 from syncpoint import ConfigurationError, TransactionAborted
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import LogId, TransactionId, id_floor
 from syncpoint.coordinator.participant import Level
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.http import Services
 from syncpoint.participants.http.handler import MAX_RESPONSE_BYTES
 from syncpoint.participants.http.messages import (

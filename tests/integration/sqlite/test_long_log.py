@@ -13,11 +13,11 @@ import pytest
 from syncpoint._bench.log.prefill import prefill_log
 from syncpoint._operations.cli.commands import transactions
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import TransactionId, id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.integration.conformance.log_workload import use
 
 ROWS = 10 * PAGE_SIZE

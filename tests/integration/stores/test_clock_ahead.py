@@ -10,12 +10,12 @@ import pytest
 
 from syncpoint import Coordinator, LogUnavailable, Sagas
 from syncpoint._operations.cli.log import restored
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.recovery import RecoveryLoop
 from syncpoint.coordinator.locks.acquire import build_renewal, ticket_after
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, KeyAttempt, Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor, id_time_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.retention import purge_sagas
 from tests.integration.stores.logs import LOGS, new_log_url

@@ -10,8 +10,8 @@ import httpx
 
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import Branch, BranchId, MemberId, TransactionId, Xid, id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.coordinator.server_app import ServerHarness
 from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant
 

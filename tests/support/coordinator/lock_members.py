@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.members.kv import KVMembership
 from syncpoint.coordinator.model import MemberId
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.coordinator.optimistic_store import MemoryStore
 
 HOLDER, WATCHER = MemberId("a" * 16), MemberId("b" * 16)

@@ -11,7 +11,6 @@ from psycopg import sql
 from syncpoint._demo.apps.transfer import MOVE
 from syncpoint._demo.environment import DemoDatabase
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.names import CatalogEntry, NameKind
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import (
@@ -24,6 +23,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 DEAD = MemberId("d" * 16)
 OLD_MS = 3_600_000

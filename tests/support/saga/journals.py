@@ -7,9 +7,9 @@ from pathlib import Path
 
 import uuid_utils
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import (
     JournalEntry,
     JournalEvent,

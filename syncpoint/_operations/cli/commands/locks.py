@@ -11,9 +11,9 @@ from rich import box
 from rich.table import Table
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Log
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ...admin.locks import LockView, force_release, list_held_locks
 from ...admin.snapshot import format_age

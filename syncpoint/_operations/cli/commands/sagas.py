@@ -15,7 +15,6 @@ from rich.table import Table
 from rich.tree import Tree
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     PayloadCodecError,
@@ -24,6 +23,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.journal import Journal
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import shell_quote
 from syncpoint.saga.child_sagas.relatives import Relative
 from syncpoint.saga.core import interventions

@@ -7,10 +7,11 @@ from pathlib import Path
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import Log
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ...server.access.replication import MAX_TOKENS, synchronize, update_shared_access
 from ...server.access.state_dir import StateDirectory
-from ...server.access.tokens import AccessToken, Role, now_ms
+from ...server.access.tokens import AccessToken, Role
 from ..identity import terminal_principal
 from ..loader import load_for_serving, try_read_shared_access, try_with_log
 from ..output import notify

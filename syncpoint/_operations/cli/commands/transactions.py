@@ -13,11 +13,11 @@ from rich.table import Table
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import TransactionDescription
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import acknowledge_command, incident_kind
 from syncpoint.coordinator.model import Status, TransactionId
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import escape_text, shell_quote
 from syncpoint.saga.core.failing import FailingOperation
 from syncpoint.saga.journal.monitor import SagaMonitor

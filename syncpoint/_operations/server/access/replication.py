@@ -22,9 +22,10 @@ from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.runtime.posix import exclusive_file_lock, replace_file
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from .state_dir import StateDirectory
-from .tokens import AccessToken, now_ms, read_logouts, store_logouts
+from .tokens import AccessToken, read_logouts, store_logouts
 
 # The tokens and logouts that replicas share through the decision log.
 #

@@ -23,6 +23,7 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.passwords import TOKEN_PATTERN
 from syncpoint.coordinator.runtime.posix import exclusive_file_lock, replace_file
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 # Authenticated identities and their roles.
 
@@ -190,11 +191,6 @@ def find_token(text: str, tokens: Mapping[str, AccessToken]) -> AccessToken | No
 def hash_secret(secret: str) -> str:
     """Return the SHA-256 digest that is stored in place of a secret."""
     return hashlib.sha256(secret.encode()).hexdigest()
-
-
-def now_ms() -> int:
-    """Return wall-clock time in milliseconds, since expiry dates are calendar times."""
-    return int(time.time() * 1000)
 
 
 # The files that mark logged-out sessions. Commands use them too, so this needs no extra.

@@ -11,9 +11,9 @@ import asyncio
 from itertools import islice
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.model import MemberId
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ..errors import HTTPProblem, version_conflict
 from ..monitor.poller import PollResult

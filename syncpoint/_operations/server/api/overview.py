@@ -12,12 +12,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from urllib.parse import quote, urlencode
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.stats import Histogram
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import acknowledge_command, incident_kind, is_restore
 from syncpoint.coordinator.model import Xid, id_time_ms
 from syncpoint.coordinator.participant import Level, PreparedSlotReporter
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.journal.monitor import StuckSaga
 
 from ...admin.check import run_checks

@@ -10,7 +10,6 @@ from uuid import UUID
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     PayloadCodecError,
@@ -20,6 +19,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.core.interventions import InterventionResult

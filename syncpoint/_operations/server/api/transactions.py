@@ -17,11 +17,11 @@ from uuid import UUID
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.recovery import FailedAttempts
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import Phase, TransactionId, id_floor, id_time_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ...admin.collect import take_snapshot
 from ...admin.detail import TransactionDetail, describe_transaction, explain_missing, parse_id

@@ -19,11 +19,12 @@ from itertools import islice
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS, now_ms
+from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError, one_line
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import MemberId, Outcome, Status, TransactionId, id_floor
 from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.journal.monitor import SagaMonitor
 
 from ...admin.collect import take_snapshot

@@ -6,10 +6,10 @@ import pytest
 
 from syncpoint._operations.admin import snapshot
 from syncpoint._operations.admin.snapshot import iter_finished_records
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock

@@ -11,9 +11,9 @@ import pytest
 
 from syncpoint._operations.cli.commands.drain import EXIT_PENDING, run
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import Branch, BranchId, MemberId, TransactionId, Xid, id_floor
 from syncpoint.coordinator.participant import ParticipantBinding
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.virtual_time import VirtualClockLoop
 from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant
 

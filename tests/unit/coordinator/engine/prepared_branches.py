@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import (
     Proposal,
 )
@@ -18,6 +17,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.unit.scripted import EngineHarness, ScriptedParticipant
 
 DEAD = MemberId("d" * 16)

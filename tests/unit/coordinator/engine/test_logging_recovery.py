@@ -8,7 +8,6 @@ import logging
 import pytest
 
 from syncpoint import AlreadyDecided
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.recovery import RecoveryLoop
 from syncpoint.coordinator.log.base import (
     KeyAttempt,
@@ -31,6 +30,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.support.coordinator.recording_shop import RecordingShop
 from tests.support.virtual_time import virtual_clock

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.engine.engine import TransactionEngine, generate_member_id, now_ms
+from syncpoint.coordinator.engine.engine import TransactionEngine, generate_member_id
 from syncpoint.coordinator.engine.recovery import RecoveryLoop, read_record
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
@@ -38,6 +38,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.virtual_time import virtual_clock
 from tests.unit.coordinator.engine.prepared_branches import (
     DEAD,

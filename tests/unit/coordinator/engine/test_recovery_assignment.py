@@ -7,7 +7,6 @@ from collections import Counter
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.recovery import RecoveryLoop
 from syncpoint.coordinator.engine.recovery_rules import (
     TAKEOVER_AFTER_SWEEPS,
@@ -25,6 +24,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 from tests.unit.coordinator.engine.prepared_branches import leave_prepared

@@ -9,13 +9,13 @@ import pytest
 
 from syncpoint import Coordinator, Settings
 from syncpoint.coordinator.engine import recovery
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.recovery import RecoveryLoop
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import Branch, Decision, Verdict
 from syncpoint.coordinator.participant import ParticipantBinding
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.memory import Memory
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.support.virtual_time import virtual_clock

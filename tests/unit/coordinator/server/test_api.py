@@ -11,7 +11,6 @@ from typing import Any, NoReturn
 import pytest
 
 from syncpoint._operations.server.access.tokens import Role
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
 from syncpoint.coordinator.model import (
     ABORT,
@@ -21,6 +20,7 @@ from syncpoint.coordinator.model import (
     Verdict,
     id_floor,
 )
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import escape_text
 from tests.support.coordinator.dashboard import DEAD, DashboardHarness
 from tests.support.coordinator.server_app import TERMINAL

@@ -9,11 +9,11 @@ import psycopg
 import pytest
 
 from syncpoint import TransactionAborted
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.stats import count_stalled
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.metrics import Metrics
 from syncpoint.coordinator.model import Vote, VoteKind
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.coordinator.dashboard import DashboardHarness
 from tests.support.virtual_time import virtual_clock
 

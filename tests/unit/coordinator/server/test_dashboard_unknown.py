@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Decision, Verdict, id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.coordinator.dashboard import DashboardHarness
 from tests.support.virtual_time import virtual_clock
 

@@ -14,7 +14,7 @@ from syncpoint._operations.lra.manager import parse_run_id
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.saga_chart import MAX_ROWS, TimeAxis
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import (
     AttemptFailed,
     EventAwaited,

@@ -9,8 +9,8 @@ from syncpoint import Coordinator
 from syncpoint._operations.lra.journal import LRAStore
 from syncpoint._operations.lra.model import LRAStarted
 from syncpoint._operations.server.access.tokens import Role
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import LogUnavailable
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.memory import Memory
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.saga.many_sagas import StoredSaga

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from syncpoint import Coordinator, Sagas, SagaState
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import SagaCompensated, TransactionError
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.journal.retention import build_tombstone, purge_sagas
 from syncpoint.testing import QUICK
 from tests.support.virtual_time import virtual_clock

@@ -10,9 +10,9 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator, Sagas, SagaState
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.sqlite import journals as sqlite_search
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core import model
 from syncpoint.saga.journal.store import append_events
 from syncpoint.saga.listing import query
