@@ -40,7 +40,7 @@ def _environment(version: str) -> Path:
     cache = cache_directory()
     directory = cache / f"environment-{version}"
     if not (directory / "bin" / "python").exists():
-        interpreter = downloads.ensure_installed("python", version, cache) / "bin" / "python"
+        interpreter = downloads.install_conda_package("python", version, cache) / "bin" / "python"
         subprocess.run([interpreter, "-m", "venv", directory], check=True)
     install = [
         directory / "bin" / "python",

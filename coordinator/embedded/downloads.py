@@ -49,7 +49,7 @@ def retry_download(download: Callable[[], _T]) -> _T:
 CHANNEL = "conda-forge"
 
 
-def ensure_installed(package: str, release: str, cache: Path) -> Path:
+def install_conda_package(package: str, release: str, cache: Path) -> Path:
     """Return the installation prefix of the newest version that begins with `release`.
 
     The package and its dependencies are installed below `cache` on first use, and never updated.
@@ -111,7 +111,7 @@ async def _download_conda_package(package: str, release: str, staging: Path, tar
 # fetched into the same directory.
 
 
-def unpack(package: str, directory: Path) -> Path:
+def unpack_debian_package(package: str, directory: Path) -> Path:
     """Unpack a package and the libraries that it needs and this machine lacks.
 
     Returns the root of the unpacked files, inside `directory`. Raises `ConfigurationError` on
@@ -123,12 +123,12 @@ def unpack(package: str, directory: Path) -> Path:
     packages, unpacked = [package], directory / "unpacked"
     for name in packages:  # the list grows during the loop
         archive = _download_debian_package(name, directory)
-        run(directory, "dpkg-deb", "-x", str(archive), str(unpacked))
+        run_command(directory, "dpkg-deb", "-x", str(archive), str(unpacked))
         packages += [library for library in _missing_libraries(archive) if library not in packages]
     return unpacked
 
 
-def run(directory: Path, *command: str, env: Mapping[str, str] | None = None) -> str:
+def run_command(directory: Path, *command: str, env: Mapping[str, str] | None = None) -> str:
     """Run a command and return its stdout. Raises `ConfigurationError` with its last output."""
     finished = subprocess.run(
         command,
@@ -147,7 +147,7 @@ def run(directory: Path, *command: str, env: Mapping[str, str] | None = None) ->
 def _download_debian_package(package: str, directory: Path) -> Path:
     """Download a package's archive, with fresh package lists if the machine's own fail."""
     try:
-        run(directory, "apt-get", "download", package)
+        run_command(directory, "apt-get", "download", package)
     except ConfigurationError:
         retry_download(lambda: _download_with_fresh_lists(package, directory))
     (archive,) = directory.glob(f"{package}_*.deb")
@@ -159,12 +159,12 @@ def _download_with_fresh_lists(package: str, directory: Path) -> None:
     for path in (lists / "partial", cache / "archives" / "partial"):
         path.mkdir(parents=True, exist_ok=True)
     options = ("-o", f"Dir::State::Lists={lists}", "-o", f"Dir::Cache={cache}")
-    run(directory, "apt-get", *options, "update")
-    run(directory, "apt-get", *options, "download", package)
+    run_command(directory, "apt-get", *options, "update")
+    run_command(directory, "apt-get", *options, "download", package)
 
 
 def _missing_libraries(archive: Path) -> Iterator[str]:
-    depends = run(archive.parent, "dpkg-deb", "-f", str(archive), "Depends")
+    depends = run_command(archive.parent, "dpkg-deb", "-f", str(archive), "Depends")
     for dependency in depends.split(","):
         name = dependency.partition("|")[0].partition("(")[0].strip().partition(":")[0]
         if name.startswith("lib") and not _is_installed(name):

@@ -94,11 +94,11 @@ def _build(directory: Path) -> Path:
 
 def _unpack(directory: Path) -> Path:
     """Unpack Debian's etcd package, and return the path of the binary."""
-    return downloads.unpack("etcd-server", directory) / "usr/bin/etcd"
+    return downloads.unpack_debian_package("etcd-server", directory) / "usr/bin/etcd"
 
 
 def _run(directory: Path, *command: str) -> str:
-    return downloads.run(directory, *command, env={"CGO_ENABLED": "0"})
+    return downloads.run_command(directory, *command, env={"CGO_ENABLED": "0"})
 
 
 def _check_version(program: Path, version: str) -> None:

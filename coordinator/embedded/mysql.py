@@ -53,7 +53,7 @@ def find_server(flavor: str) -> Path:
     try:
         if flavor == MARIADB:
             return _unpack_mariadb() / "usr" / "sbin" / executable
-        prefix = downloads.ensure_installed("mysql-server", _MYSQL_RELEASE, cache_directory())
+        prefix = downloads.install_conda_package("mysql-server", _MYSQL_RELEASE, cache_directory())
         return prefix / "bin" / executable
     except ConfigurationError as error:
         raise ConfigurationError(
@@ -80,7 +80,7 @@ def _unpack_mariadb() -> Path:
     with exclusive_file_lock(target.with_suffix(".lock")):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=target.parent) as staging:
-                downloads.unpack("mariadb-server-core", Path(staging)).rename(target)
+                downloads.unpack_debian_package("mariadb-server-core", Path(staging)).rename(target)
     return target
 
 

@@ -72,7 +72,9 @@ def find_binaries(major: int | None = None) -> Path:
             )
         return Path(override)
     try:
-        return downloads.ensure_installed("postgresql", str(version), _cache_directory()) / "bin"
+        return (
+            downloads.install_conda_package("postgresql", str(version), _cache_directory()) / "bin"
+        )
     except ConfigurationError as error:
         if (packaged := _find_system_binaries(major)) is None:
             raise ConfigurationError(

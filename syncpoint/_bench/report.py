@@ -24,7 +24,7 @@ from syncpoint._bench.cases import (
     TWO_WAY_CASES,
 )
 from syncpoint._bench.kafka.cases import KAFKA_CASES, LAST_RESOURCE, PREPARED
-from syncpoint._bench.log import growth
+from syncpoint._bench.log import benchmark
 from syncpoint._bench.log.processes import PROCESSES
 from syncpoint._bench.sagas.benchmark import BARRIER, OLD, PLAIN, SAGA_CASES, TRANSACTIONAL
 from syncpoint._bench.stats import BenchResult
@@ -101,7 +101,7 @@ def _log_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
 
 
 def _growth_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
-    old = [result for result in results if result.case in (growth.KEPT, growth.FORGETTING)]
+    old = [result for result in results if result.case in (benchmark.KEPT, benchmark.FORGETTING)]
     rates = [result.ratio_to_baseline for result in old if result.ratio_to_baseline is not None]
     memory = [result.memory_more_mb for result in old if result.memory_more_mb is not None]
     if rates:
@@ -247,7 +247,14 @@ def _print_tables(
     for name in (result.case for result in all_results if result.case.startswith(f"{LOG}-")):
         logs.setdefault(name, f"in {name.removeprefix(f'{LOG}-')}")
     mysql_cases = {name for names in MYSQL_CASES.values() for name in names.values()}
-    others = {*logs, *growth.CASES, *SAGA_CASES, *KAFKA_CASES, *mysql_cases, *TWO_WAY_CASES}
+    others = {
+        *logs,
+        *benchmark.GROWTH_CASES,
+        *SAGA_CASES,
+        *KAFKA_CASES,
+        *mysql_cases,
+        *TWO_WAY_CASES,
+    }
     multiprocess = [result for result in all_results if result.case.startswith(PROCESSES)]
     others |= {result.case for result in multiprocess}
     transfers = [result for result in all_results if result.case not in others]
@@ -262,7 +269,7 @@ def _print_tables(
             console.print(_log_table(location, log))
     if multiprocess:
         console.print(_processes_table(multiprocess))
-    grown = [result for result in all_results if result.case in growth.CASES]
+    grown = [result for result in all_results if result.case in benchmark.GROWTH_CASES]
     if grown:
         console.print(_growth_table(grown))
     sagas = [result for result in all_results if result.case in SAGA_CASES]

@@ -24,12 +24,11 @@ from syncpoint._bench.cases import (
     select_kafka_cases,
     select_transfer_cases,
 )
+from syncpoint._bench.delay_proxy import measure_rtt_ms, simulate_network
 from syncpoint._bench.kafka.benchmark import KafkaBenchmark
-from syncpoint._bench.log.growth import CLIENTS as GROWTH_CLIENTS
-from syncpoint._bench.log.growth import GrowthBenchmark, LogBenchmark
+from syncpoint._bench.log.benchmark import GROWTH_CLIENTS, GrowthBenchmark, LogBenchmark
 from syncpoint._bench.log.processes import PROCESSES, MultiprocessBenchmark
 from syncpoint._bench.mysql.benchmark import MySQLBenchmark, start_server
-from syncpoint._bench.network import measure_rtt_ms, simulate_network
 from syncpoint._bench.report import print_results
 from syncpoint._bench.sagas.benchmark import SagaBenchmark, select_saga_cases
 from syncpoint._bench.stats import BenchPart, BenchResult, LogFactory

@@ -47,8 +47,8 @@ def install_chromium() -> str:
         print_progress("installing Debian's Chromium, once")
         unattended = {"DEBIAN_FRONTEND": "noninteractive"}
         try:
-            downloads.run(Path("/"), *_INSTALL, env=unattended)
+            downloads.run_command(Path("/"), *_INSTALL, env=unattended)
         except ConfigurationError:  # the package lists are missing or stale
-            downloads.run(Path("/"), "apt-get", "update", "-qq")
-            downloads.run(Path("/"), *_INSTALL, env=unattended)
+            downloads.run_command(Path("/"), "apt-get", "update", "-qq")
+            downloads.run_command(Path("/"), *_INSTALL, env=unattended)
     return find_chromium()

@@ -220,7 +220,7 @@ def find_java() -> JavaRuntime:
         problems.append(f"{program} of {source} {problem}")
     try:
         program = str(
-            downloads.ensure_installed("openjdk", str(DEFAULT_JAVA_RELEASE), cache_directory())
+            downloads.install_conda_package("openjdk", str(DEFAULT_JAVA_RELEASE), cache_directory())
             / "bin"
             / "java"
         )

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from msgspec.structs import replace
 
 from syncpoint._bench.cases import FLOOR, MYSQL_CASES
-from syncpoint._bench.network import simulate_network
+from syncpoint._bench.delay_proxy import simulate_network
 from syncpoint._bench.stats import (
     BenchResult,
     BenchStep,

@@ -28,7 +28,6 @@ from syncpoint.coordinator.runtime.retry import Backoff, jitter
 from syncpoint.participants.lra.protocol import ParticipantStatus
 
 from .callbacks import STATUS, CallbackClient
-from .failing import should_record_repeat
 from .journal import LRAJournalState, LRAStore
 from .model import (
     AfterDelivered,
@@ -47,6 +46,7 @@ from .rules import (
     classify_callback,
     classify_status,
 )
+from .timeline import should_record_repeat
 
 logger = logging.getLogger("syncpoint.lra")
 

@@ -26,7 +26,6 @@ from syncpoint.saga.core.model import (
 from syncpoint.saga.core.timeline import Failure, Said, StepLine, Timeline, Work, read_timeline
 
 from . import rules
-from .failing import CallbackFailures
 from .journal import LRAEntry, LRAJournalState, LRAStore, encode
 from .model import (
     AfterDelivered,
@@ -43,6 +42,7 @@ from .model import (
     ParticipantResponded,
 )
 from .rules import FAILURE_STATUS, MARKED, SKIPPED, SUCCESS_STATUS, LRARequestError
+from .timeline import CallbackFailures
 
 # The operator's `skip` for actions: stop waiting for a participant that is gone.
 

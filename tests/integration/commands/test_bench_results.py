@@ -18,7 +18,7 @@ from syncpoint._bench.cases import (
     select_transfer_cases,
 )
 from syncpoint._bench.kafka.cases import KAFKA_CASES
-from syncpoint._bench.log import growth
+from syncpoint._bench.log import benchmark
 from syncpoint._bench.log.processes import MeasurementRequest
 from syncpoint._bench.report import evaluate_targets, print_results
 from syncpoint._bench.stats import BenchResult, find_fastest, p50_ratio, summarize, throughput_ratio
@@ -135,8 +135,8 @@ def passing_results() -> list[BenchResult]:
         replace(result("syncpoint-sqlite", 1), p50_to_baseline=1.25, log_writes=1.0),
         replace(result("syncpoint-sqlite", 32), ratio_to_baseline=0.9, ratio_to_unbounded=1.1),
         replace(result("log", 64), fsyncs=0.05),
-        replace(result(growth.KEPT, 32), ratio_to_baseline=0.95, memory_more_mb=20.0),
-        replace(result(growth.FORGETTING, 32), ratio_to_baseline=0.95, memory_more_mb=1.0),
+        replace(result(benchmark.KEPT, 32), ratio_to_baseline=0.95, memory_more_mb=20.0),
+        replace(result(benchmark.FORGETTING, 32), ratio_to_baseline=0.95, memory_more_mb=1.0),
         replace(result("kafka-prepared", 32), ratio_to_baseline=0.6),
         replace(result("kafka-last-resource", 32), ratio_to_baseline=0.6),
         replace(result("syncpoint-database-log", 1), ratio_to_narayana=1.0),
@@ -199,8 +199,8 @@ def test_growth_compares_empty_retained_and_purged_logs(
         requests.append(request)
         return replace(rounds(100)[0], memory_mb=next(memory))
 
-    monkeypatch.setattr(growth, "measure_in_child", measured)
-    part = growth.GrowthBenchmark(BenchDatabases(()), 1, 3.0, 40, tmp_path)
+    monkeypatch.setattr(benchmark, "measure_in_child", measured)
+    part = benchmark.GrowthBenchmark(BenchDatabases(()), 1, 3.0, 40, tmp_path)
     for step in part.steps():
         step.run()
     files = [Path(request.log.removeprefix("sqlite://")) for request in requests]
@@ -225,7 +225,7 @@ def test_widest_tables_fit_without_truncation(capsys: pytest.CaptureFixture[str]
     names = [
         *((name, 64) for name in PARALLEL_CASES),
         ("log", 64),
-        *((item, 32) for item in growth.CASES),
+        *((item, 32) for item in benchmark.GROWTH_CASES),
     ]
     names += [(name, 32) for name in (*KAFKA_CASES, *SEQUENTIAL_CASES)]
     results = [replace(result(*name), **everything) for name in names]

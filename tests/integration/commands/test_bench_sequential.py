@@ -8,7 +8,7 @@ import socket
 import psycopg
 import pytest
 
-from syncpoint._bench.network import run_delay_proxy
+from syncpoint._bench.delay_proxy import run_delay_proxy
 from syncpoint._bench.transfers import benchmark, syncpoint_case
 from syncpoint._bench.transfers.syncpoint_case import FloorBaseline
 from syncpoint._bench.workload import BALANCE, HOT_ACCOUNT, BenchDatabases, reset_databases

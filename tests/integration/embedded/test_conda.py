@@ -45,22 +45,22 @@ def remaining_files(cache: Path) -> list[str]:
 def test_newest_version_of_release_is_installed_once(
     cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    directory = downloads.ensure_installed("db", "18", cache)
+    directory = downloads.install_conda_package("db", "18", cache)
     # The program refers to its final directory, not the one where it was unpacked.
     assert (directory / "bin" / "serve").read_text() == f"#!/bin/sh\necho 18.2 in {directory}\n"
     assert "downloading db 18 from " in capsys.readouterr().err
-    assert downloads.ensure_installed("db", "18", cache) == directory
+    assert downloads.install_conda_package("db", "18", cache) == directory
     assert capsys.readouterr().err == ""
     assert remaining_files(cache) == ["db-18"]
 
 
 async def test_install_works_inside_running_event_loop(cache: Path) -> None:
-    assert (downloads.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
+    assert (downloads.install_conda_package("db", "19", cache) / "bin" / "serve").exists()
 
 
 def test_missing_package_is_reported(cache: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"could not install db 20 from .*: ") as raised:
-        downloads.ensure_installed("db", "20", cache)
+        downloads.install_conda_package("db", "20", cache)
     assert "\n" not in str(raised.value)
     assert remaining_files(cache) == []
 
@@ -68,7 +68,7 @@ def test_missing_package_is_reported(cache: Path) -> None:
 def test_corrupt_package_leaves_no_files(channel: Path, cache: Path) -> None:
     (channel / "noarch" / "db-19.0-0.tar.bz2").write_bytes(b"half of it")
     with pytest.raises(ConfigurationError, match=r"could not install db 19 from .*: "):
-        downloads.ensure_installed("db", "19", cache)
+        downloads.install_conda_package("db", "19", cache)
     assert remaining_files(cache) == []
 
 
@@ -79,7 +79,7 @@ def test_corrupt_download_is_retried(
     whole = archive.read_bytes()
     archive.write_bytes(b"half of it")
     monkeypatch.setattr(downloads, "sleep", lambda _: archive.write_bytes(whole))
-    assert (downloads.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
+    assert (downloads.install_conda_package("db", "19", cache) / "bin" / "serve").exists()
 
 
 def test_missing_installer_package_is_reported(
@@ -87,4 +87,4 @@ def test_missing_installer_package_is_reported(
 ) -> None:
     monkeypatch.setitem(sys.modules, "rattler", None)
     with pytest.raises(ConfigurationError, match=re.escape(install_command("demo"))):
-        downloads.ensure_installed("db", "18", cache)
+        downloads.install_conda_package("db", "18", cache)

@@ -66,7 +66,7 @@ class EmbeddedConsul(EmbeddedCluster[ConsulServer]):
             directory = (
                 None
                 if override
-                else downloads.ensure_installed("consul", RELEASE, cache_directory())
+                else downloads.install_conda_package("consul", RELEASE, cache_directory())
             )
             self._program = (
                 Path(override) if override or directory is None else directory / "bin" / "consul"

@@ -16,5 +16,8 @@ def find_etcdctl() -> Path:
     with exclusive_file_lock(cache / "etcd.lock"):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=cache) as staging:
-                (downloads.unpack("etcd-client", Path(staging)) / "usr/bin/etcdctl").rename(target)
+                (
+                    downloads.unpack_debian_package("etcd-client", Path(staging))
+                    / "usr/bin/etcdctl"
+                ).rename(target)
     return target

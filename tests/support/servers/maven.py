@@ -16,7 +16,7 @@ from syncpoint.coordinator.runtime.posix import cache_directory
 def narayana_made(monkeypatch: pytest.MonkeyPatch) -> None:
     """Build the Narayana baseline in advance, so that build output does not reach the test."""
     if shutil.which("mvn") is None:
-        programs = downloads.ensure_installed("maven", "3.9", cache_directory()) / "bin"
+        programs = downloads.install_conda_package("maven", "3.9", cache_directory()) / "bin"
         monkeypatch.setenv("PATH", f"{programs}{os.pathsep}{os.environ['PATH']}")
         monkeypatch.delenv("JAVA_HOME", raising=False)
     NarayanaBaseline()

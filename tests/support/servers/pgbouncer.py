@@ -34,7 +34,7 @@ def find_program() -> Path:
         if not target.exists():
             try:
                 with tempfile.TemporaryDirectory(dir=target.parent) as fresh:
-                    downloads.unpack("pgbouncer", Path(fresh)).rename(target)
+                    downloads.unpack_debian_package("pgbouncer", Path(fresh)).rename(target)
             except ConfigurationError as error:
                 raise ConfigurationError(
                     f"pgbouncer is not available ({error}): install it, or set {VARIABLE}"

@@ -23,9 +23,12 @@ def find_promtool() -> Path:
     with exclusive_file_lock(cache / "promtool.lock"):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=cache) as staging:
-                program = downloads.unpack("prometheus", Path(staging)) / "usr/bin/promtool"
+                program = (
+                    downloads.unpack_debian_package("prometheus", Path(staging))
+                    / "usr/bin/promtool"
+                )
                 if not program.exists():  # newer releases of Debian have a separate package
-                    downloads.unpack("promtool", Path(staging))
+                    downloads.unpack_debian_package("promtool", Path(staging))
                 program.rename(target)
     return target
 

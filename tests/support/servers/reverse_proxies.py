@@ -31,7 +31,9 @@ class ReverseProxy(EmbeddedCluster[ClusterNode]):
         if override := os.environ.get(variable):
             self._path = Path(override)
         else:
-            directory = downloads.ensure_installed(self.program, self.release, cache_directory())
+            directory = downloads.install_conda_package(
+                self.program, self.release, cache_directory()
+            )
             self._path = directory / "bin" / self.program
 
     @abstractmethod

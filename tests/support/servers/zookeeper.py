@@ -32,7 +32,7 @@ def find_jars() -> Path:
     with exclusive_file_lock(target.with_suffix(".lock")):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=target.parent) as fresh:
-                downloads.unpack("libzookeeper-java", Path(fresh)).rename(target)
+                downloads.unpack_debian_package("libzookeeper-java", Path(fresh)).rename(target)
     return target / "usr" / "share" / "java"
 
 

@@ -44,11 +44,11 @@ from syncpoint.coordinator.log.base import Proposal, Recorded
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import TransactionId
 
-CLIENTS = 32
+GROWTH_CLIENTS = 32
 DURATION_FACTOR = 2
 """Factor by which these measurements are longer than others, so that they include a purge."""
 
-EMPTY, KEPT, FORGETTING = CASES = ("growth-empty", "growth-kept", "growth-forgetting")
+EMPTY, KEPT, FORGETTING = GROWTH_CASES = ("growth-empty", "growth-kept", "growth-forgetting")
 
 _DAY_SECONDS = 86_400.0
 
@@ -65,7 +65,7 @@ class GrowthBenchmark:
         self._directory = directory
         self._finished = finished
         self._prefill = prefill_log(directory / KEPT, finished)
-        self._measured: dict[str, list[Measurement]] = {name: [] for name in CASES}
+        self._measured: dict[str, list[Measurement]] = {name: [] for name in GROWTH_CASES}
 
     def steps(self) -> Iterator[BenchStep]:
         """Yield steps that fill a log, then one step per measurement."""
@@ -74,7 +74,7 @@ class GrowthBenchmark:
             yield BenchStep(label, self._fill)
         yield BenchStep(label, self._copy)
         for round_number in range(self._rounds):
-            for name in rotate(CASES, round_number):
+            for name in rotate(GROWTH_CASES, round_number):
                 yield BenchStep(name, partial(self._measure, name, round_number))
 
     def results(self) -> list[BenchResult]:
@@ -93,11 +93,11 @@ class GrowthBenchmark:
         file = f"{name}-{round_number}" if name == EMPTY else name
         retention = Settings().retention if name == FORGETTING else _DAY_SECONDS
         log = f"sqlite:///{self._directory / file}"
-        request = MeasurementRequest(self._databases, CLIENTS, self._seconds, log, retention)
+        request = MeasurementRequest(self._databases, GROWTH_CLIENTS, self._seconds, log, retention)
         self._measured[name].append(measure_in_child(request))
 
     def _compare(self, name: str, rounds: list[Measurement]) -> BenchResult:
-        result = summarize(name, CLIENTS, rounds)
+        result = summarize(name, GROWTH_CLIENTS, rounds)
         result = replace(result, memory_mb=median_memory(rounds))
         empty = self._measured[EMPTY]
         if name == EMPTY or not empty:
