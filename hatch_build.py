@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import ast
+import runpy
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -50,17 +50,15 @@ def legacy_files(package: Path) -> Iterator[tuple[str, str]]:
     for folder in FOLDERS:
         yield f"{folder}.py", (package / "former.py").read_text("utf-8")
         yield f"{folder}-stubs/py.typed", "partial\n"
-        aliases = package / "_legacy" / folder
-        for alias in sorted(aliases.rglob("*.py")):
-            if alias.name != "__main__.py":
-                yield f"{folder}-stubs/{alias.relative_to(aliases).as_posix()}i", type_stub(alias)
+    table = runpy.run_path(str(package / "_legacy.py"))
+    for name in table["PACKAGES"]:
+        yield stub_path(f"{name}.__init__"), f"from syncpoint.{name} import *\n"
+    for name, target in table["MODULES"].items():
+        renamed = (f"{old} = {new}\n" for old, new in table["RENAMED"].get(name, {}).items())
+        yield stub_path(name), "".join((f"from {target} import *\n", *renamed))
 
 
-def type_stub(alias: Path) -> str:
-    """Translate the `alias_module` or `alias_package` call that ends a file into a type stub."""
-    match ast.parse(alias.read_text("utf-8")).body[-1]:
-        case ast.Expr(ast.Call(args=[_, ast.Constant(target)], keywords=renamed)):
-            lines = [f"from {target} import *"]
-            lines += [f"{name.arg} = {ast.literal_eval(name.value)}" for name in renamed]
-            return "\n".join((*lines, ""))
-    raise ValueError(f"{alias} must end with a call of alias_module or alias_package")
+def stub_path(module: str) -> str:
+    """Return the path in the wheel of the type stub for a module of 0.1.0."""
+    folder, _, rest = module.partition(".")
+    return f"{folder}-stubs/{rest.replace('.', '/')}.pyi"

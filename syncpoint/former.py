@@ -1,8 +1,9 @@
 """Support for the import names of release 0.1.0: `coordinator`, `participants` and `saga`.
 
-Each of the three names is a package of aliases in `syncpoint/_legacy/`. A wheel installs a copy of
-this file as `coordinator.py`, `participants.py` and `saga.py`, and each copy replaces itself with
-its package when it is imported. An application's own package of the same name takes precedence.
+Each of the three names is a package of aliases, which `syncpoint/_legacy.py` lists. A wheel
+installs a copy of this file as `coordinator.py`, `participants.py` and `saga.py`, and each copy
+replaces itself with its package when it is imported. An application's own package of the same name
+takes precedence.
 
 This file imports only the standard library, so that loading an application's package does not
 import Syncpoint.
@@ -12,37 +13,53 @@ from __future__ import annotations
 
 import runpy
 import sys
-from functools import partial
+from collections.abc import Iterator
+from functools import cache, partial
 from importlib import import_module
+from importlib.abc import Loader
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from os.path import exists, isdir  # Unlike the methods of Path, these ignore permission errors.
 from pathlib import Path
 from types import ModuleType
 
+_PACKAGE = Path(__file__).parent / ("" if __name__ == "syncpoint.former" else "syncpoint")
+_TABLE = _PACKAGE / "_legacy.py"
 
-def alias_module(name: str, target: str, /, **renamed: str) -> None:
-    """Make the module `name`, which is being imported, the same object as the module `target`.
 
-    Args:
-        name: The import path of release 0.1.0.
-        target: The current import path.
-        renamed: Maps attribute names of release 0.1.0 to the current ones.
+class _AliasImporter(Loader):
+    """Path entry finder and loader for the aliases in one package of release 0.1.0.
+
+    The `__path__` of such a package ends with the entry `<path of the table>/<package>`. As a path
+    hook, this class accepts only those entries, so it takes no part in any other import.
     """
-    module = import_module(target)
-    for old, new in renamed.items():
-        setattr(module, old, getattr(module, new))
-    _replace(name, module)
 
+    def __init__(self, entry: str) -> None:
+        if Path(entry).parent != _TABLE:
+            raise ImportError("not a package of aliases", path=entry)
+        self._package = Path(entry).name
 
-def alias_package(name: str, target: str, /) -> None:
-    """Forward attribute lookups on the package `name` to the package `target`.
+    def find_spec(self, name: str, target: ModuleType | None = None) -> ModuleSpec | None:
+        # Python holds its global import lock here, so importing Syncpoint could deadlock.
+        if name == "coordinator.__main__":
+            return spec_from_file_location(name, _PACKAGE / "coordinator" / "__main__.py")
+        if name in _load_table().PACKAGES:
+            return _package_spec(name)
+        return ModuleSpec(name, self) if name in _load_table().MODULES else None
 
-    The two remain separate objects. With the `__path__` of `target`, Python would execute its
-    submodules a second time under the old name and duplicate their classes.
-    """
-    import_module(target)
-    _forward_attributes(sys.modules[name], target)
+    def iter_modules(self, prefix: str = "") -> Iterator[tuple[str, bool]]:
+        """Yield the name of each alias and whether it is a package, for `pkgutil`."""
+        table = _load_table()
+        for name in sorted((*table.PACKAGES, *table.MODULES)):
+            package, _, child = name.rpartition(".")
+            if package == self._package:
+                yield prefix + child, name in table.PACKAGES
+
+    def exec_module(self, module: ModuleType) -> None:
+        if module.__name__ in _load_table().PACKAGES:
+            _alias_package(module)
+        else:
+            _alias_module(module.__name__)
 
 
 def load_package(name: str) -> None:
@@ -50,12 +67,50 @@ def load_package(name: str) -> None:
     spec = _find_application_module(name)
     if spec is not None:
         _execute(spec)
-    elif portions := _namespace_portions(name):
+        return
+    if _AliasImporter not in sys.path_hooks:
+        sys.path_hooks.insert(0, _AliasImporter)
+    if portions := _namespace_portions(name):
         _load_namespace_package(name, portions)
     else:
-        spec = spec_from_file_location(name, _alias_directory(name) / "__init__.py")
-        assert spec is not None
-        _execute(spec)
+        _execute(_package_spec(name))
+
+
+@cache
+def _load_table() -> ModuleType:
+    """Execute `_legacy.py` without importing its package."""
+    loader = SourceFileLoader("syncpoint._legacy", str(_TABLE))
+    table = ModuleType(loader.name)
+    loader.exec_module(table)
+    return table
+
+
+def _package_spec(name: str) -> ModuleSpec:
+    entry = str(_TABLE / name)
+    spec = ModuleSpec(name, _AliasImporter(entry), origin=str(_TABLE))
+    spec.has_location = True
+    spec.submodule_search_locations = [entry]
+    return spec
+
+
+def _alias_module(name: str) -> None:
+    """Make the module `name`, which is being imported, the same object as its current module."""
+    table = _load_table()
+    module = import_module(table.MODULES[name])
+    for old, new in table.RENAMED.get(name, {}).items():
+        setattr(module, old, getattr(module, new))
+    _replace(name, module)
+
+
+def _alias_package(package: ModuleType) -> None:
+    """Forward attribute lookups on a package of release 0.1.0 to its current package.
+
+    The two remain separate objects. With the current `__path__`, Python would execute the
+    submodules a second time under the old name and duplicate their classes.
+    """
+    target = f"syncpoint.{package.__name__}"
+    import_module(target)
+    _forward_attributes(package, target)
 
 
 def _forward_attributes(package: ModuleType, target: str) -> None:
@@ -71,12 +126,6 @@ def _forward_attributes(package: ModuleType, target: str) -> None:
         return sorted({*vars(package), *getattr(package, "__all__", ())})
 
     vars(package).update(__getattr__=get_attribute, __dir__=list_attributes)
-
-
-def _alias_directory(name: str) -> Path:
-    directory = Path(__file__).parent
-    syncpoint = directory if __name__ == "syncpoint.former" else directory / "syncpoint"
-    return syncpoint / "_legacy" / name
 
 
 def _find_application_module(name: str) -> ModuleSpec | None:
@@ -112,7 +161,7 @@ def _load_namespace_package(name: str, portions: list[str]) -> None:
     """
     # The loader is never executed. It lets `importlib.resources` find the application's files.
     spec = ModuleSpec(name, SourceFileLoader(name, str(Path(portions[0], "__init__.py"))))
-    spec.submodule_search_locations = [*portions, str(_alias_directory(name))]
+    spec.submodule_search_locations = [*portions, str(_TABLE / name)]
     package = module_from_spec(spec)
     _forward_attributes(package, f"syncpoint.{name}")
     _replace(name, package)

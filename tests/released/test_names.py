@@ -173,24 +173,27 @@ import typer, httpx, psycopg, aiokafka, pytest  # Libraries may install finders 
 hooks = [*sys.meta_path], [*sys.path_hooks], [*sys.path]
 import syncpoint
 assert not {"coordinator", "participants", "saga"} & sys.modules.keys()
+assert hooks == (sys.meta_path, sys.path_hooks, sys.path)
 
 checked = 0
 for top in ("coordinator", "participants", "saga"):
     for info in pkgutil.walk_packages(importlib.import_module(top).__path__, f"{top}."):
+        sys.path_importer_cache.clear()  # as libraries do that install a path hook
         module = importlib.import_module(info.name)
         if info.ispkg:
             for name in getattr(module, "__all__", ()):
                 assert not getattr(getattr(module, name), "__module__", "").startswith(top)
-        elif info.name != "coordinator.__main__":
+        else:
             assert module is sys.modules[module.__spec__.name], info.name
             assert module.__name__.startswith("syncpoint."), info.name
             checked += 1
 assert checked > 40
-assert hooks == (sys.meta_path, sys.path_hooks, sys.path)
+assert hooks[0] == sys.meta_path and hooks[2] == sys.path
+assert "_AliasImporter" not in {type(pkgutil.get_importer(entry)).__name__ for entry in sys.path}
 """
 
 
-def test_aliases_resolve_without_an_import_hook(present, tmp_path):
+def test_aliases_resolve_without_affecting_other_imports(present, tmp_path):
     run(present, "-c", EVERY_ALIAS, cwd=tmp_path)
     run(ROOT, "-c", EVERY_ALIAS, cwd=ROOT)
 
@@ -304,8 +307,8 @@ imports[0].result()
     ("statement", "function"),
     [
         ("from saga import Sagas", "load_package"),
-        ("from saga import Sagas", "alias_package"),
-        ("from coordinator.errors import TransactionAborted", "alias_module"),
+        ("from saga import Sagas", "_alias_package"),
+        ("from coordinator.errors import TransactionAborted", "_alias_module"),
     ],
 )
 def test_legacy_name_is_imported_by_two_threads(statement, function, present, tmp_path):

@@ -217,7 +217,7 @@ def test_no_module_is_an_orphan() -> None:
         module_name(path)
         for path in python_files(*PACKAGES)
         if path.name not in ("__init__.py", "__main__.py")
-        if "_legacy" not in path.parts  # Only users' programs import the aliases.
+        if path.name != "_legacy.py"  # `former.py` loads it by its path.
     } - _entry_points()
     for path in python_files(*SOURCE_DIRECTORIES):
         if any(name.rpartition(".")[2] in read_text(path) for name in orphans):
