@@ -35,7 +35,7 @@ from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.kv.migrate import import_log
 from syncpoint.coordinator.log.sqlite.migrate import KEYSPACE, open_importer
 from syncpoint.coordinator.model import LogId, id_floor
-from syncpoint.saga.listing.selection import select_sagas
+from syncpoint.saga.journal.listing import select_sagas
 from tests.support.coordinator.job_costs import DAY_MS, Cost, counting_proxies, write_in_bulk
 from tests.support.saga.many_sagas import StoredSaga, saga_puts
 

@@ -23,7 +23,7 @@ else:
     )
     from .definition.saga import SagaInvocation
     from .definition.step import Unknown
-    from .listing.query import ListedSaga
+    from .journal.listing import ListedSaga
     from .sagas import Sagas
 
 __all__ = [

@@ -30,6 +30,7 @@ from syncpoint.coordinator.values import stored
 from .core.failing import FailureThreshold
 from .core.model import LOCK_STEP, ChildLinked, ChildStart, OperationKind, ParentLink
 from .core.service import ServiceResolver
+from .definition import context as within
 from .definition.options import (
     DEFAULT_BACKOFF,
     MAX_STEP_SECONDS,
@@ -41,10 +42,9 @@ from .definition.registry import SagaRegistry, check_unique_saga_names
 from .definition.saga import SagaFunction
 from .handles import BlockingHandle, Handle
 from .journal import codec, envelopes
+from .journal.listing import BlockingSagaListing, SagaListing
 from .journal.retention import read_start_record
 from .journal.store import create_event, find_run, resolve_saga_id, send_event
-from .listing.query import BlockingSagaListing, SagaListing
-from .replay import context as within
 from .replay.context_variables import ContextVariables, find_conflict
 from .replay.loop import verify_asyncio
 from .worker import evictable_function, locks, step_context

@@ -9,7 +9,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.participant import Participant
 
 from ..handles import BlockingHandle, Handle
-from ..replay import context
+from . import context
 from .options import StepOptions, UndeclaredErrors
 from .saga import SagaFunction, SagaRunner
 from .signature import InstanceRegistry, RecordedFunction, UserFunction

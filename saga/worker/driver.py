@@ -46,7 +46,6 @@ from syncpoint.coordinator.runtime.retry import (
 )
 from syncpoint.coordinator.runtime.scheduling import add_listener
 
-from ..child_sagas.supervisor import ChildSupervisor
 from ..core.events import (
     ActivationCompleted,
     ActivationFailed,
@@ -92,6 +91,7 @@ from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
 from ..serialization.exceptions import to_step_failure
 from ..serialization.values import RecordedByNewerCode
+from .children import ChildSupervisor
 from .clock import CancellableTimer, WorkerClock
 from .evictable_function import EvictableFunction
 from .executor import StepExecutor, StepUnavailable

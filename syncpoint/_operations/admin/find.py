@@ -31,7 +31,7 @@ from syncpoint.coordinator.model import (
     parse_transaction_id,
 )
 from syncpoint.saga.journal.envelopes import with_payload_codec
-from syncpoint.saga.listing.selection import get_service_label
+from syncpoint.saga.journal.listing import get_service_label
 
 from ..lra.journal import extract_lra_id, is_lra
 from .locks import list_held_locks

@@ -26,7 +26,6 @@ from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import MemberId, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.payloads import is_encoded
 from syncpoint.coordinator.runtime.scheduling import now_ms
-from syncpoint.saga.child_sagas.relatives import Relative, find_children, find_parent
 from syncpoint.saga.core.failing import FailingOperation, FailureThreshold
 from syncpoint.saga.core.model import JournalEntry, SagaState
 from syncpoint.saga.core.service import ServiceIdentity
@@ -44,6 +43,13 @@ from syncpoint.saga.core.timeline import (
 from syncpoint.saga.core.timeline_details import add_details, add_failure_groups
 from syncpoint.saga.journal import codec, store
 from syncpoint.saga.journal.envelopes import with_payload_codec, without_payload_codec
+from syncpoint.saga.journal.listing import (
+    SagaSelection,
+    event_tag,
+    get_service_label,
+    is_in_state,
+    iter_matching_sagas,
+)
 from syncpoint.saga.journal.monitor import (
     SagaMonitor,
     StuckSaga,
@@ -51,9 +57,8 @@ from syncpoint.saga.journal.monitor import (
     read_status,
     take_census,
 )
+from syncpoint.saga.journal.relatives import Relative, find_children, find_parent
 from syncpoint.saga.journal.store import outline_timeline
-from syncpoint.saga.listing.query import event_tag, iter_matching_sagas
-from syncpoint.saga.listing.selection import SagaSelection, get_service_label, is_in_state
 from syncpoint.saga.worker.locks import list_saga_locks
 
 from ..lra.interventions import read_lra_timeline

@@ -388,7 +388,7 @@ def list_sagas(
     """
     from msgspec.structs import replace
 
-    from syncpoint.saga.listing.selection import parse_cursor, parse_state, select_sagas
+    from syncpoint.saga.journal.listing import parse_cursor, parse_state, select_sagas
 
     from .commands.sagas import print_saga_list
     from .loader import load_with_existing_log

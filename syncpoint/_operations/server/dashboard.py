@@ -24,7 +24,7 @@ from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.passwords import SecretMasker
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import SagaState
-from syncpoint.saga.listing.selection import PARKED
+from syncpoint.saga.journal.listing import PARKED
 
 from ..admin.formatting import parse_step_result
 from ..admin.snapshot import TransactionViewState, format_age

@@ -13,11 +13,11 @@ from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.members.base import DrainOrder
 from syncpoint.coordinator.model import Verdict
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.saga.child_sagas.relatives import Relative
 from syncpoint.saga.core.failing import FailingOperation
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.core.timeline import EventLine, Failure, Said, StepLine, Timeline
 from syncpoint.saga.core.timeline import Work as StepWork
+from syncpoint.saga.journal.relatives import Relative
 
 from ..admin.detail import BlockedSessionDetail
 from ..admin.find import SearchMatch, SearchResult

@@ -142,7 +142,7 @@ def test_list_reads_only_displayed_journals(
     sagas: SagasCommand, journals: JournalFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(saga_list, "MAX_ROWS", 2)
-    monkeypatch.setattr("syncpoint.saga.listing.query.MAX_CONCURRENT_READS", 2)
+    monkeypatch.setattr("syncpoint.saga.journal.listing.MAX_CONCURRENT_READS", 2)
     read, entries = [], SQLiteLog.entries
 
     async def counted(self: SQLiteLog, run: RunId, first: int, limit: int) -> Sequence[bytes]:

@@ -25,7 +25,6 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import shell_quote
-from syncpoint.saga.child_sagas.relatives import Relative
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.core.interventions import InterventionResult
@@ -35,7 +34,8 @@ from syncpoint.saga.core.timeline import FailureGroup, StepLine, Work
 from syncpoint.saga.journal import store
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.export import StoredJournal, read_export, read_unfinished, write_export
-from syncpoint.saga.listing.selection import ALL_LRAS, FINAL_STATES, SagaSelection
+from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, SagaSelection
+from syncpoint.saga.journal.relatives import Relative
 from syncpoint.saga.replay_check import ReplayReport, check_journals
 
 from ...admin.formatting import format_arguments, format_clock, format_inline

@@ -28,7 +28,7 @@ from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.core.timeline import Timeline
 from syncpoint.saga.journal import store
 from syncpoint.saga.journal.envelopes import with_payload_codec
-from syncpoint.saga.listing.selection import SagaSelection, select_sagas
+from syncpoint.saga.journal.listing import SagaSelection, select_sagas
 
 from ...admin import sagas as journals
 from ...admin.formatting import InvalidResult, parse_step_result

@@ -16,9 +16,9 @@ from syncpoint.coordinator.description import UNNAMED, TransactionDescription
 from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.members.base import DrainOrder
 from syncpoint.coordinator.participant import Finding
-from syncpoint.saga.child_sagas.relatives import Relative
 from syncpoint.saga.core.failing import FailingOperation
 from syncpoint.saga.core.timeline import Timeline
+from syncpoint.saga.journal.relatives import Relative
 
 from ...admin.detail import BlockedSessionDetail, BranchDetail, WaitDetail
 from ...admin.locks import LockView

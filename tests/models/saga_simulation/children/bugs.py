@@ -6,12 +6,11 @@ from typing import Any
 
 from syncpoint import Sagas, TransactionError
 from syncpoint.saga import sagas
-from syncpoint.saga.child_sagas import supervisor
 from syncpoint.saga.core import protocol
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.core.protocol import SagaStateMachine
 from syncpoint.saga.core.state import ChildSagaState
-from syncpoint.saga.worker import handle
+from syncpoint.saga.worker import children, handle
 from tests.models.saga_simulation.planting import Bug
 
 _abandon, _apply, _link = SagaStateMachine._abandon, ChildSagaState.apply, sagas.link_to_parent
@@ -67,7 +66,7 @@ BUGS = {
     Bug(
         "purged-failure-is-hidden",
         "a purged child that failed to compensate counts in its parent",
-        ((supervisor, "_STATES_WITHOUT_SKIPS", tuple(SagaState)),),
+        ((children, "_STATES_WITHOUT_SKIPS", tuple(SagaState)),),
         first_seed=92,
     ): "disclosure",
     Bug(

@@ -13,8 +13,8 @@ from syncpoint.coordinator.model import RunId
 
 from ..core.model import ChildLinked, ParentLink
 from ..core.state import SagaJournalState
-from ..journal.retention import get_purged_outcome, read_start_record
-from ..journal.store import find_run, read_entries
+from .retention import get_purged_outcome, read_start_record
+from .store import find_run, read_entries
 
 CONCURRENT_READS = 20
 UNKNOWN_STATE = "UNKNOWN"

@@ -37,10 +37,10 @@ from ..core.next_action import may_start
 from ..core.protocol import SagaStateMachine
 from ..core.state import ChildKey, SagaJournalState
 from ..journal import codec
+from ..journal.relatives import is_child
 from ..journal.retention import read_start_record
 from ..journal.store import catch_up, find_run, get_service
-from ..worker.clock import WorkerClock
-from .relatives import is_child
+from .clock import WorkerClock
 
 # Cancel a child saga through the log, and follow it and its descendants until they have ended.
 #

@@ -14,9 +14,9 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.sqlite import journals as sqlite_search
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core import model
+from syncpoint.saga.journal import listing
+from syncpoint.saga.journal.listing import parse_time
 from syncpoint.saga.journal.store import append_events
-from syncpoint.saga.listing import query
-from syncpoint.saga.listing.selection import parse_time
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.saga.many_sagas import JOURNALS, StoredSaga
 from tests.support.virtual_time import virtual_clock
@@ -54,7 +54,7 @@ def example_sagas() -> list[StoredSaga]:
 async def test_list_filters_and_pages(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(sqlite_search, "WINDOW_RUNS", 4)
     for name in ("MIN_BATCH_SIZE", "UNFILTERED_RUNS"):
-        monkeypatch.setattr(query, name, 2)
+        monkeypatch.setattr(listing, name, 2)
     url = f"sqlite:///{tmp_path}/log.db" if kind == "sqlite" else "memory:"
     codec = aes_codec(OLD_KEY) if kind == "encoded" else None
     coordinator = Coordinator(url, cluster="shop", payload_codec=codec)

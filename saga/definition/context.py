@@ -17,9 +17,9 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.values.plain import write_model
 
-from ..definition.options import MAX_SAGA_SECONDS, check_event_name, is_duration
+from ..replay.runner import FunctionRunner
 from ..serialization.event_values import EventType
-from .runner import FunctionRunner
+from .options import MAX_SAGA_SECONDS, check_event_name, is_duration
 
 MAX_PROGRESS_BYTES = 4096
 

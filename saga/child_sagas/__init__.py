@@ -1,1 +1,0 @@
-"""Linking, cancelling and looking up child sagas."""

@@ -1,1 +1,0 @@
-"""Select sagas by function, service, state, id prefix and start time."""
