@@ -10,6 +10,7 @@ import msgspec
 
 from syncpoint.coordinator.model import TransactionId
 
+from ..serialization.tracebacks import CapturedTraceback
 from .model import (
     CancellationRaised,
     ChildLinked,
@@ -34,7 +35,6 @@ from .model import (
     StepResult,
     StepStarted,
 )
-from .tracebacks import CapturedTraceback
 
 # The commands that a saga function issues, and the responses that it receives.
 #

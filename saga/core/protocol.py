@@ -37,6 +37,7 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.values.stored import to_text
 
+from ..serialization.tracebacks import CapturedTraceback
 from .events import (
     AbandonCommand,
     ActivationCompleted,
@@ -139,7 +140,7 @@ from .next_action import (
 )
 from .state import ChildStopSchedule, SagaJournalState, StepOperation, StepState
 from .timers import TimerMismatch, TimerTracker, to_timeout_ms
-from .tracebacks import CapturedTraceback, is_same_park
+from .tracebacks import is_same_park
 
 RAISED_BEFORE_TIMER = "the journal waits for a timer, but the changed saga function raised"
 

@@ -20,14 +20,16 @@ from collections.abc import Callable, Collection
 from hashlib import blake2b
 from inspect import unwrap
 from pathlib import Path, PurePath
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
 
-from ..definition.saga import SagaFunction
+if TYPE_CHECKING:
+    from ..definition.saga import SagaFunction
+
 
 MAX_NAME_CHARACTERS = 64
 

@@ -8,27 +8,13 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 
-import msgspec
-
+from ..serialization.tracebacks import CapturedTraceback
 from .model import RecordedTraceback, SagaParked
 
 MAX_TRACEBACKS = 100
 """Limit for the different tracebacks of one saga."""
 MIN_VARIANTS = 3
 """The first failures at one site are stored; after them, only the 4th, 8th, 16th and so on."""
-
-
-class CapturedTraceback(msgspec.Struct, frozen=True, gc=False):
-    """A formatted traceback.
-
-    Attributes:
-        site: A checksum of its frames and exception classes, without any message.
-        is_from_step: The saga function only passed on the failure of a step.
-    """
-
-    text: str
-    site: int
-    is_from_step: bool = False
 
 
 def is_same_park(last: SagaParked | None, reason: str, raised: CapturedTraceback | None) -> bool:

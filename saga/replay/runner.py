@@ -16,12 +16,12 @@ import asyncio
 import logging
 import queue
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from contextvars import copy_context
 from hashlib import blake2b
 from random import Random
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -52,6 +52,7 @@ from ..core.events import (
     VersionResponse,
 )
 from ..core.model import (
+    CompensationCause,
     DeclaredError,
     EventRejected,
     EventValidated,
@@ -62,9 +63,6 @@ from ..core.model import (
     StepPolicy,
     StepResult,
 )
-from ..core.tracebacks import CapturedTraceback
-from ..definition.options import UndeclaredErrors
-from ..definition.signature import InstanceRegistry
 from ..log_records import log_saga
 from ..serialization.event_values import EventType
 from ..serialization.exceptions import (
@@ -73,13 +71,17 @@ from ..serialization.exceptions import (
     classify_error,
     is_undeclared,
     safe_str,
-    to_cause,
+    unwrap_group,
 )
-from ..serialization.tracebacks import capture_traceback
+from ..serialization.tracebacks import CapturedTraceback, capture_traceback
 from ..serialization.values import RecordedByNewerCode, RecordedValueCodec
 from . import io_detection
 from .context_variables import ContextVariables, SagaContext
 from .loop import DeterministicLoop
+
+if TYPE_CHECKING:
+    from ..definition.options import UndeclaredErrors
+    from ..definition.signature import InstanceRegistry
 
 # Run a synchronous saga function in a thread, in lockstep with its event loop.
 #
@@ -531,3 +533,28 @@ class _EventFuture(asyncio.Future[EventDelivered]):
         if not self.done() and not self._run.is_dropped:
             self._run.stop_listening(self._key)
         return super().cancel(msg)
+
+
+def to_step_failure(error: BaseException) -> StepFailure:
+    """Convert an undeclared exception to its journal form."""
+    error = unwrap_group(error)
+    return StepFailure(type(error).__name__, safe_str(error))
+
+
+def to_cause(
+    error: BaseException, declaring: Iterable[tuple[str, DeclaredErrorCodec]]
+) -> CompensationCause:
+    """Convert a saga function's exception to a compensation cause.
+
+    `declaring` holds the names and codecs of the steps that have raised declared errors in this
+    run, and the saga function's own codec under an empty name.
+    """
+    error = unwrap_group(error)
+    if isinstance(error, StepFailed):
+        return CompensationCause(error.error, error.message)
+    for step, declared in declaring:
+        if isinstance(error, declared.classes):
+            return CompensationCause(
+                type(error).__name__, safe_str(error), step, declared.encode(error)
+            )
+    return CompensationCause(type(error).__name__, safe_str(error))

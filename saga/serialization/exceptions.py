@@ -35,7 +35,6 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.sanitize import get_error_message
 from syncpoint.coordinator.values.plain import read_model, write_model
 
-from ..core.model import CompensationCause, StepFailure
 from .values import MAX_VALUE_BYTES
 
 MAX_TEXT_CHARACTERS = 2000
@@ -303,8 +302,10 @@ class DeclaredErrorCodec:
         for step, codec in self._get_codecs().items():
             if isinstance(error, codec.classes):
                 return replace(_decoder.decode(codec.encode(error)), step=step)
-        cause = to_cause(error, ())
-        return _to_text_payload(cause.error, cause.message)
+        cause = unwrap_group(error)
+        if isinstance(cause, StepFailed):
+            return _to_text_payload(cause.error, cause.message)
+        return _to_text_payload(type(cause).__name__, safe_str(cause))
 
     def decode(self, data: bytes) -> Exception:
         """Reconstruct an exception with its class, arguments and attributes.
@@ -346,31 +347,6 @@ def format_declared_error(data: bytes) -> str:
     return ": ".join([payload.error, *([payload.text] if payload.args else [])])
 
 
-def to_step_failure(error: BaseException) -> StepFailure:
-    """Convert an undeclared exception to its journal form."""
-    error = _unwrap_group(error)
-    return StepFailure(type(error).__name__, safe_str(error))
-
-
-def to_cause(
-    error: BaseException, declaring: Iterable[tuple[str, DeclaredErrorCodec]]
-) -> CompensationCause:
-    """Convert a saga function's exception to a compensation cause.
-
-    `declaring` holds the names and codecs of the steps that have raised declared errors in this
-    run, and the saga function's own codec under an empty name.
-    """
-    error = _unwrap_group(error)
-    if isinstance(error, StepFailed):
-        return CompensationCause(error.error, error.message)
-    for step, declared in declaring:
-        if isinstance(error, declared.classes):
-            return CompensationCause(
-                type(error).__name__, safe_str(error), step, declared.encode(error)
-            )
-    return CompensationCause(type(error).__name__, safe_str(error))
-
-
 def is_undeclared(error: BaseException, codecs: Iterable[DeclaredErrorCodec]) -> bool:
     """Return whether a saga function's exception, or a member of its group, is probably a bug.
 
@@ -381,7 +357,7 @@ def is_undeclared(error: BaseException, codecs: Iterable[DeclaredErrorCodec]) ->
     return BaseExceptionGroup("", [error]).split(expected)[1] is not None
 
 
-def _unwrap_group(error: BaseException) -> BaseException:
+def unwrap_group(error: BaseException) -> BaseException:
     """Unwrap exception groups with a single member, as `TaskGroup` raises when one task fails."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]

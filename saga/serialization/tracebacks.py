@@ -8,13 +8,14 @@ import zlib
 from contextlib import suppress
 from itertools import groupby
 
+import msgspec
+
 from syncpoint.coordinator.errors import StepFailed
 from syncpoint.coordinator.passwords import SecretMasker
 from syncpoint.coordinator.runtime.frames import get_package, is_syncpoint_frame
 from syncpoint.coordinator.values.stored import learn_secrets
 
-from ..core.tracebacks import CapturedTraceback
-from .exceptions import safe_str
+from .exceptions import safe_str, unwrap_group
 
 MAX_TRACEBACK_BYTES = 8192
 MAX_EXCEPTIONS = 6
@@ -27,6 +28,19 @@ _PLUMBING_PACKAGES = frozenset({"asyncio", "concurrent", "contextlib", "threadin
 _CAUSE = "\nThe above exception was the direct cause of the following exception:\n"
 _CONTEXT = "\nDuring handling of the above exception, another exception occurred:\n"
 _MEMBER = "\nThe above exception is a member of an exception group below:\n"
+
+
+class CapturedTraceback(msgspec.Struct, frozen=True, gc=False):
+    """A formatted traceback.
+
+    Attributes:
+        site: A checksum of its frames and exception classes, without any message.
+        is_from_step: The saga function only passed on the failure of a step.
+    """
+
+    text: str
+    site: int
+    is_from_step: bool = False
 
 
 def capture_traceback(
@@ -46,8 +60,7 @@ def capture_traceback(
         masker = SecretMasker()
         for value in values:
             learn_secrets(masker, value)
-        while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-            error = error.exceptions[0]
+        error = unwrap_group(error)
         lines, site = [], 0
         for exception, link in reversed(_list_chain(error)):
             frames = _format_frames(exception)

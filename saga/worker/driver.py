@@ -89,7 +89,7 @@ from ..journal import codec
 from ..journal.store import read_entries
 from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
-from ..serialization.exceptions import to_step_failure
+from ..replay.runner import to_step_failure
 from ..serialization.values import RecordedByNewerCode
 from .children import ChildSupervisor
 from .clock import CancellableTimer, WorkerClock

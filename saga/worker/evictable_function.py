@@ -30,10 +30,10 @@ from ..core.events import (
     StartFunction,
 )
 from ..core.next_action import with_outcome
-from ..core.tracebacks import CapturedTraceback
 from ..definition.saga import SagaFunction
 from ..replay.context_variables import SagaContext
 from ..replay.runner import FunctionRunner
+from ..serialization.tracebacks import CapturedTraceback
 from .thread_pool import Evictable, SagaThreadPool
 
 # Keep suspended saga functions from the garbage collector, and close abandoned ones.

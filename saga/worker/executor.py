@@ -58,7 +58,8 @@ from ..definition.registry import SagaRegistry
 from ..definition.signature import UserFunction
 from ..definition.step import StepFunction
 from ..log_records import log_saga
-from ..serialization.exceptions import ErrorKind, classify_error, safe_str, to_step_failure
+from ..replay.runner import to_step_failure
+from ..serialization.exceptions import ErrorKind, classify_error, safe_str
 from ..serialization.tracebacks import capture_traceback
 from .clock import WorkerClock
 from .step_context import NULL_RESULT, AttemptTimeout, MarkerWriter, NeverAwaited, StepContext

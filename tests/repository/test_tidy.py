@@ -33,10 +33,6 @@ CYCLIC_DIRECTORY_IMPORTS = (
     ("coordinator", "participants"),
     ("coordinator", "saga"),
     ("coordinator.server.monitor", "coordinator.server.api"),
-    ("saga.core", "saga.definition"),
-    ("saga.core", "saga.serialization"),
-    ("saga.definition", "saga.replay"),
-    ("saga.worker", "saga.child_sagas"),
 )
 """Imports that close a cycle between directories. Add none; one that is gone fails the test."""
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from syncpoint.saga.core.tracebacks import MAX_TRACEBACKS, CapturedTraceback, TracebackIndex
-from syncpoint.saga.serialization.tracebacks import MAX_TRACEBACK_BYTES, capture_traceback
+from syncpoint.saga.core.tracebacks import MAX_TRACEBACKS, TracebackIndex
+from syncpoint.saga.serialization.tracebacks import (
+    MAX_TRACEBACK_BYTES,
+    CapturedTraceback,
+    capture_traceback,
+)
 
 
 def capture(function, arguments=b"{}"):
