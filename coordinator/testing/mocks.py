@@ -174,9 +174,9 @@ async def check_replay(
         ConfigurationError: No saga is defined, or the file or the log is missing or invalid.
         LogUnavailable: The log cannot be read.
     """
-    from syncpoint._operations.cli.commands.sagas import check
+    from syncpoint._operations.cli.commands.sagas import replay_journals
 
-    return await check(coordinator, None if journals is None else Path(journals))
+    return await replay_journals(coordinator, None if journals is None else Path(journals))
 
 
 async def assert_replays(

@@ -65,9 +65,9 @@ from ..lra.interventions import read_lra_timeline
 from ..lra.journal import LRAStore, is_lra
 from ..lra.model import ParticipantResponded
 from ..lra.rules import MAX_BACKOFF
-from .formatting import format_moment, format_span
 from .interventions import SagaChoice, list_choices
 from .locks import list_held_locks
+from .saga_values import format_moment, format_span
 
 # Explain in plain sentences what a saga or an LRA is doing, and what happens next.
 #

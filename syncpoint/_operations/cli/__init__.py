@@ -191,7 +191,7 @@ def recover(
     Exits 0 when nothing remains, 3 when something is still in doubt, 4 when something needs
     attention.
     """
-    from .commands.recover import run_recover
+    from .commands.recovery import run_recover
     from .loader import load_with_existing_log
 
     return run_recover(
@@ -337,7 +337,7 @@ def resolve(
     request contradicts a recorded decision.
     """
     from ..admin.resolve import parse_order
-    from .commands.recover import run_resolve
+    from .commands.recovery import run_resolve
     from .identity import operator_name
     from .loader import load_with_existing_log
 
@@ -363,7 +363,7 @@ def forget(
     Exits 0, 4 when part of the transaction still needs attention, 5 when there is no such
     transaction.
     """
-    from .commands.recover import run_forget
+    from .commands.recovery import run_forget
     from .loader import load_with_existing_log
 
     return run_forget(
@@ -398,10 +398,10 @@ def drain(
     Unfinished sagas and LRAs count if the decision log is in a participant's database. A dump
     cannot move the log: use `log copy`.
     """
-    from .commands.drain import run
+    from .commands.drain import run_drain
     from .loader import load_with_existing_log
 
-    return run(
+    return run_drain(
         load_with_existing_log(config, application),
         timeout=timeout,
         as_json=json,
@@ -434,13 +434,13 @@ def check(
 
     Exits 0 when everything is healthy, 2 when something must change.
     """
-    from .commands.check import run, show_role_sql
+    from .commands.check import run_check, show_role_sql
     from .loader import load_for_serving
 
     coordinator, serve_config = load_for_serving(config, application)
     if role_sql:
         return show_role_sql(coordinator, as_json=json)
-    return run(coordinator, serve_config, as_json=json)
+    return run_check(coordinator, serve_config, as_json=json)
 
 
 app.command()(schema)

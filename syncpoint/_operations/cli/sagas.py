@@ -280,9 +280,9 @@ def _intervene(
     as_json: bool,
 ) -> int:
     """Record or preview an operator's action, print the result and return the exit code."""
-    from ..admin.formatting import parse_step_result
     from ..admin.interventions import Intervention
     from ..admin.resolve import parse_reason
+    from ..admin.saga_values import parse_step_result
     from .commands.sagas import intervene
     from .identity import operator_name
     from .loader import load_with_existing_log
@@ -458,7 +458,7 @@ def send(
 
     payload = None if value is None else store.parse_event_value(value)
     sent = store.create_event(event, payload, key, operator_name())
-    result = asyncio.run(sagas.send(load_with_existing_log(config, application), saga, sent))
+    result = asyncio.run(sagas.send_event(load_with_existing_log(config, application), saga, sent))
     return report_intervention(saga, result, as_json=json)
 
 
@@ -477,7 +477,7 @@ def export(
     from .commands import sagas
     from .loader import load_with_existing_log
 
-    return sagas.export(load_with_existing_log(config, application), file, as_json=json)
+    return sagas.run_export(load_with_existing_log(config, application), file, as_json=json)
 
 
 @sagas_app.command()
@@ -512,4 +512,4 @@ def replay(
             "--app shop.orders:coordinator"
         )
     coordinator = load_coordinator(config, application)
-    return sagas.replay(coordinator, journals, as_json=json, allow_moved=allow_moved)
+    return sagas.run_replay(coordinator, journals, as_json=json, allow_moved=allow_moved)

@@ -26,7 +26,7 @@ from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.listing import PARKED
 
-from ..admin.formatting import parse_step_result
+from ..admin.saga_values import parse_step_result
 from ..admin.snapshot import TransactionViewState, format_age
 from .access.origins import get_csrf_token
 from .access.pages import (

@@ -13,7 +13,7 @@ import msgspec
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.timeline import EventLine, Said, StepLine, Timeline, WaitLine, Work
 
-from ..admin.formatting import (
+from ..admin.saga_values import (
     format_arguments,
     format_clock,
     format_indented,

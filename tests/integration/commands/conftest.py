@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 import typer.main
 
-from syncpoint._operations.cli.commands import drain, recover
+from syncpoint._operations.cli.commands import drain, recovery
 
 _get_command = cache(typer.main.get_command)
 
@@ -21,5 +21,5 @@ def reuse_parser(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the pause between the rounds of commands that run in this process."""
-    for command in (drain, recover):
+    for command in (drain, recovery):
         monkeypatch.setattr(command, "ROUND_INTERVAL", 0.02)

@@ -14,7 +14,7 @@ import pytest
 
 from syncpoint._operations.admin import resolve as resolving
 from syncpoint._operations.admin.resolve import parse_order
-from syncpoint._operations.cli.commands import recover
+from syncpoint._operations.cli.commands import recovery
 from syncpoint._operations.cli.identity import operator_name
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError
@@ -92,10 +92,12 @@ class ResolveHarness:
         branch_id = None if verb == "abort" else branch.id
         transaction, by = branch.xid.transaction, operator_name()
         order = parse_order(transaction, verb, branch_id, "why", by=by, dry_run=dry_run)
-        return recover.run_resolve(self.coordinator, order, as_json=False)
+        return recovery.run_resolve(self.coordinator, order, as_json=False)
 
     def forget(self, branch: Branch) -> int:
-        return recover.run_forget(self.coordinator, branch.xid.transaction, "mended", as_json=False)
+        return recovery.run_forget(
+            self.coordinator, branch.xid.transaction, "mended", as_json=False
+        )
 
 
 @pytest.fixture
@@ -294,7 +296,7 @@ def test_resolve_json_reports_rejection(
 ) -> None:
     branch = harness.quarantined(held=False)
     order = parse_order(branch.xid.transaction, "commit", branch.id, "why", by="me")
-    assert recover.run_resolve(harness.coordinator, order, as_json=True) == 4
+    assert recovery.run_resolve(harness.coordinator, order, as_json=True) == 4
     report = json.loads(capsys.readouterr().out)
     assert (report["exit_code"], report["asked"], report["said"]) == (4, "commit", "")
     assert "is not prepared in stock any more" in report["refused"]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint._operations.admin.formatting import InvalidResult, parse_step_result
+from syncpoint._operations.admin.saga_values import InvalidResult, parse_step_result
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator

@@ -30,7 +30,7 @@ _LEVEL_SYMBOLS = {
 }
 
 
-def run(coordinator: Coordinator, serve_config: ServerConfig, *, as_json: bool) -> int:
+def run_check(coordinator: Coordinator, serve_config: ServerConfig, *, as_json: bool) -> int:
     """Run the checks, print the report and return the exit code."""
     report = asyncio.run(run_checks(coordinator))
     if findings := list(check_serve_config(serve_config)):

@@ -65,7 +65,9 @@ class _DrainStatus(msgspec.Struct):
         )
 
 
-def run(coordinator: Coordinator, *, timeout: float, as_json: bool, keep_log: bool = False) -> int:
+def run_drain(
+    coordinator: Coordinator, *, timeout: float, as_json: bool, keep_log: bool = False
+) -> int:
     """Drain for at most `timeout` seconds, report what remains and return the exit code."""
     bar = progress_bar(stderr_console())
     peak = 0

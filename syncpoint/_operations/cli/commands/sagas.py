@@ -38,8 +38,8 @@ from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, SagaSelection
 from syncpoint.saga.journal.relatives import Relative
 from syncpoint.saga.replay_check import ReplayReport, check_journals
 
-from ...admin.formatting import format_arguments, format_clock, format_inline
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention
+from ...admin.saga_values import format_arguments, format_clock, format_inline
 from ...admin.sagas import (
     SagaDetail,
     SagaReader,
@@ -97,7 +97,9 @@ async def intervene(
             ) from error
 
 
-async def send(coordinator: Coordinator, saga: str, sent: EventSent) -> InterventionResult | None:
+async def send_event(
+    coordinator: Coordinator, saga: str, sent: EventSent
+) -> InterventionResult | None:
     """Send an event to a saga; return None if there is no such saga."""
     async with open_journals(coordinator) as sagas:
         journal = await select_journal(sagas.journal, saga)
@@ -444,26 +446,28 @@ def _describe_owner(view: SagaView) -> list[str]:
 EXIT_PROBLEMS = 4
 
 
-async def read_log(coordinator: Coordinator) -> AsyncGenerator[StoredJournal, None]:
+async def read_unfinished_journals(coordinator: Coordinator) -> AsyncGenerator[StoredJournal, None]:
     """Yield the unfinished sagas of the coordinator's log, as stored, without LRAs."""
     async with open_journals(require_log(coordinator), decode=False) as sagas:
         async for journal in read_unfinished(sagas.journal, lambda start: not is_lra(start)):
             yield journal
 
 
-async def check(coordinator: Coordinator, export_file: Path | None) -> ReplayReport:
+async def replay_journals(coordinator: Coordinator, export_file: Path | None) -> ReplayReport:
     """Replay the sagas of an export, or else those of the coordinator's log."""
-    journals = read_log(coordinator) if export_file is None else read_export(export_file)
+    journals = (
+        read_unfinished_journals(coordinator) if export_file is None else read_export(export_file)
+    )
     async with aclosing(journals):
         return await check_journals(coordinator, journals)
 
 
 async def _export(coordinator: Coordinator, path: Path) -> int:
-    async with aclosing(read_log(coordinator)) as journals:
+    async with aclosing(read_unfinished_journals(coordinator)) as journals:
         return await write_export(journals, path)
 
 
-def export(coordinator: Coordinator, path: Path, *, as_json: bool) -> int:
+def run_export(coordinator: Coordinator, path: Path, *, as_json: bool) -> int:
     """Write the export, print its size, and return the exit code."""
     count = asyncio.run(_export(coordinator, path))
     if as_json:
@@ -473,11 +477,11 @@ def export(coordinator: Coordinator, path: Path, *, as_json: bool) -> int:
     return 0
 
 
-def replay(
+def run_replay(
     coordinator: Coordinator, export_file: Path | None, *, as_json: bool, allow_moved: bool = False
 ) -> int:
     """Run the check, print its report, and return the exit code."""
-    report = asyncio.run(check(coordinator, export_file))
+    report = asyncio.run(replay_journals(coordinator, export_file))
     is_accepted = all(allow_moved and problem.kind == "moved" for problem in report.problems)
     code = 0 if is_accepted else EXIT_PROBLEMS
     if as_json:

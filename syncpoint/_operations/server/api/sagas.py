@@ -31,8 +31,8 @@ from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.listing import SagaSelection, select_sagas
 
 from ...admin import sagas as journals
-from ...admin.formatting import InvalidResult, parse_step_result
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
+from ...admin.saga_values import InvalidResult, parse_step_result
 from ...admin.sagas import SagaReader, SagaView, UnreadableSaga, describe_saga, iter_selected_sagas
 from ...lra.journal import is_lra, select_journal
 from ..access.tokens import Role

@@ -9,7 +9,7 @@ import re
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint._operations.admin.formatting import DAY_MS, format_moment, format_span
+from syncpoint._operations.admin.saga_values import DAY_MS, format_moment, format_span
 from syncpoint._operations.lra.manager import parse_run_id
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.saga_chart import MAX_ROWS, TimeAxis
