@@ -15,7 +15,6 @@ from ..log.base import ColocatedLog, Incident, UndecodableRecord, scan_all_recor
 from ..log.incidents import (
     advance_timeline,
     decode_timeline,
-    format_time,
     pending_promotions,
     promotion_incident,
     timeline_key,
@@ -24,6 +23,7 @@ from ..model import Branch, BranchOutcomeKind, Verdict, id_time_ms
 from ..participant import Promotable, RestoreDetector
 from ..runtime.log_setup import log_event
 from ..runtime.scheduling import now_ms
+from ..time_format import format_clock
 from .engine import TransactionEngine
 
 # Report a participant that is on a new timeline, and the commits that it has lost.
@@ -92,12 +92,12 @@ async def _committed_branches(engine: TransactionEngine, name: str) -> list[Bran
 def _describe_loss(lost: list[Branch]) -> str:
     if not lost:
         return (
-            f"Unless it was a synchronous standby, its last commits before {format_time(now_ms())} "
-            "may be missing: compare the databases"
+            "Unless it was a synchronous standby, its last commits before "
+            f"{format_clock(now_ms())} may be missing: compare the databases"
         )
-    since = format_time(id_time_ms(min(branch.xid.transaction for branch in lost)))
+    since = format_clock(id_time_ms(min(branch.xid.transaction for branch in lost)))
     return (
-        f"At least {len(lost)} transactions between {since} and {format_time(now_ms())} are "
+        f"At least {len(lost)} transactions between {since} and {format_clock(now_ms())} are "
         "missing there: compare the databases"
     )
 

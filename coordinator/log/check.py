@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Iterator, Sequence
-from datetime import timedelta
 
 from ..config import Settings
 from ..model import TransactionId, id_time_ms
@@ -13,6 +12,7 @@ from ..participant import Finding, Level
 from ..stores.etcd.messages import EtcdURL
 from ..stores.paxos.client import PaxosURL
 from ..stores.postgresql.url import PostgresURL
+from ..time_format import format_hms
 from .base import Incident
 from .incidents import acknowledge_command, incident_kind, is_server_incident
 
@@ -22,18 +22,13 @@ def must_change(subject: str, message: str, fix: str) -> Finding:
     return Finding(subject, Level.MUST_CHANGE, message, fix)
 
 
-def format_age(seconds: float) -> str:
-    """Format a duration as hours, minutes and seconds."""
-    return str(timedelta(seconds=round(seconds)))
-
-
 def check_clock(horizon: TransactionId) -> Iterator[Finding]:
     """Report a local clock that is behind the horizon, since new ids are derived from it."""
     ahead = id_time_ms(horizon) / 1000 - time.time()
     if ahead >= 0:
         yield must_change(
             "clock",
-            f"this machine's clock is {format_age(ahead)} behind the log's horizon: no "
+            f"this machine's clock is {format_hms(ahead)} behind the log's horizon: no "
             "transaction can "
             "start",
             "correct the clock and synchronize it with NTP; if it is right and another was "
@@ -49,7 +44,7 @@ def check_unfinished(
     seconds = 0.0
     if oldest is not None:
         seconds = max(time.time() - id_time_ms(oldest) / 1000, 0)
-        message += f", the oldest is {format_age(seconds)} old"
+        message += f", the oldest is {format_hms(seconds)} old"
     if seconds > settings.max_timeout:
         fix = "run `syncpoint recover`, which reports what each of them waits for"
         yield Finding("unfinished", Level.NOTE, message, fix)

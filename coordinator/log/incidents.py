@@ -12,11 +12,11 @@ found if the server has reused its xid or its decision has expired.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import UTC, datetime
 
 import msgspec
 
 from ..model import BranchOutcomeKind
+from ..time_format import format_clock
 from .base import Incident, Log
 
 DECISION_LOG = "decision log"
@@ -58,7 +58,7 @@ def acknowledge_command(incident: Incident) -> str:
 def restore_incident(cause: str, since_ms: int, noticed_ms: int) -> Incident:
     """Describe a log that may lack the decisions made between the two times."""
     evidence = (
-        f"{cause}. Decisions made between {format_time(since_ms)} and {format_time(noticed_ms)} "
+        f"{cause}. Decisions made between {format_clock(since_ms)} and {format_clock(noticed_ms)} "
         "may be missing, so prepared branches of that time are quarantined instead of rolled back. "
         "Compare the databases for transactions, idempotency keys and sagas of that time"
     )
@@ -70,11 +70,6 @@ def promotion_incident(server: str, evidence: str, noticed_ms: int) -> Incident:
     """Describe a new timeline of a participant or of the log."""
     gid = f"{_PROMOTION}{server.replace(' ', '-')}-{noticed_ms}"
     return Incident(gid, server, None, evidence, noticed_ms)
-
-
-def format_time(unix_ms: int) -> str:
-    """Format a time for an operator, in UTC."""
-    return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def timeline_key(server: str) -> str:

@@ -23,6 +23,7 @@ from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...model import LogId, id_floor, id_time_ms
 from ...runtime.posix import fsync_path
 from ...runtime.scheduling import now_ms
+from ...time_format import format_clock
 from ..codec import pack_transaction, unpack_transaction
 from . import schema
 from .file import (
@@ -400,7 +401,7 @@ def _verify_and_raise_horizon(copied: Path, source: Path, replaced: _ReplacedLog
         if newest_ms >= present_ms:
             raise ConfigurationError(
                 "this machine's clock is behind the log, which knows of "
-                f"{_format_time(newest_ms)}: "
+                f"{format_clock(newest_ms)}: "
                 "set the clock right, then restore"
             )
         connection.execute(
@@ -444,7 +445,3 @@ def _replace(path: Path, temporary: Path, replaced: _ReplacedLog) -> Path | None
     os.rename(temporary, path)
     fsync_path(path.parent)
     return replaced_path if replaced_path.exists() else None
-
-
-def _format_time(unix_ms: int) -> str:
-    return datetime.fromtimestamp(unix_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from datetime import UTC, datetime
 
 import msgspec
 
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.model import Branch
 from syncpoint.coordinator.participant import ResourceBranchState
+from syncpoint.coordinator.time_format import format_clock
 
 from ..client import requests
 from ..client import requests as messages
@@ -255,7 +255,7 @@ def _format_producer(current: ProducerIdAndEpoch, saved: ProducerIdAndEpoch | No
 
 
 def _format_times(description: TransactionDescription) -> list[tuple[str, str]]:
-    started = datetime.fromtimestamp(description.started_ms / 1000, UTC)
+    started = format_clock(description.started_ms)
     age_ms = _age_ms(description)
     if description.timeout_ms == NO_TIMEOUT_MS:
         timeout = "none: it stays open until it is ended"
@@ -266,7 +266,7 @@ def _format_times(description: TransactionDescription) -> list[tuple[str, str]]:
             f"{remaining_ms / 1000:.0f} s"
         )
     return [
-        ("open since", f"{started:%Y-%m-%d %H:%M:%S} UTC, {age_ms / 1000:.1f} s ago"),
+        ("open since", f"{started}, {age_ms / 1000:.1f} s ago"),
         ("timeout", timeout),
     ]
 

@@ -9,7 +9,6 @@ import asyncio
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from datetime import timedelta
 from typing import Any
 
 import msgspec
@@ -22,6 +21,7 @@ from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.schema.postgresql import ApplicationSession, PostgresSchema
+from syncpoint.coordinator.time_format import format_hms
 
 from ... import lra_table
 from ..connection import capacity
@@ -484,7 +484,7 @@ def _check_branches(
         message += ": " + ", ".join(
             f"{count} {category}" for category, count in counts.items() if count
         )
-        message += f"; the oldest for {_format_age(prepared[0].age)}"
+        message += f"; the oldest for {format_hms(prepared[0].age)}"
     if len(prepared) >= slots:
         fix = (
             "run `syncpoint recover`; the programs that prepared the others must end those; or "
@@ -499,7 +499,7 @@ def _check_branches(
             "old branches",
             Level.NOTE,
             f"{len(old)} of ours are prepared for longer than the longest deadline ({limit:g} s), "
-            f"the oldest for {_format_age(old[0].age)}: they hold their locks and hold back vacuum",
+            f"the oldest for {format_hms(old[0].age)}: they hold their locks and hold back vacuum",
             "run `syncpoint recover`, which reports the reason if it cannot resolve them",
         )
     if old := [branch for branch in prepared if branch not in in_log and branch.age > limit]:
@@ -507,7 +507,7 @@ def _check_branches(
             "foreign branches",
             Level.NOTE,
             f"{len(old)} that are not ours are prepared for longer than {limit:g} s, the oldest, "
-            f"{old[0].gid!r}, for {_format_age(old[0].age)} by {_describe_owner(old[0])}: "
+            f"{old[0].gid!r}, for {format_hms(old[0].age)} by {_describe_owner(old[0])}: "
             "they hold their locks "
             "and a slot each, and hold back vacuum",
             "find the program that prepared them: only it knows whether to COMMIT PREPARED or "
@@ -772,10 +772,6 @@ def _reset_hint(server: PostgresSnapshot, setting: str, value: str) -> str:
 
 def _format_processes(count: int) -> str:
     return f"{count} process{'' if count == 1 else 'es'}"
-
-
-def _format_age(seconds: float) -> str:
-    return str(timedelta(seconds=round(seconds)))
 
 
 def _format_version(number: int) -> str:

@@ -52,11 +52,12 @@ from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.passwords import mask_passwords
 from syncpoint.coordinator.runtime.log_setup import log_event, log_transaction
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.time_format import format_age
 
 from .collect import take_snapshot
 from .detail import parse_id
 from .next_action import forget_command, incident_commands
-from .snapshot import ClusterSnapshot, format_age
+from .snapshot import ClusterSnapshot
 
 # Validation, recording and formatting of operator decisions.
 

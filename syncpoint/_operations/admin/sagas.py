@@ -26,6 +26,7 @@ from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import MemberId, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.payloads import is_encoded
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.time_format import format_moment, format_span
 from syncpoint.saga.core.failing import FailingOperation, FailureThreshold
 from syncpoint.saga.core.model import JournalEntry, SagaState
 from syncpoint.saga.core.service import ServiceIdentity
@@ -67,7 +68,6 @@ from ..lra.model import ParticipantResponded
 from ..lra.rules import MAX_BACKOFF
 from .interventions import SagaChoice, list_choices
 from .locks import list_held_locks
-from .saga_values import format_moment, format_span
 
 # Explain in plain sentences what a saga or an LRA is doing, and what happens next.
 #

@@ -381,14 +381,6 @@ def format_owner(view: TransactionView) -> str:
     return f"owner {view.owner} {'alive' if view.owner_alive else 'dead'}"
 
 
-def format_age(seconds: float) -> str:
-    """Format an age in the largest unit for which the value is at least 2."""
-    for unit, length in (("d", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds / length:.0f} {unit}"
-    return f"{seconds:.1f} s"
-
-
 # Lazy iteration over the finished transactions that the decision log retains.
 
 INITIAL_WINDOW_MS = 1_000

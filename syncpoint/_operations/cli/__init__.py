@@ -14,7 +14,7 @@ from difflib import get_close_matches
 from importlib.metadata import version
 from io import TextIOWrapper
 from types import FrameType
-from typing import Annotated, Any, NoReturn
+from typing import Annotated, Any, Literal, NoReturn
 
 import typer
 
@@ -27,11 +27,11 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.passwords import MASK, is_secret_address, mask_arguments
 from syncpoint.coordinator.runtime.log_setup import LogLevel
 from syncpoint.coordinator.runtime.log_setup import configure_logging as show_logs
+from syncpoint.coordinator.runtime.posix import require_posix
 
 from ..server.access.tokens import Role
 from .auditing import audited
 from .auth import audit_app, token_app
-from .benchmark import bench
 from .daemons import serve, worker
 from .identity import Recording
 from .locks import locks_app
@@ -269,7 +269,7 @@ def members(config: ConfigFile = None, application: Application = None, json: Js
 
     Exits 0.
     """
-    from .commands.drain import list_members
+    from .commands.cluster import list_members
     from .loader import load_with_existing_log
 
     return list_members(load_with_existing_log(config, application), as_json=json)
@@ -444,7 +444,91 @@ def check(
 
 
 app.command()(schema)
-app.command()(bench)
+
+
+@app.command()
+def bench(
+    clients: Annotated[
+        str,
+        typer.Option(metavar="N,N,…", help="Numbers of concurrent clients, each measured in turn."),
+    ] = "1,8,32,64",
+    rounds: Annotated[
+        int, typer.Option(min=1, max=1000, help="Number of rounds; the results are their medians.")
+    ] = 5,
+    seconds: Annotated[
+        float, typer.Option(min=0.05, max=3600, help="Duration of one measurement.")
+    ] = 3.0,
+    only: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME,NAME,…",
+            help="Only these parts (transfers, log, processes, growth, sagas, kafka, mysql, "
+            "mariadb), the sequential, parallel or two-way transfers, or single cases.",
+        ),
+    ] = None,
+    finished: Annotated[
+        int,
+        typer.Option(min=1, max=100_000_000, help="Transactions in the log for the growth part."),
+    ] = 1_000_000,
+    log: Annotated[
+        Literal["sqlite", "postgresql", "etcd"],
+        typer.Option(
+            help=(
+                "postgresql: also measure a log in one of the two databases. etcd: also measure "
+                "logs in etcd with one node and with three."
+            )
+        ),
+    ] = "sqlite",
+    rtt: Annotated[
+        float,
+        typer.Option(
+            min=0, max=100, metavar="MS", help="Simulated round-trip time to the databases, in ms."
+        ),
+    ] = 0.0,
+    hot_row: Annotated[
+        bool,
+        typer.Option("--hot-row", help="All clients update the same row. Sequential cases only."),
+    ] = False,
+    json: Json = False,
+) -> int:
+    """Measure transfers across two databases against hand-written baselines on the same servers.
+
+    Starts its own two servers. The sequential transfers update one database after the other, on
+    psycopg and through SQLAlchemy. Their baseline is the floor: a crash-safe commit written by hand
+    in five messages. If Java 17 and Maven are installed, Narayana runs the same transfers.
+    The two-way transfers deadlock across the databases; their baseline locks in one order.
+
+    Further parts measure transfers that use both databases in parallel; the decision log alone;
+    several coordinators on one log; a log with a million finished transactions; three-step sagas
+    against hand-written loops and, if installed, DBOS; transfers from a database to Kafka; and,
+    with the `mysql` extra, transfers from MySQL to PostgreSQL against hand-written XA.
+
+    `--log postgresql` or `--log etcd` compares that log with a file and with the baselines: for
+    transfers, for the log alone, and with several coordinators.
+
+    A full run takes 45 minutes; `--only sequential --clients 1,32 --rounds 1` takes about two.
+    Ctrl-C stops it and prints the results so far. `docs/performance.md` explains each figure.
+
+    `--rtt` delays the databases, but not Kafka or etcd. Its proxy shares the machine's cores, and
+    the proxy's CPU time is not reported. The `mariadb` part runs only if `--only` names it.
+
+    Requires the `demo` extra. Exits 1 if the balances are wrong after a measurement.
+    """
+    require_posix("`syncpoint bench`")
+    with requires_extra("demo"):
+        from syncpoint._bench import cases, runner
+
+    return runner.run(
+        clients=cases.parse_clients(clients),
+        rounds=rounds,
+        seconds=seconds,
+        only=cases.parse_only(only, shared=log != "sqlite", hot_row=hot_row),
+        log=log,
+        finished=finished,
+        as_json=json,
+        rtt_ms=rtt,
+        hot_row=hot_row,
+    )
 
 
 _groups = (app, log_app, outbox_app, barrier_app, locks_app, sagas_app, token_app, audit_app)

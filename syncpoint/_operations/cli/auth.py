@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,6 +10,7 @@ import msgspec
 import typer
 
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.time_format import format_local_time
 
 from ..server.access.tokens import Role
 from .auditing import audited
@@ -70,7 +70,7 @@ def create(
         return 0
     print(text)
     _print_note(
-        f"{name} has the role {role} until {_format_time(token.expires_ms)}; the token is "
+        f"{name} has the role {role} until {format_local_time(token.expires_ms)}; the token is "
         "not shown again"
     )
     return 0
@@ -89,7 +89,7 @@ def list_tokens(
         print_json([_token_to_json(token) for token in tokens])
         return 0
     for token in tokens:
-        expiry = "expired" if token.expired else f"until {_format_time(token.expires_ms)}"
+        expiry = "expired" if token.expired else f"until {format_local_time(token.expires_ms)}"
         line = f"{token.id}  {token.role:8}  {expiry:22}  {token.name}"
         stdout_console().print(line, soft_wrap=True)
     if not tokens:
@@ -183,7 +183,7 @@ def list_audit(
         )
         detail = f" → {entry.outcome} (line {entry.of})" if entry.outcome else f": {entry.reason}"
         by = f"{entry.by} ({entry.source})" if entry.source else entry.by
-        line = f"{entry.number}  {_format_time(entry.at_ms)}  {by}  {action}{detail}"
+        line = f"{entry.number}  {format_local_time(entry.at_ms)}  {by}  {action}{detail}"
         stdout_console().print(line.removesuffix(": "), soft_wrap=True)
     return 0
 
@@ -219,7 +219,3 @@ def _print_note(text: str) -> None:
     from .output import stderr_console
 
     stderr_console().print(text, soft_wrap=True)
-
-
-def _format_time(at_ms: int) -> str:
-    return f"{datetime.fromtimestamp(at_ms / 1000):%Y-%m-%d %H:%M:%S}"

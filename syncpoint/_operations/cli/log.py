@@ -6,13 +6,13 @@ import asyncio
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.time_format import format_clock
 
 from ..server.access.tokens import Role
 from .auditing import audited
@@ -418,9 +418,7 @@ def _page_progress(what: str) -> Iterator[PageCopyProgress]:
 
 
 def _describe_contents(contents: LogFileSummary) -> str:
-    newest = datetime.fromtimestamp(contents.newest_ms / 1000, UTC).strftime(
-        "%Y-%m-%d %H:%M:%S UTC"
-    )
+    newest = format_clock(contents.newest_ms)
     return f"the decision log {contents.log} with {contents.records} records, up to {newest},"
 
 

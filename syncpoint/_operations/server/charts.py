@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from syncpoint.coordinator.time_format import format_duration
+
 from .monitor.history import BUCKET_COUNT, BUCKET_MS, TimeBucket
 
 WIDTH, HEIGHT = 600, 120
@@ -173,17 +175,6 @@ def round_ticks(peak: float) -> list[int]:
             if peak <= 5 * step:
                 return [step * n for n in range(max(int(-(-peak // step)), 1), -1, -1)]
         magnitude *= 10
-
-
-def format_duration(seconds: float | None) -> str:
-    """Format a duration in µs, ms or s."""
-    if seconds is None:
-        return "-"
-    if seconds < 0.001:
-        return f"{seconds * 1e6:.0f} µs"
-    if seconds < 0.9995:
-        return f"{seconds * 1000:.3g} ms"
-    return f"{seconds:.3g} s" if seconds < 100 else f"{seconds:,.0f} s"
 
 
 def _format_count(value: float | None) -> str:

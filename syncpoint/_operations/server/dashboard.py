@@ -23,11 +23,12 @@ from starlette.staticfiles import StaticFiles
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.passwords import SecretMasker
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.time_format import format_age, format_duration
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.listing import PARKED
 
 from ..admin.saga_values import parse_step_result
-from ..admin.snapshot import TransactionViewState, format_age
+from ..admin.snapshot import TransactionViewState
 from .access.origins import get_csrf_token
 from .access.pages import (
     create_template_environment,
@@ -41,7 +42,7 @@ from .api.endpoints import ACTION_ENDPOINTS, ActionEndpoint, APIContext
 from .api.overview import build_overview
 from .api.schemas import ActionResult, BulkResult, Overview
 from .api.transactions import ActionRequest
-from .charts import HEIGHT, WIDTH, build_charts, format_duration
+from .charts import HEIGHT, WIDTH, build_charts
 from .errors import HTTPProblem
 from .saga_chart import SAGA_FILTERS, SAGA_GLOBALS
 

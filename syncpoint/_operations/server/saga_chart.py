@@ -11,16 +11,10 @@ from math import log2
 import msgspec
 
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.time_format import format_clock, format_moment, format_span
 from syncpoint.saga.core.timeline import EventLine, Said, StepLine, Timeline, WaitLine, Work
 
-from ..admin.saga_values import (
-    format_arguments,
-    format_clock,
-    format_indented,
-    format_inline,
-    format_moment,
-    format_span,
-)
+from ..admin.saga_values import format_arguments, format_indented, format_inline
 from ..admin.sagas import LOCK_STEP, find_last_failure, iter_operations, name_operation
 
 # A time axis on which periods of milliseconds and of days are both visible.

@@ -1,10 +1,14 @@
-"""`syncpoint locks list` and `locks free`. Both open only the log, not the participants."""
+"""`syncpoint members` and `syncpoint locks`: the live processes of a cluster, and its held locks.
+
+These commands do not open the participants.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Any
 
 import msgspec
 from rich import box
@@ -14,15 +18,47 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.time_format import format_age
 
 from ...admin.locks import LockView, force_release, list_held_locks
-from ...admin.snapshot import format_age
 from ..auditing import set_outcome
 from ..output import notify, print_json, stdout_console
 
 EXIT_DONE = 0
 EXIT_CHANGED = 4
 EXIT_NOT_FOUND = 5
+
+
+def list_members(coordinator: Coordinator, *, as_json: bool) -> int:
+    """Print the members and return the exit code, which is always 0."""
+    members = asyncio.run(_read_members(coordinator))
+    if as_json:
+        print_json({"members": members})
+    elif not members:
+        stdout_console().print("No process has this decision log open.")
+    else:
+        table = Table(box=box.SIMPLE, pad_edge=False, collapse_padding=True)
+        for heading in members[0]:
+            table.add_column(heading, overflow="fold", no_wrap=heading == "member")
+        for member in members:
+            table.add_row(*map(str, member.values()))
+        stdout_console().print(table)
+    return 0
+
+
+async def _read_members(coordinator: Coordinator) -> list[dict[str, Any]]:
+    _, membership = open_log(coordinator.log_url)
+    alive = await membership.alive()
+    return [
+        {
+            "member": member,
+            "service": heartbeat.service,
+            "host": heartbeat.host,
+            "process": heartbeat.process,
+            "working": heartbeat.working,
+        }
+        for member, heartbeat in sorted(alive.items(), key=lambda item: (item[1].service, item[0]))
+    ]
 
 
 def print_locks(coordinator: Coordinator, *, as_json: bool) -> int:

@@ -25,6 +25,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import shell_quote
+from syncpoint.coordinator.time_format import format_age, format_clock
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.core.interventions import InterventionResult
@@ -39,7 +40,7 @@ from syncpoint.saga.journal.relatives import Relative
 from syncpoint.saga.replay_check import ReplayReport, check_journals
 
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention
-from ...admin.saga_values import format_arguments, format_clock, format_inline
+from ...admin.saga_values import format_arguments, format_inline
 from ...admin.sagas import (
     SagaDetail,
     SagaReader,
@@ -49,7 +50,6 @@ from ...admin.sagas import (
     iter_selected_sagas,
     name_operation,
 )
-from ...admin.snapshot import format_age
 from ...lra.journal import extract_lra_id, is_lra, select_journal
 from ..loader import require_log
 from ..output import MAX_ROWS, notify, print_json, print_json_list, stdout_console

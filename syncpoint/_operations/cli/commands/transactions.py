@@ -19,6 +19,7 @@ from syncpoint.coordinator.log.incidents import acknowledge_command, incident_ki
 from syncpoint.coordinator.model import Status, TransactionId
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import escape_text, shell_quote
+from syncpoint.coordinator.time_format import format_age
 from syncpoint.saga.core.failing import FailingOperation
 from syncpoint.saga.journal.monitor import SagaMonitor
 
@@ -39,7 +40,6 @@ from ...admin.snapshot import (
     StateFilter,
     TransactionView,
     TransactionViewState,
-    format_age,
     format_owner,
     iter_all_views,
 )

@@ -19,11 +19,12 @@ from syncpoint.coordinator.log.incidents import acknowledge_command, incident_ki
 from syncpoint.coordinator.model import Xid, id_time_ms
 from syncpoint.coordinator.participant import Level, PreparedSlotReporter
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.time_format import format_age
 from syncpoint.saga.journal.monitor import StuckSaga
 
 from ...admin.check import run_checks
 from ...admin.sagas import classify_stuck, explain_stuck
-from ...admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState, format_age
+from ...admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState
 from ..monitor.history import TimeBucket, quantile
 from ..monitor.poller import ClusterPoller, PollResult
 from .members import list_members

@@ -9,12 +9,12 @@ import re
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint._operations.admin.saga_values import DAY_MS, format_moment, format_span
 from syncpoint._operations.lra.manager import parse_run_id
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.saga_chart import MAX_ROWS, TimeAxis
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.time_format import DAY_MS, format_moment, format_span
 from syncpoint.saga.core.model import (
     AttemptFailed,
     EventAwaited,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint._operations.server.charts import build_charts, format_duration, round_ticks
+from syncpoint._operations.server.charts import build_charts, round_ticks
 from syncpoint._operations.server.monitor.history import (
     BUCKET_COUNT,
     BUCKET_MS,
@@ -14,6 +14,7 @@ from syncpoint._operations.server.monitor.history import (
 from syncpoint.coordinator.engine.stats import BUCKET_BOUNDS, Histogram, split_counts
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.model import MemberId
+from syncpoint.coordinator.time_format import format_duration
 
 ONE, TWO = MemberId("1" * 16), MemberId("2" * 16)
 NOON_MS = 1_800_000_000_000 - 1_800_000_000_000 % BUCKET_MS
