@@ -22,7 +22,6 @@ import time
 from collections import defaultdict
 from contextlib import nullcontext
 from statistics import median
-from types import SimpleNamespace
 from uuid import uuid4
 
 from msgspec.structs import replace
@@ -30,10 +29,11 @@ from opentelemetry import trace
 
 from syncpoint import Coordinator
 from syncpoint.coordinator import tracing
-from syncpoint.coordinator.engine.driver import Described
+from syncpoint.coordinator.engine.driver import TransactionDriver
 from syncpoint.coordinator.engine.names import NameKind
 from syncpoint.coordinator.log import codec
 from syncpoint.coordinator.model import ABORT, LogId, id_floor
+from syncpoint.coordinator.protocol import TransactionStateMachine
 from syncpoint.coordinator.transaction.labels import check_labels
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
@@ -41,7 +41,6 @@ from tests.support.servers.postgres import query
 
 SPAN = trace.NonRecordingSpan(trace.SpanContext(1 << 100, 1, is_remote=False))
 REQUEST, LOG, TRANSACTION = uuid4(), LogId("0" * 16), id_floor(1)
-UNTRACED = SimpleNamespace(spans=None)
 WORK = {
     "function and service": (),
     "+ key": ("key",),
@@ -59,15 +58,15 @@ def encode_record(description: bytes = b"") -> bytes:
     return codec.encode(ABORT, b"", log=LOG, transaction=TRANSACTION, description=description)
 
 
-def name_and_encode(engine, parts: tuple[str, ...], order: int) -> bytes:
+def name_and_encode(driver, parts: tuple[str, ...], order: int) -> bytes:
     """Do what a transaction with two branches does for its names, and return its record."""
     labels = check_labels(get_labels(order)) if "labels" in parts else {}
-    key, driver = "payment-4711" if "key" in parts else "", Described()
+    key, engine = "payment-4711" if "key" in parts else "", driver.context
     driver.name = engine.names.register("transfer", NameKind.KEYED if key else NameKind.PLAIN)
     driver.description, driver.payloads = driver.name.description, engine.payloads
     if key or labels:
         driver.description = replace(driver.description, key=key, labels=labels, saga="", step="")
-    if trace_id := tracing.get_trace_id(UNTRACED):
+    if trace_id := tracing.get_trace_id(driver):
         driver.description = replace(driver.description, trace_id=trace_id)
     for _ in range(2):
         _ = next(engine.branch_prefixes) + driver.name.branch_suffix
@@ -95,7 +94,8 @@ async def measure(coordinator: Coordinator, databases: list[PostgreSQL], count: 
         ("three labels", labelled, False),
         ("both", labelled, True),
     ]
-    whole, alone, engine = defaultdict(list), defaultdict(list), coordinator.engine()
+    whole, alone = defaultdict(list), defaultdict(list)
+    driver = TransactionDriver(coordinator.engine(), TransactionStateMachine(TRANSACTION))
     for order in range(count):
         for name, function, is_traced in random.sample(variants, len(variants)):
             with trace.use_span(SPAN) if is_traced else nullcontext():
@@ -104,7 +104,7 @@ async def measure(coordinator: Coordinator, databases: list[PostgreSQL], count: 
                 whole[name].append(time.process_time_ns() - began)
             work = random.choice([*WORK, "unnamed"])
             with trace.use_span(SPAN) if "trace" in WORK.get(work, ()) else nullcontext():
-                call = (name_and_encode, engine, WORK[work], order) if work in WORK else ()
+                call = (name_and_encode, driver, WORK[work], order) if work in WORK else ()
                 alone[work].append(time_call(*call or (encode_record,)))
     total = median(whole.pop("plain"))
     print(f"A plain transfer took {total / 1000:.0f} us of CPU.")
@@ -115,12 +115,12 @@ async def measure(coordinator: Coordinator, databases: list[PostgreSQL], count: 
     looped = {name: [] for name in WORK}
     for name, parts in WORK.items():
         with trace.use_span(SPAN) if "trace" in parts else nullcontext():
-            looped[name] += (time_call(name_and_encode, engine, parts, n) for n in range(count))
+            looped[name] += (time_call(name_and_encode, driver, parts, n) for n in range(count))
     unnamed = median(time_call(encode_record) for _ in range(count))
     print_table("naming work in a loop", looped, unnamed, total)
     with trace.use_span(SPAN):
-        longest = len(name_and_encode(engine, WORK["all"], count)) - len(encode_record())
-    shortest = len(name_and_encode(engine, (), count)) - len(encode_record())
+        longest = len(name_and_encode(driver, WORK["all"], count)) - len(encode_record())
+    shortest = len(name_and_encode(driver, (), count)) - len(encode_record())
     print(f"\nThe record grows by {shortest} to {longest} bytes.")
 
 

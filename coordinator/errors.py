@@ -426,7 +426,7 @@ LockNotTaken = LockTimeout
 AnotherRequest = IdempotencyKeyConflict
 
 
-# Installation hints for optional dependencies, based on how Syncpoint was installed.
+# Installation hints for the errors about missing optional dependencies.
 
 INDEX_NAME = ""
 """The project's name on a package index. Empty while it is unpublished."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from .errors import ConfigurationError, install_command
 from .events import (
@@ -35,6 +35,9 @@ from .events import (
 )
 from .model import BranchId, Phase
 from .protocol import TransactionStateMachine
+
+if TYPE_CHECKING:
+    from .engine.driver import TransactionDriver
 
 _api: Any = None
 _tracer: Any = None
@@ -69,20 +72,13 @@ def uninstall() -> None:
     _tracer = None
 
 
-class TracedDriver(Protocol):
-    """The part of a `TransactionDriver` that tracing uses."""
-
-    core: TransactionStateMachine
-    spans: TransactionSpans | None
-
-
-def trace_transaction(driver: TracedDriver, headers: Mapping[str, str] | None = None) -> None:
+def trace_transaction(driver: TransactionDriver, headers: Mapping[str, str] | None = None) -> None:
     """Trace the driver's transaction, as a child of the trace in `headers` if given."""
     if _tracer is not None:
         driver.spans = TransactionSpans(driver.core, _api[1].extract(headers) if headers else None)
 
 
-def get_trace_id(driver: TracedDriver) -> str:
+def get_trace_id(driver: TransactionDriver) -> str:
     """Return the id of the transaction's trace, or else of the current one, or an empty string."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or not hasattr(trace, "INVALID_SPAN"):  # not imported, or not yet completely
@@ -92,13 +88,13 @@ def get_trace_id(driver: TracedDriver) -> str:
     return f"{trace_id:032x}" if trace_id else ""
 
 
-def end_trace(driver: TracedDriver) -> None:
+def end_trace(driver: TransactionDriver) -> None:
     """End the spans of a transaction that this driver stops handling before it has finished."""
     if driver.spans is not None:
         driver.spans.close()
 
 
-def get_trace_headers(driver: TracedDriver) -> dict[str, str]:
+def get_trace_headers(driver: TransactionDriver) -> dict[str, str]:
     """Return the headers that make a called service's spans children of this transaction's."""
     headers: dict[str, str] = {}
     if driver.spans is not None:

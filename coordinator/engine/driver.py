@@ -4,12 +4,12 @@ This is the loop described in `coordinator.protocol`. A driver is independent of
 caller is cancelled or its deadline passes, the driver continues in its own tasks until every branch
 has finished.
 
-An action normally runs in a task; see `actions`. Tasks are most of a commit's CPU cost, so the
-first attempt of the usual actions takes the *fast path* where it can: the request is sent directly,
-and its response arrives in a callback.
+An action normally runs in a task. Tasks are most of a commit's CPU cost, so the first attempt of
+the usual actions takes the *fast path* where it can: the request is sent directly, and its response
+arrives in a callback.
 
-Prepares run in parallel, and so do commits. A failed second phase is retried indefinitely, with
-backoff and full jitter; a sweep tries once per round.
+Prepares run in parallel, and so do commits. Failed actions are retried indefinitely with backoff
+and jitter, except in recovery, which tries once per sweep. Nothing here makes protocol decisions.
 """
 
 from __future__ import annotations
@@ -109,7 +109,38 @@ from .names import RegisteredName
 from .stats import CoordinatorStats
 from .transaction_logging import LOG_TARGET, DebugTransactionLogger, TransactionLogger
 
-# The interface between a transaction's driver and the engine that owns it.
+ABORT_FLUSH_SECONDS = 1.0
+MAX_ABORTS_PER_FLUSH = 20
+MAX_QUEUED_ABORTS = 200
+MAX_QUEUED_ALIKE = 100
+"""The limit for one function and reason, which leaves room for rarer aborts in a burst."""
+FINAL_FLUSH_SECONDS = 1.0
+CATALOG_WAIT_SECONDS = 0.25
+PREPARE_GRACE_SECONDS = 0.25
+
+_CAUSES: Mapping[type, AbortCause] = {
+    AbortRequested: AbortCause.NOT_RECORDED,  # all other requests come with their reason
+    NotRecorded: AbortCause.NOT_RECORDED,
+    ProposalRejected: AbortCause.NOT_RECORDED,
+    ClaimConflict: AbortCause.CONFLICT,
+    Decided: AbortCause.REQUESTED,
+}
+_CAUSES_WITH_USER_TEXT = AbortCause.EXCEPTION, AbortCause.VOTE, AbortCause.REQUESTED
+_FAILURES = (
+    AbortCause.DEADLINE,
+    AbortCause.DEADLOCK,
+    AbortCause.VOTE,
+    AbortCause.CANCELLED,
+    AbortCause.NOT_RECORDED,
+)
+_TRANSIENT = ("08", "40", "53", "55P03", "57", "58")
+"""The SQLSTATEs of lost connections, conflicts, exhaustion, timeouts and server faults."""
+_NO_NAME = RegisteredName(UNNAMED, "0" * 8)
+_NO_CODEC = Payloads()
+_FINAL_PHASES = (Phase.ENDED, Phase.UNKNOWN)
+
+_T = TypeVar("_T")
+_Waiter = asyncio.Future[bool]
 
 
 class DriverContext(Protocol):
@@ -132,48 +163,163 @@ class DriverContext(Protocol):
         """Handle a driver that has nothing left to do."""
 
 
-# The description of a transaction that this process drives, and the recording of its abort.
-#
-# The abort message of a transactional saga step is not stored here, because it may quote a secret.
-# The saga's journal has the error.
-
-ABORT_FLUSH_SECONDS = 1.0
-MAX_ABORTS_PER_FLUSH = 20
-MAX_QUEUED_ABORTS = 200
-MAX_QUEUED_ALIKE = 100
-"""The limit for one function and reason, which leaves room for rarer aborts in a burst."""
-FINAL_FLUSH_SECONDS = 1.0
-CATALOG_WAIT_SECONDS = 0.25
-
-_CAUSES: Mapping[type, AbortCause] = {
-    AbortRequested: AbortCause.NOT_RECORDED,  # all other requests come with their reason
-    NotRecorded: AbortCause.NOT_RECORDED,
-    ProposalRejected: AbortCause.NOT_RECORDED,
-    ClaimConflict: AbortCause.CONFLICT,
-    Decided: AbortCause.REQUESTED,
-}
-_CAUSES_WITH_USER_TEXT = AbortCause.EXCEPTION, AbortCause.VOTE, AbortCause.REQUESTED
-_FAILURES = (
-    AbortCause.DEADLINE,
-    AbortCause.DEADLOCK,
-    AbortCause.VOTE,
-    AbortCause.CANCELLED,
-    AbortCause.NOT_RECORDED,
-)
-_TRANSIENT = ("08", "40", "53", "55P03", "57", "58")
-"""The SQLSTATEs of lost connections, conflicts, exhaustion, timeouts and server faults."""
-_NO_NAME = RegisteredName(UNNAMED, "0" * 8)
-_NO_CODEC = Payloads()
-
-
-class Described:
-    """The description of a driver's transaction, with its stored form computed on demand."""
+class TransactionDriver:
+    """Drives one transaction to its end. All methods are called on the engine's event loop."""
 
     name = _NO_NAME
     description = UNNAMED
     payloads = _NO_CODEC
     _encoded: tuple[TransactionDescription, bytes] = UNNAMED, b""
     _raised_failure = False
+    debug_logger: DebugTransactionLogger | None = None
+    known_decision: Recorded | None = None  # set if the record was already read from the log
+
+    def __init__(
+        self,
+        context: DriverContext,
+        core: TransactionStateMachine,
+        *,
+        deadline: float = 0.0,
+        retry_policy: RetryMode = RetryMode.FOREVER,
+    ) -> None:
+        self.core = core
+        """The transaction's state machine."""
+        self.retry_policy = retry_policy
+        self.abandoned_reasons: list[str] = []
+        """Why actions were given up: retries are disabled, or a commit's outcome is unknowable."""
+        self.log_error = ""
+        """The log's last error, formatted as a suffix for messages."""
+        self.remote_branches: dict[BranchId, Participant] = {}
+        """For each branch prepared by a called service, the participant that finishes it."""
+        self.context = context
+        self._colocated_log: ColocatedLog = context.log  # type: ignore[assignment]
+        """The log, for use only if a branch is in `context.logging_resources`."""
+        self._preparing: dict[BranchId, asyncio.Future[None] | None] = {}
+        """Completes when the branch has voted. None on the fast path until a waiter needs it."""
+        self._rolling_back: dict[BranchId, asyncio.Lock] = {}
+        self.deadline = deadline
+        self.loop = asyncio.get_running_loop()
+        self.timer = get_deadline_timer(self.loop)
+        self.started_at = self.loop.time()
+        self._step = core.step
+        self.spans: TransactionSpans | None = None
+        self.locks: tuple[str, ...] = ()
+        """The names of the locks that the commit depends on, for display."""
+        self._phase, self._phase_started_at = core.phase, context.stats.clock()
+        self._tasks: set[asyncio.Future[Any]] = set()
+        self._fast_path_pending, self._abandoned = 0, False
+        self._decided_waiters: list[_Waiter] = []
+        self._done_waiters: list[_Waiter] = []
+        self._fatal_error: BaseException | None = None
+
+    @property
+    def event_logger(self) -> TransactionLogger:
+        return self.debug_logger or TransactionLogger(self.core, self.log_fields)
+
+    @property
+    def is_done(self) -> bool:
+        """True if the driver has finished, lost track of the outcome, given up or failed."""
+        phase = self.core.phase
+        if phase in _FINAL_PHASES or self._fatal_error is not None:
+            return True
+        return bool(self.abandoned_reasons) and not self._is_working
+
+    @property
+    def _is_working(self) -> bool:
+        return bool(self._tasks) or self._fast_path_pending > 0
+
+    @property
+    def fatal_error(self) -> str:
+        """A description of the bug that stopped this driver, or an empty string."""
+        error = self._fatal_error
+        return "" if error is None else f"{type(error).__name__}: {error}"
+
+    @property
+    def outcome(self) -> Outcome:
+        return self.core.outcome or Outcome.UNKNOWN
+
+    @property
+    def decided(self) -> bool:
+        return self.core.decided or self.is_done
+
+    @property
+    def pending_responses(self) -> Sequence[str]:
+        """One sentence for each participant, or the log, that has not responded yet."""
+        names = [
+            branch.participant for branch in self.core.branches if branch.id in self._preparing
+        ]
+        if not names and self.core.phase in (Phase.COMMIT_PROPOSED, Phase.ABORT_PROPOSED):
+            return [f"{LOG_TARGET} had not answered{self.log_error}"]
+        return [f"{name} had not answered" for name in dict.fromkeys(names)]
+
+    def post(self, event: Event) -> None:
+        """Apply an event and start its actions. Raises `ProtocolError` if it is illegal."""
+        actions = self._step(event)
+        if self.core.reason and self.description.abort is None:
+            self.note_abort(_CAUSES.get(type(event), AbortCause.VOTE), self.core.reason)
+        if self.spans is not None:
+            self.spans.record_step(event, actions)
+        phase, previous = self.core.phase, self._phase
+        if phase is not previous:
+            stats = self.context.stats
+            now = stats.clock()
+            stats.phases[previous].add(now - self._phase_started_at)
+            self._phase, self._phase_started_at = phase, now
+        for action in actions:
+            if isinstance(action, Forget):
+                self.context.record_completion(CompletionMark(self.core.id, action.branch))
+            else:
+                self._start(action)
+        has_failed = self.abandoned_reasons or self._fatal_error is not None
+        if phase in _FINAL_PHASES or self._decided_waiters or has_failed:
+            self._notify_waiters()
+
+    def enable_debug_logging(self, seconds: float = 0.0, claims: tuple[Claim, ...] = ()) -> None:
+        """Log every further step at DEBUG level. `seconds` is the transaction's timeout."""
+        self.debug_logger = DebugTransactionLogger(self.core, seconds, claims, self.log_fields)
+        self._step = self.debug_logger.step
+
+    async def wait_decided(self, timeout: float) -> bool:
+        """Wait up to `timeout` seconds for the decision. Return False on timeout."""
+        deadline = self.loop.time() + timeout
+        return self.decided or await self._add_waiter(self._decided_waiters, deadline)
+
+    async def wait_done(self, timeout: float | None = None) -> bool:
+        """Wait for all branches to finish, for `timeout` seconds or else until the deadline.
+
+        Return False on timeout.
+        """
+        deadline = self.deadline if timeout is None else self.loop.time() + timeout
+        return self.is_done or await self._add_waiter(self._done_waiters, deadline)
+
+    def _add_waiter(self, waiters: list[_Waiter], deadline: float) -> _Waiter:
+        waiter: _Waiter = self.loop.create_future()
+        waiters.append(waiter)
+        self.timer.set(waiter, deadline, partial(self._wake, [waiter], False))
+        return waiter
+
+    def _wake(self, waiters: list[_Waiter], reached: bool) -> None:
+        for waiter in waiters:
+            self.timer.clear(waiter)
+            if not waiter.done():
+                waiter.set_result(reached)
+        waiters.clear()
+
+    def _notify_waiters(self) -> None:
+        if self._decided_waiters and self.decided:
+            self._wake(self._decided_waiters, True)
+        if self.is_done:
+            self._wake(self._done_waiters, True)
+            if not self._is_working:
+                self.context.on_driver_done(self)
+
+    def abandon(self) -> None:
+        """Stop immediately, and leave the remaining work to recovery."""
+        self._abandoned = True
+        for task in self._tasks:
+            task.cancel()
+
+    # The description, and the reason for an abort.
 
     @property
     def has_failed(self) -> bool:
@@ -197,7 +343,7 @@ class Described:
     ) -> None:
         """Set the reason for an abort, unless there is one of another cause."""
         if self.description.saga and cause in _CAUSES_WITH_USER_TEXT:
-            message = ""  # it may quote a secret, which only the saga's own displays can mask
+            message = ""  # it may quote a secret, and the saga's journal has the error
         if self.description.saga:
             cycle = tuple(replace(member, statement="") for member in cycle)
         known = self.description.abort
@@ -227,146 +373,68 @@ class Described:
             async with asyncio.timeout(seconds):
                 await self.name.pending.wait()
 
-    def note_abort_by(self, event: Event, message: str) -> None:
-        """Set the reason for an abort from the event that caused it."""
-        self.note_abort(_CAUSES.get(type(event), AbortCause.VOTE), message)
-
     def log_fields(self) -> dict[str, Any]:
         """Return the fields for log records. Labels are left out where a codec protects them."""
         return get_log_fields(self.description, with_labels=self.payloads.codec is None)
 
+    # Starting actions.
 
-def get_log_fields(description: TransactionDescription, *, with_labels: bool) -> dict[str, Any]:
-    """Return the non-empty names of a description as fields of a log record."""
-    fields = {
-        "function": description.name,
-        "service": description.service,
-        "key": description.key,
-        "labels": dict(description.labels) if with_labels else None,
-        "trace_id": description.trace_id,
-        "saga": description.saga,
-        "step": description.step,
-    }
-    return {name: value for name, value in fields.items() if value}
-
-
-class AbortRecorder:
-    """Records finished aborts in the background, at a bounded rate, so that operators see them.
-
-    The protocol does not need these records. Each states an outcome that is already final, so it
-    may be late or lost.
-    """
-
-    def __init__(self, log: Log) -> None:
-        self._propose = for_background(log.propose)
-        self._queues: dict[object, dict[TransactionId, Described]] = {}
-        self._count = 0
-        self._has_aborts = asyncio.Event()
-
-    def add(self, transaction: TransactionId, aborted: Described) -> None:
-        """Queue an aborted transaction. If the queue is full, a similar older one is dropped."""
-        description = aborted.description
-        if description.abort is None or not description.name:
+    def _start(self, action: Action) -> None:
+        find_sender = _SENDER_FINDERS.get(type(action))
+        send = None if find_sender is None else find_sender(self, action)
+        task = self._start_task(action) if send is None else None
+        if isinstance(action, Prepare | CommitWithDecision):
+            # Set before sending: the response can arrive at once, and removes this entry.
+            self._preparing[action.branch.xid.branch] = task
+        if send is None:
             return
-        alike = description.name, description.abort.cause, description.abort.error
-        queue = self._queues.setdefault(alike, {})
-        queue[transaction] = aborted
-        self._count += 1
-        if len(queue) > MAX_QUEUED_ALIKE:
-            self._take(alike)
-        elif self._count > MAX_QUEUED_ABORTS:
-            self._take(max(self._queues, key=lambda other: len(self._queues[other])))
-        self._has_aborts.set()
-
-    def _take(self, alike: object) -> tuple[TransactionId, Described]:
-        """Remove the oldest abort of a queue, and move that queue behind the others."""
-        queue = self._queues.pop(alike)
-        transaction = next(iter(queue))
-        aborted = queue.pop(transaction)
-        if queue:
-            self._queues[alike] = queue
-        self._count -= 1
-        return transaction, aborted
-
-    async def run(self) -> None:
-        """Write the queued aborts periodically, until cancelled."""
-        while True:
-            await self._has_aborts.wait()
-            await asyncio.sleep(ABORT_FLUSH_SECONDS)
-            await self.flush(MAX_ABORTS_PER_FLUSH)
-
-    async def close(self) -> None:
-        """Write the remaining aborts, unless the log does not respond promptly."""
-        if self._count:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(FINAL_FLUSH_SECONDS):
-                    await self.flush(MAX_QUEUED_ABORTS)
-
-    async def flush(self, limit: int) -> None:
-        """Write up to `limit` aborts, taking from each queue in turn. Failed ones stay queued."""
-        batch = [self._take(next(iter(self._queues))) for _ in range(min(limit, self._count))]
-        if not self._count:
-            self._has_aborts.clear()
-        await asyncio.gather(*(self._write(*abort) for abort in batch))
-
-    async def _write(self, transaction: TransactionId, aborted: Described) -> None:
+        if failpoint.handler is not None:
+            failpoint.reach(f"{ACTION_HANDLERS[type(action)][0]}:before", self)
+        self._fast_path_pending += 1
         try:
-            await self._propose(
-                Proposal(transaction, ABORT, description=aborted.encode_description())
-            )
-        except TransactionError:
-            self.add(transaction, aborted)
+            send(partial(self._on_response, action))
+        except Exception as error:  # the request may or may not have been sent
+            if isinstance(action, Prepare | CommitWithDecision | Commit | AskLastResource):
+                self.event_logger.fast_path_failed(action.branch, error)
+            self.loop.call_soon(self._on_response, action, error)
 
+    def _start_task(self, action: Action) -> asyncio.Task[None]:
+        return self._spawn(self._run(action))
 
-# Perform the state machine's actions on the participants and the log, and return their events.
-#
-# Failed actions are retried indefinitely with backoff and jitter, except during recovery, which
-# tries once because the next sweep retries. Nothing here makes protocol decisions.
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self.loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._task_done)
+        return task
 
-PREPARE_GRACE_SECONDS = 0.25
-_T = TypeVar("_T")
+    def _task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            self._fail(error)
+        self._notify_waiters()
 
+    def _fail(self, error: BaseException) -> None:
+        """Stop the driver after a bug in Syncpoint or in a participant."""
+        if self._abandoned:
+            return
+        self._fatal_error = self._fatal_error or error
+        self.event_logger.fatal_error(error)
 
-class ActionExecutor(Described):
-    """Performs the actions of one transaction, on the engine's event loop."""
+    # Performing actions in tasks.
 
-    debug_logger: DebugTransactionLogger | None = None
-    known_decision: Recorded | None = None  # set if the record was already read from the log
-
-    def __init__(
-        self, context: DriverContext, core: TransactionStateMachine, retry_policy: RetryMode
-    ) -> None:
-        self.core = core
-        """The transaction's state machine."""
-        self.retry_policy = retry_policy
-        self.abandoned_reasons: list[str] = []
-        """Why actions were given up: retries are disabled, or a commit's outcome is unknowable."""
-        self.log_error = ""
-        """The log's last error, formatted as a suffix for messages."""
-        self.remote_branches: dict[BranchId, Participant] = {}
-        """For each branch prepared by a called service, the participant that finishes it."""
-        self.context = context
-        self._colocated_log: ColocatedLog = context.log  # type: ignore[assignment]
-        """The log, for use only if a branch is in `context.logging_resources`."""
-        self._preparing: dict[BranchId, asyncio.Future[None] | None] = {}
-        """Completes when the branch has voted. None on the fast path until a waiter needs it."""
-        self._rolling_back: dict[BranchId, asyncio.Lock] = {}
-
-    @property
-    def event_logger(self) -> TransactionLogger:
-        return self.debug_logger or TransactionLogger(self.core, self.log_fields)
-
-    async def perform(self, action: Any) -> Event | None:
-        """Perform an action and return its event, or None if it has none or was given up."""
+    async def _run(self, action: Action) -> None:
+        """Perform an action and post its event, unless it has none or was given up."""
         label, perform = ACTION_HANDLERS[type(action)]
         failpoint.reach(f"{label}:before", self)
         try:
             event = await perform(self, action)
         except RetryAbandoned as error:
             self.abandoned_reasons.append(str(error))
-            return None
+            return
         failpoint.reach(f"{label}:after", self)
-        return event
+        if event is not None:
+            self.post(event)
 
     async def _prepare(self, action: Prepare) -> Event:
         branch = action.branch
@@ -543,206 +611,6 @@ class ActionExecutor(Described):
             self.log_error = f" ({error})"
         self.event_logger.attempt_failed(target, attempt, error)
 
-
-_ActionHandler = Callable[[ActionExecutor, Any], Awaitable[Event | None]]
-ACTION_HANDLERS: dict[type, tuple[str, _ActionHandler]] = {
-    Prepare: ("prepare", ActionExecutor._prepare),
-    Decide: ("decide", ActionExecutor._decide),
-    CommitWithDecision: ("carry", ActionExecutor._commit_with_decision),
-    CommitOnePhase: ("one-phase", ActionExecutor._commit_one_phase),
-    AskLastResource: ("ask", ActionExecutor._ask_last_resource),
-    RecordAnswer: ("record-answer", ActionExecutor._record_answer),
-    Commit: ("commit", ActionExecutor._commit),
-    Rollback: ("rollback", ActionExecutor._roll_back),
-    ReportHeuristic: ("report", ActionExecutor._report_heuristic),
-}
-
-
-# Drive one transaction: perform the state machine's actions and feed their results back.
-
-_FINAL_PHASES = (Phase.ENDED, Phase.UNKNOWN)
-_Waiter = asyncio.Future[bool]
-
-
-class TransactionDriver(ActionExecutor):
-    """Drives one transaction to its end. All methods are called on the engine's event loop."""
-
-    def __init__(
-        self,
-        context: DriverContext,
-        core: TransactionStateMachine,
-        *,
-        deadline: float = 0.0,
-        retry_policy: RetryMode = RetryMode.FOREVER,
-    ) -> None:
-        super().__init__(context, core, retry_policy)
-        self.deadline = deadline
-        self.loop = asyncio.get_running_loop()
-        self.timer = get_deadline_timer(self.loop)
-        self.started_at = self.loop.time()
-        self._step = core.step
-        self.spans: TransactionSpans | None = None
-        self.locks: tuple[str, ...] = ()
-        """The names of the locks that the commit depends on, for display."""
-        self._phase, self._phase_started_at = core.phase, context.stats.clock()
-        self._tasks: set[asyncio.Future[Any]] = set()
-        self._fast_path_pending, self._abandoned = 0, False
-        self._decided_waiters: list[_Waiter] = []
-        self._done_waiters: list[_Waiter] = []
-        self._fatal_error: BaseException | None = None
-
-    @property
-    def is_done(self) -> bool:
-        """True if the driver has finished, lost track of the outcome, given up or failed."""
-        phase = self.core.phase
-        if phase in _FINAL_PHASES or self._fatal_error is not None:
-            return True
-        return bool(self.abandoned_reasons) and not self._is_working
-
-    @property
-    def _is_working(self) -> bool:
-        return bool(self._tasks) or self._fast_path_pending > 0
-
-    @property
-    def fatal_error(self) -> str:
-        """A description of the bug that stopped this driver, or an empty string."""
-        error = self._fatal_error
-        return "" if error is None else f"{type(error).__name__}: {error}"
-
-    @property
-    def outcome(self) -> Outcome:
-        return self.core.outcome or Outcome.UNKNOWN
-
-    @property
-    def decided(self) -> bool:
-        return self.core.decided or self.is_done
-
-    @property
-    def pending_responses(self) -> Sequence[str]:
-        """One sentence for each participant, or the log, that has not responded yet."""
-        names = [
-            branch.participant for branch in self.core.branches if branch.id in self._preparing
-        ]
-        if not names and self.core.phase in (Phase.COMMIT_PROPOSED, Phase.ABORT_PROPOSED):
-            return [f"{LOG_TARGET} had not answered{self.log_error}"]
-        return [f"{name} had not answered" for name in dict.fromkeys(names)]
-
-    def post(self, event: Event) -> None:
-        """Apply an event and start its actions. Raises `ProtocolError` if it is illegal."""
-        actions = self._step(event)
-        if self.core.reason and self.description.abort is None:
-            self.note_abort_by(event, self.core.reason)
-        if self.spans is not None:
-            self.spans.record_step(event, actions)
-        phase, previous = self.core.phase, self._phase
-        if phase is not previous:
-            stats = self.context.stats
-            now = stats.clock()
-            stats.phases[previous].add(now - self._phase_started_at)
-            self._phase, self._phase_started_at = phase, now
-        for action in actions:
-            if isinstance(action, Forget):
-                self.context.record_completion(CompletionMark(self.core.id, action.branch))
-            else:
-                self._start(action)
-        has_failed = self.abandoned_reasons or self._fatal_error is not None
-        if phase in _FINAL_PHASES or self._decided_waiters or has_failed:
-            self._notify_waiters()
-
-    def enable_debug_logging(self, seconds: float = 0.0, claims: tuple[Claim, ...] = ()) -> None:
-        """Log every further step at DEBUG level. `seconds` is the transaction's timeout."""
-        self.debug_logger = DebugTransactionLogger(self.core, seconds, claims, self.log_fields)
-        self._step = self.debug_logger.step
-
-    async def wait_decided(self, timeout: float) -> bool:
-        """Wait up to `timeout` seconds for the decision. Return False on timeout."""
-        deadline = self.loop.time() + timeout
-        return self.decided or await self._add_waiter(self._decided_waiters, deadline)
-
-    async def wait_done(self, timeout: float | None = None) -> bool:
-        """Wait for all branches to finish, for `timeout` seconds or else until the deadline.
-
-        Return False on timeout.
-        """
-        deadline = self.deadline if timeout is None else self.loop.time() + timeout
-        return self.is_done or await self._add_waiter(self._done_waiters, deadline)
-
-    def _add_waiter(self, waiters: list[_Waiter], deadline: float) -> _Waiter:
-        waiter: _Waiter = self.loop.create_future()
-        waiters.append(waiter)
-        self.timer.set(waiter, deadline, partial(self._wake, [waiter], False))
-        return waiter
-
-    def _wake(self, waiters: list[_Waiter], reached: bool) -> None:
-        for waiter in waiters:
-            self.timer.clear(waiter)
-            if not waiter.done():
-                waiter.set_result(reached)
-        waiters.clear()
-
-    def _notify_waiters(self) -> None:
-        if self._decided_waiters and self.decided:
-            self._wake(self._decided_waiters, True)
-        if self.is_done:
-            self._wake(self._done_waiters, True)
-            if not self._is_working:
-                self.context.on_driver_done(self)
-
-    def abandon(self) -> None:
-        """Stop immediately, and leave the remaining work to recovery."""
-        self._abandoned = True
-        for task in self._tasks:
-            task.cancel()
-
-    # Performing actions.
-
-    def _start(self, action: Action) -> None:
-        find_sender = _SENDER_FINDERS.get(type(action))
-        send = None if find_sender is None else find_sender(self, action)
-        task = self._start_task(action) if send is None else None
-        if isinstance(action, Prepare | CommitWithDecision):
-            self._preparing[action.branch.xid.branch] = task
-        if send is None:
-            return
-        if failpoint.handler is not None:
-            failpoint.reach(f"{ACTION_HANDLERS[type(action)][0]}:before", self)
-        self._fast_path_pending += 1
-        try:
-            send(partial(self._on_response, action))
-        except Exception as error:  # the request may or may not have been sent
-            if isinstance(action, Prepare | CommitWithDecision | Commit | AskLastResource):
-                self.event_logger.fast_path_failed(action.branch, error)
-            self.loop.call_soon(self._on_response, action, error)
-
-    def _start_task(self, action: Action) -> asyncio.Task[None]:
-        return self._spawn(self._run(action))
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = self.loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._task_done)
-        return task
-
-    def _task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
-            self._fail(error)
-        self._notify_waiters()
-
-    def _fail(self, error: BaseException) -> None:
-        """Stop the driver after a bug in Syncpoint or in a participant."""
-        if self._abandoned:
-            return
-        self._fatal_error = self._fatal_error or error
-        self.event_logger.fatal_error(error)
-
-    async def _run(self, action: Action) -> None:
-        """Perform an action and post the resulting event."""
-        event = await self.perform(action)
-        if event is not None:
-            self.post(event)
-
     # The fast path. A `_find_..._sender` method returns None if the action needs a task.
 
     def _find_log_sender(self, action: Decide | RecordAnswer) -> SendRequest | None:
@@ -860,6 +728,18 @@ class TransactionDriver(ActionExecutor):
         self.post(self._event_for_proposal_result(await self._propose_with_retry(action, failure)))
 
 
+_ActionHandler = Callable[[TransactionDriver, Any], Awaitable[Event | None]]
+ACTION_HANDLERS: dict[type, tuple[str, _ActionHandler]] = {
+    Prepare: ("prepare", TransactionDriver._prepare),
+    Decide: ("decide", TransactionDriver._decide),
+    CommitWithDecision: ("carry", TransactionDriver._commit_with_decision),
+    CommitOnePhase: ("one-phase", TransactionDriver._commit_one_phase),
+    AskLastResource: ("ask", TransactionDriver._ask_last_resource),
+    RecordAnswer: ("record-answer", TransactionDriver._record_answer),
+    Commit: ("commit", TransactionDriver._commit),
+    Rollback: ("rollback", TransactionDriver._roll_back),
+    ReportHeuristic: ("report", TransactionDriver._report_heuristic),
+}
 _SENDER_FINDERS: dict[type, Callable[[TransactionDriver, Any], SendRequest | None]] = {
     Prepare: TransactionDriver._find_branch_sender,
     Decide: TransactionDriver._find_log_sender,
@@ -869,3 +749,85 @@ _SENDER_FINDERS: dict[type, Callable[[TransactionDriver, Any], SendRequest | Non
     Commit: TransactionDriver._find_branch_sender,
 }
 """The types of action that have a fast path."""
+
+
+def get_log_fields(description: TransactionDescription, *, with_labels: bool) -> dict[str, Any]:
+    """Return the non-empty names of a description as fields of a log record."""
+    fields = {
+        "function": description.name,
+        "service": description.service,
+        "key": description.key,
+        "labels": dict(description.labels) if with_labels else None,
+        "trace_id": description.trace_id,
+        "saga": description.saga,
+        "step": description.step,
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+class AbortRecorder:
+    """Records finished aborts in the background, at a bounded rate, so that operators see them.
+
+    The protocol does not need these records. Each states an outcome that is already final, so it
+    may be late or lost.
+    """
+
+    def __init__(self, log: Log) -> None:
+        self._propose = for_background(log.propose)
+        self._queues: dict[object, dict[TransactionId, TransactionDriver]] = {}
+        self._count = 0
+        self._has_aborts = asyncio.Event()
+
+    def add(self, transaction: TransactionId, aborted: TransactionDriver) -> None:
+        """Queue an aborted transaction. If the queue is full, a similar older one is dropped."""
+        description = aborted.description
+        if description.abort is None or not description.name:
+            return
+        alike = description.name, description.abort.cause, description.abort.error
+        queue = self._queues.setdefault(alike, {})
+        queue[transaction] = aborted
+        self._count += 1
+        if len(queue) > MAX_QUEUED_ALIKE:
+            self._take(alike)
+        elif self._count > MAX_QUEUED_ABORTS:
+            self._take(max(self._queues, key=lambda other: len(self._queues[other])))
+        self._has_aborts.set()
+
+    def _take(self, alike: object) -> tuple[TransactionId, TransactionDriver]:
+        """Remove the oldest abort of a queue, and move that queue behind the others."""
+        queue = self._queues.pop(alike)
+        transaction = next(iter(queue))
+        aborted = queue.pop(transaction)
+        if queue:
+            self._queues[alike] = queue
+        self._count -= 1
+        return transaction, aborted
+
+    async def run(self) -> None:
+        """Write the queued aborts periodically, until cancelled."""
+        while True:
+            await self._has_aborts.wait()
+            await asyncio.sleep(ABORT_FLUSH_SECONDS)
+            await self.flush(MAX_ABORTS_PER_FLUSH)
+
+    async def close(self) -> None:
+        """Write the remaining aborts, unless the log does not respond promptly."""
+        if self._count:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FINAL_FLUSH_SECONDS):
+                    await self.flush(MAX_QUEUED_ABORTS)
+
+    async def flush(self, limit: int) -> None:
+        """Write up to `limit` aborts, taking from each queue in turn. Failed ones stay queued."""
+        batch = [self._take(next(iter(self._queues))) for _ in range(min(limit, self._count))]
+        if not self._count:
+            self._has_aborts.clear()
+        await asyncio.gather(*(self._write(*abort) for abort in batch))
+
+    async def _write(self, transaction: TransactionId, aborted: TransactionDriver) -> None:
+        try:
+            await self._propose(
+                Proposal(transaction, ABORT, description=aborted.encode_description())
+            )
+        except TransactionError:
+            self.add(transaction, aborted)

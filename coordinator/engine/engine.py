@@ -85,18 +85,30 @@ from .prepare_support import PrepareSupport
 from .recovery_rules import RecoveryCase
 from .stats import CoordinatorStats, count_stalled
 
-# The wall clock of this process, checked against the clocks of its servers.
-#
-# A clock that is far ahead would expire the records, keys and sagas of all processes, and raise the
-# horizon above every correct clock.
-
 logger = logging.getLogger("syncpoint.engine")
 
-REFRESH_SECONDS = 300.0
+CLOCK_REFRESH_SECONDS = 300.0
+COMPLETION_FLUSH_SECONDS = 0.2
+PUBLISH_AFTER_SECONDS = 1.0
+DEFAULT_MAX_CONCURRENCY = 1000
+"""The concurrency limit if no participant sets one."""
+MAX_UNRECORDED = 1000
+MEMBERSHIP_REFRESH_SECONDS = 5.0
+"""How long the list of members is cached when no change is signaled."""
+MAX_REPORTED_LOCK_WAITS = 100
+"""The maximum number of lock waits in a heartbeat."""
+LOG_ACCESS_ERRORS = LogUnavailable, ConfigurationError
+"""The errors raised when the log does not respond or no longer accepts this process."""
+
+_T = TypeVar("_T")
+_drain_exempt: ContextVar[bool] = ContextVar("syncpoint_goes_on", default=False)
 
 
 class CheckedClock:
     """The local time, replaced by the servers' time while the local clock is ahead of theirs.
+
+    A clock that is far ahead would expire the records, keys and sagas of all processes, and raise
+    the horizon above every correct clock.
 
     Readings advance with the event loop's monotonic clock, so a jump of the local clock is noticed
     without another request. A server whose clock is ahead has no effect.
@@ -127,7 +139,7 @@ class CheckedClock:
 
     async def refresh(self, log: object, participants: Iterable[object], horizon_ms: int) -> None:
         """Read the servers' clocks unless that was done recently. Failures are ignored."""
-        if self._offsets and self._monotonic() - self._refreshed_at < REFRESH_SECONDS:
+        if self._offsets and self._monotonic() - self._refreshed_at < CLOCK_REFRESH_SECONDS:
             return
         sources = [source for source in participants if isinstance(source, ClockSource)]
         url = getattr(log, "location", None)
@@ -157,12 +169,53 @@ class CheckedClock:
             log_event(logger, logging.WARNING, "clock-ahead", message, seconds, seconds=seconds)
 
 
-# Completion of recorded branches in participants that failed to list their prepared branches.
-#
-# This acts as a circuit breaker: after `scan_timeout` without a success, a sweep sends such a
-# participant no more requests.
+def generate_member_id() -> MemberId:
+    """Generate a member id for one opening of a coordinator."""
+    return MemberId(secrets.token_hex(8))
 
-_T = TypeVar("_T")
+
+def exempt_from_drain() -> None:
+    """Let the calling task start transactions on a drained member, to finish earlier work."""
+    _drain_exempt.set(True)
+
+
+class DrainState:
+    """The drain order that this member follows, and the orders that it has issued to others.
+
+    An order is repeated in the issuer's heartbeats until the target acknowledges it in its own.
+    Orders therefore reach members on any machine, and nothing is persisted: a restarted process is
+    a new member.
+    """
+
+    def __init__(self, member: MemberId) -> None:
+        self._member = member
+        self.current_order = DrainOrder()
+        self.issued_orders: dict[MemberId, DrainOrder] = {}
+
+    def update(self, alive: Mapping[MemberId, Heartbeat]) -> bool:
+        """Process the members' heartbeats. Return True if this member received a new order."""
+        self.issued_orders = {
+            member: order
+            for member, order in self.issued_orders.items()
+            if member in alive and alive[member].obeys.number < order.number
+        }
+        orders = (
+            heartbeat.orders.get(self._member, self.current_order) for heartbeat in alive.values()
+        )
+        latest = max(orders, key=lambda candidate: candidate.number, default=self.current_order)
+        if latest.number <= self.current_order.number:
+            return False
+        self.current_order = latest
+        return True
+
+    def ensure_not_drained(self, operation: str) -> None:
+        """Raise a retryable `TransactionAborted` naming `operation` if this member is drained."""
+        if self.current_order.drains and not _drain_exempt.get():
+            raise TransactionAborted(
+                f"{operation} cannot begin here: {self.current_order.by} has drained this process "
+                f"({self.current_order.reason}); another one can run it",
+                retryable=True,
+            )
 
 
 class UnlistedParticipant:
@@ -211,75 +264,6 @@ class UnlistedParticipant:
             raise ConnectionError(self._reason) from error
         self._deadline = clock() + self._timeout
         return response
-
-
-# The engine that owns the running transactions of one open coordinator.
-
-COMPLETION_FLUSH_SECONDS = 0.2
-PUBLISH_AFTER_SECONDS = 1.0
-DEFAULT_MAX_CONCURRENCY = 1000
-"""The concurrency limit if no participant sets one."""
-MAX_UNRECORDED = 1000
-MEMBERSHIP_REFRESH_SECONDS = 5.0
-"""How long the list of members is cached when no change is signaled."""
-MAX_REPORTED_LOCK_WAITS = 100
-"""The maximum number of lock waits in a heartbeat."""
-
-
-def generate_member_id() -> MemberId:
-    """Generate a member id for one opening of a coordinator."""
-    return MemberId(secrets.token_hex(8))
-
-
-LOG_ACCESS_ERRORS = LogUnavailable, ConfigurationError
-"""The errors raised when the log does not respond or no longer accepts this process."""
-
-
-_drain_exempt: ContextVar[bool] = ContextVar("syncpoint_goes_on", default=False)
-
-
-def exempt_from_drain() -> None:
-    """Let the calling task start transactions on a drained member, to finish earlier work."""
-    _drain_exempt.set(True)
-
-
-class DrainState:
-    """The drain order that this member follows, and the orders that it has issued to others.
-
-    An order is repeated in the issuer's heartbeats until the target acknowledges it in its own.
-    Orders therefore reach members on any machine, and nothing is persisted: a restarted process is
-    a new member.
-    """
-
-    def __init__(self, member: MemberId) -> None:
-        self._member = member
-        self.current_order = DrainOrder()
-        self.issued_orders: dict[MemberId, DrainOrder] = {}
-
-    def update(self, alive: Mapping[MemberId, Heartbeat]) -> bool:
-        """Process the members' heartbeats. Return True if this member received a new order."""
-        self.issued_orders = {
-            member: order
-            for member, order in self.issued_orders.items()
-            if member in alive and alive[member].obeys.number < order.number
-        }
-        orders = (
-            heartbeat.orders.get(self._member, self.current_order) for heartbeat in alive.values()
-        )
-        latest = max(orders, key=lambda candidate: candidate.number, default=self.current_order)
-        if latest.number <= self.current_order.number:
-            return False
-        self.current_order = latest
-        return True
-
-    def ensure_not_drained(self, operation: str) -> None:
-        """Raise a retryable `TransactionAborted` naming `operation` if this member is drained."""
-        if self.current_order.drains and not _drain_exempt.get():
-            raise TransactionAborted(
-                f"{operation} cannot begin here: {self.current_order.by} has drained this process "
-                f"({self.current_order.reason}); another one can run it",
-                retryable=True,
-            )
 
 
 class CircuitBreakerContext:
@@ -516,13 +500,12 @@ class TransactionEngine:
         if id_ms < horizon_ms + (margin_ms if moved else 0):
             raise LogUnavailable(
                 f"this clock says {_format_time(id_ms)}, but the log has forgotten "
-                "everything before "
-                f"{_format_time(horizon_ms)}: one of the cluster's clocks is wrong; "
-                "correct it and begin "
-                "again. If a clock was ahead, run `syncpoint log restored --clock-was-ahead`"
+                f"everything before {_format_time(horizon_ms)}: one of the cluster's clocks is "
+                "wrong; correct it and begin again. If a clock was ahead, run "
+                "`syncpoint log restored --clock-was-ahead`"
             )
 
-    def remember_unrecorded(self, core: TransactionStateMachine) -> None:
+    def track_unrecorded(self, core: TransactionStateMachine) -> None:
         """Remember a transaction whose id became known too late for its outcome to be recorded."""
         self._unrecorded[core.id] = core
         if len(self._unrecorded) > MAX_UNRECORDED:
@@ -632,19 +615,13 @@ class TransactionEngine:
 
     async def read_members(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         """Read the live members' heartbeats, and apply any drain order addressed to this member."""
-        self.known_members, self._members_read_at = (
-            await self.members.alive(promptly=promptly),
-            self.loop.time(),
-        )
+        self.known_members = await self.members.alive(promptly=promptly)
+        self._members_read_at = self.loop.time()
         self.names.observe(self.known_members)
         if self.drain_state.update(self.known_members):
             order = self.drain_state.current_order
             message = "%s, as ordered by %s: %s"
-            arguments = (
-                "drained" if order.drains else "resumed",
-                order.by,
-                order.reason,
-            )
+            arguments = ("drained" if order.drains else "resumed", order.by, order.reason)
             fields = {"drains": order.drains, "by": order.by, "reason": order.reason}
             log_event(logger, logging.WARNING, "ordered", message, *arguments, **fields)
         return self.known_members

@@ -51,11 +51,20 @@ from .recovery_rules import (
 )
 from .restore_detection import detect_restores
 
-# `logging` output for recovery, deduplicated across sweeps.
-#
-# `runtime/log_events.toml` lists the events and their fields.
-
 logger = logging.getLogger("syncpoint.recovery")
+
+MAX_CONCURRENT_RECOVERIES = 64
+"""Their decisions share log writes. Participants limit their own connections."""
+RECOVERY_WAIT_SECONDS = 3.0
+"""How long a periodic sweep waits for one transaction before leaving it to the background, so that
+a hung database does not delay unrelated transactions.
+"""
+HOUSEKEEPING_SECONDS = 5.0
+MARKER_CHECK_SECONDS = 30.0
+MAX_PURGE_PAGES = 20
+"""The pages purged per housekeeping run: up to 4,000 transactions per second and process."""
+
+ProgressCallback = Callable[[int, int], None]
 
 
 class FailedAttempts(msgspec.Struct):
@@ -66,7 +75,10 @@ class FailedAttempts(msgspec.Struct):
 
 
 class RecoveryLogger:
-    """Logs recovery events, and suppresses those that it has already logged."""
+    """Logs recovery events, and suppresses those that it has already logged.
+
+    `runtime/log_events.toml` lists the events and their fields.
+    """
 
     def __init__(self) -> None:
         self.failed_attempts: dict[TransactionId, FailedAttempts] = {}
@@ -150,22 +162,6 @@ def _describe_recovery_reason(case: RecoveryCase, alive: Mapping[MemberId, Heart
     if case.record is not None:
         return "its decision is recorded, and not all of its branches have ended"
     return "its owner is alive, but no longer works on it, or its time is up"
-
-
-# Recovery: find the transactions left by crashes and lost responses, and finish them.
-
-MAX_CONCURRENT_RECOVERIES = 64
-"""Their decisions share log writes. Participants limit their own connections."""
-RECOVERY_WAIT_SECONDS = 3.0
-"""How long a periodic sweep waits for one transaction before leaving it to the background, so that
-a hung database does not delay unrelated transactions.
-"""
-HOUSEKEEPING_SECONDS = 5.0
-MARKER_CHECK_SECONDS = 30.0
-MAX_PURGE_PAGES = 20
-"""The pages purged per housekeeping run: up to 4,000 transactions per second and process."""
-
-ProgressCallback = Callable[[int, int], None]
 
 
 @runtime_checkable

@@ -1,8 +1,11 @@
-"""Detect a resource that was restored from a backup, and report the commits that it lost.
+"""Detect a resource that was restored or promoted, and report the commits that it lost.
 
 The log stores each resource's history, and recovery's housekeeping compares it with the resource.
 Commits made after the backup are missing there but present in the other participants. Each one that
 the log still has a record of becomes an incident for the operator.
+
+PostgreSQL starts a new timeline when a standby is promoted or a backup is restored to a point in
+time, so the log also stores the timeline of each participant.
 """
 
 from __future__ import annotations
@@ -26,14 +29,13 @@ from ..runtime.scheduling import now_ms
 from ..time_format import format_clock
 from .engine import TransactionEngine
 
-# Report a participant that is on a new timeline, and the commits that it has lost.
-#
-# PostgreSQL starts a new timeline when a standby is promoted or a backup is restored to a point in
-# time.
-
 logger = logging.getLogger("syncpoint.recovery")
 
 MAX_INCIDENTS = 1_000
+EVIDENCE = (
+    "it was committed here, and is missing: the server was replaced by an older copy of itself, "
+    "such as a backup or a snapshot of its disk"
+)
 
 
 async def check_timeline(
@@ -100,14 +102,6 @@ def _describe_loss(lost: list[Branch]) -> str:
         f"At least {len(lost)} transactions between {since} and {format_clock(now_ms())} are "
         "missing there: compare the databases"
     )
-
-
-# Detect a resource that was restored from a backup, and report the commits that it lost.
-
-EVIDENCE = (
-    "it was committed here, and is missing: the server was replaced by an older copy of itself, "
-    "such as a backup or a snapshot of its disk"
-)
 
 
 async def detect_restores(engine: TransactionEngine, names: Iterable[str]) -> list[Incident]:

@@ -3,6 +3,9 @@
 They are plain numbers that last as long as the `Coordinator`, across reopenings. Consumers such as
 `coordinator.metrics` poll them. They are updated on the coordinator's event loop, a few times per
 transaction, and may be read from any thread.
+
+Saga counters describe the work of this process. A census describes the unfinished sagas in the
+log, so every process that takes one gets the same numbers.
 """
 
 from __future__ import annotations
@@ -23,8 +26,6 @@ from ..members.base import MemberCounters, SagaCounters
 from ..model import BranchOutcomeKind, Outcome, Phase
 from ..runtime.scheduling import add_listener
 from ..sanitize import escape_text
-
-# A histogram of durations with fixed buckets.
 
 BUCKET_BOUNDS = (
     0.0005,
@@ -78,10 +79,7 @@ def join_counts(short: Sequence[int], long: Sequence[int]) -> list[int]:
     return [*short[:-1], max(short[-1] - sum(long), 0), *long]
 
 
-# The statistics of sagas and long running actions (LRAs), as plain numbers.
-#
-# Counters describe the work of this process. A census describes the unfinished sagas in the log, so
-# every process that takes one gets the same numbers.
+# Sagas and long running actions (LRAs).
 
 DURATION_BOUNDS = (0.01, 0.05, 0.25, 1.0, 5.0, 15.0, 60.0, 300.0, 1800.0, 7200.0, 86400.0, 604800.0)
 """The histogram buckets of sagas and steps, in seconds: from 10 ms to a week."""
@@ -207,7 +205,7 @@ class SagaStats:
         return SagaCounters(finished, failures, [*durations.counts], durations.seconds, undeclared)
 
 
-# The counters and timings of a coordinator, updated by engine, drivers, log and recovery.
+# Transactions.
 
 STALL_SECONDS = 10.0
 

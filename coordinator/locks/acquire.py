@@ -1,5 +1,18 @@
 """Acquisition, renewal and release of locks in the log, for processes and for saga runs.
 
+A lock is a key in the log that is changed by compare-and-set. Its value has the holder's *ticket*
+and a timeout. The ticket is an id that is later than the previous holder's, regardless of the
+clocks. The timeout is counted from the ticket's timestamp; zero means that the lock is free.
+
+Because a lock is only a key that no commit claims, every log supports locks, and releases without
+them can share the log. A purged ticket is below the horizon and the next one is not, so tokens
+keep rising. A renewed lock keeps its ticket until that is close to being purged.
+
+A decision compares its tickets atomically, which fences writes. A new holder could still read
+without a branch that is decided but not completed, so databases compare tokens too. If one such
+database is the only participant, it commits in one phase after a log read has confirmed the
+ticket; a later holder waits for its fence row.
+
 A lock is taken over when its ttl has expired or its holder has certainly ended, never for silence
 alone. Resources and commits reject the work of a previous holder by its fencing token.
 
@@ -29,25 +42,21 @@ from ..runtime.log_setup import log_event, retry_level
 from ..runtime.retry import Backoff, jitter
 from ..runtime.scheduling import now_ms
 
-# Rules for lock names, fencing tokens and expiry. No I/O.
-#
-# A lock is a key in the log that is changed by compare-and-set. Its value has the holder's *ticket*
-# and a timeout. The ticket is an id that is later than the previous holder's, regardless of the
-# clocks. The timeout is counted from the ticket's timestamp; zero means that the lock is free.
-#
-# Because a lock is only a key that no commit claims, every log supports locks, and releases without
-# them can share the log. A purged ticket is below the horizon and the next one is not, so tokens
-# keep rising. A renewed lock keeps its ticket until that is close to being purged.
-#
-# A decision compares its tickets atomically, which fences writes. A new holder could still read
-# without a branch that is decided but not completed, so databases compare tokens too. If one such
-# database is the only participant, it commits in one phase after a log read has confirmed the
-# ticket; a later holder waits for its fence row.
+logger = logging.getLogger("syncpoint.locks")
 
+MAX_BACKOFF_SECONDS = 1.0
+MAX_OBSERVED = 10_000
+INITIAL_POLL_SECONDS = 0.01
+MAX_POLL_SECONDS = 0.25
 MAX_NAME_BYTES = 512
 _CONTROL = re.compile("[\0-\x1f\x7f]")
 _RANDOM = slice(19, None)
 """The random part of an id's text, after its timestamp and version."""
+_background: set[asyncio.Task[object]] = set()
+_observed: WeakKeyDictionary[TransactionEngine, dict[str, tuple[KeyAttempt, float]]] = (
+    WeakKeyDictionary()
+)
+"""By lock name, the holder that an engine has seen last, and when its ttl ends at the latest."""
 
 
 def check_names(names: Sequence[object]) -> tuple[str, ...]:
@@ -124,21 +133,6 @@ def run_to_holder(run: RunId) -> MemberId:
     return MemberId(run)
 
 
-# Acquisition, renewal and release of locks in the log, for processes and for saga runs.
-
-logger = logging.getLogger("syncpoint.locks")
-
-MAX_BACKOFF_SECONDS = 1.0
-MAX_OBSERVED = 10_000
-INITIAL_POLL_SECONDS = 0.01
-MAX_POLL_SECONDS = 0.25
-_background: set[asyncio.Task[object]] = set()
-_observed: WeakKeyDictionary[TransactionEngine, dict[str, tuple[KeyAttempt, float]]] = (
-    WeakKeyDictionary()
-)
-"""By lock name, the holder that an engine has seen last, and when its ttl ends at the latest."""
-
-
 class LockAcquisition:
     """The acquisition of lock `name` for `ttl_ms`, by a member or a saga run."""
 
@@ -172,6 +166,7 @@ class LockAcquisition:
         engine, backoff = self._engine, Backoff(INITIAL_POLL_SECONDS, MAX_POLL_SECONDS)
         is_run = holder_to_run(self._holder) is not None
         if not is_run:
+            # Registered before the claim, so that silence alone never frees this holder's lock.
             await engine.members.register_holder(engine.settings.key_retention)
         state = await engine.log.read_key(self._claim)
         while True:
@@ -242,13 +237,13 @@ class LockAcquisition:
             clock_ms = heartbeat.clock_ms
             if not heartbeat.count:  # estimated from other clocks, and this machine's may be ahead
                 clock_ms = min(clock_ms, self._engine.clock.now_ms())
-            self._expires_at = self._remember_expiry(
+            self._expires_at = self._record_expiry(
                 current, now + seconds_remaining(current, clock_ms)
             )
         return now >= self._expires_at
 
-    def _remember_expiry(self, held: KeyAttempt, expires: float) -> float:
-        """Remember when a lock expires, and return the earliest estimate of all callers.
+    def _record_expiry(self, held: KeyAttempt, expires: float) -> float:
+        """Record when a lock expires, and return the earliest estimate of all callers.
 
         A ticket that is ahead of its holder's clock always shows the whole ttl as remaining. A
         caller that waits for less than the ttl would never see it end.

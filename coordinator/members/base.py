@@ -22,7 +22,7 @@ import msgspec
 from ..errors import ProtocolError
 from ..model import BranchSession, MemberId, TransactionId
 
-# The saga counters in a heartbeat. The field names are stored and must not change.
+MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
 
 class SagaCounters(msgspec.Struct, omit_defaults=True):
@@ -38,11 +38,6 @@ class SagaCounters(msgspec.Struct, omit_defaults=True):
     durations: list[int] = []
     seconds: float = 0.0
     undeclared: dict[str, int] = {}
-
-
-# The membership interface: which processes are alive, and which transactions they drive.
-
-MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
 
 class InFlightTransaction(msgspec.Struct, frozen=True):

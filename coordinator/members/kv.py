@@ -3,7 +3,8 @@
 Nothing depends on another machine's clock or on a lease. Every process watches the keys with its
 own monotonic clock. A member whose key has not changed for its `failure_detection_timeout` is
 presumed dead, and its key is removed. A process that was only paused writes the key again when it
-resumes, and finds in the log what others have decided meanwhile. It keeps its locks: see `holders`.
+resumes, and finds in the log what others have decided meanwhile. It keeps its locks: see
+`HolderRegistry`.
 
 Silence is counted only while this process can write, and restarts from zero after a failed write. A
 store that is full or electing a leader silences all members, which says nothing about their health.
@@ -37,11 +38,29 @@ from ..stores.operations import (
 )
 from .base import Heartbeat, advance_clock, check_can_join
 
-# Identify an operating system process, so that another one on its machine can prove its death.
+KEEPALIVE_SECONDS = 0.3
+"""Maximum time between writes. With a heartbeat every 0.5 s, that makes four writes a second."""
+MIN_FAILURE_TIMEOUT = 1.0
+"""The default and minimum `failure_detection_timeout`, and the fixed one of release 0.2.0. A member
+whose event loop is blocked can be presumed dead up to `KEEPALIVE_SECONDS` earlier.
+"""
+REQUEST_SECONDS = 1.0
+JOIN_SECONDS = 5.0
+"""After a deployment many processes start concurrently, and the store is slow."""
+MAX_REMOVED = 100
+MAX_PURGED_HOLDERS = 20
+MAX_REMEMBERED = 1000
+REGISTRATION_REFRESH_SECONDS = 600.0
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(Heartbeat)
 
 
 class ProcessIdentity(msgspec.Struct, frozen=True):
-    """A pid, and the kernel boot and pid namespace in which it is valid (empty if unknown)."""
+    """A pid, and the kernel boot and pid namespace in which it is valid (empty if unknown).
+
+    With it, another process on the same machine can prove that this one has exited.
+    """
 
     pid: int
     namespace: str
@@ -84,16 +103,6 @@ def _is_zombie(pid: int) -> bool:
     return b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status
 
 
-# Registrations of the members of a shared log that take locks.
-#
-# A member's heartbeat key is deleted after a short silence, which does not prove its death. Its
-# registration stays until it leaves, or until a process on its machine sees that it has exited.
-# Other processes honor the ttl of its locks for as long as the registration exists. Release 0.2.0
-# writes none, so its locks end with its heartbeats, as that release documents.
-
-MAX_PURGED = 20
-
-
 class HolderRegistration(msgspec.Struct, frozen=True):
     """The stored description of a process that may hold locks until `expires_ms`."""
 
@@ -103,7 +112,13 @@ class HolderRegistration(msgspec.Struct, frozen=True):
 
 
 class HolderRegistry:
-    """The keys `holder/MEMBER` below the prefix of a log."""
+    """The members that take locks, as the keys `holder/MEMBER` below the prefix of a log.
+
+    A member's heartbeat key is deleted after a short silence, which does not prove its death. Its
+    registration stays until it leaves, or until a process on its machine sees that it has exited.
+    Other processes honor the ttl of its locks for as long as the registration exists. Release 0.2.0
+    writes none, so its locks end with its heartbeats, as that release documents.
+    """
 
     def __init__(self, prefix: str) -> None:
         self._start = f"{prefix}/holder/".encode()
@@ -119,7 +134,7 @@ class HolderRegistry:
         stored = await store.get(Get(self._start, self._start[:-1] + b"0"))
         obsolete = [pair for pair in stored.pairs if _is_obsolete(pair, now_ms)]
         put = Put(self.key(member), msgspec.json.encode(registration))
-        purges = (_delete(pair) for pair in obsolete[:MAX_PURGED] if pair.key != put.key)
+        purges = (_delete(pair) for pair in obsolete[:MAX_PURGED_HOLDERS] if pair.key != put.key)
         await store.perform(KVTransaction(then=(put, *purges)))
 
     async def read(self, store: KeyValueStore, member: MemberId) -> HolderRegistration | None:
@@ -136,25 +151,6 @@ def _is_obsolete(pair: KeyValue, now_ms: int) -> bool:
 def _delete(pair: KeyValue) -> KVTransaction:
     unchanged = Compare(pair.key, CompareTarget.MODIFIED, CompareOperator.EQUAL, pair.modified)
     return KVTransaction((unchanged,), (Delete(pair.key),))
-
-
-# Membership in a key-value store: each process rewrites its own key four times a second.
-
-KEEPALIVE_SECONDS = 0.3
-"""Maximum time between writes. With a heartbeat every 0.5 s, that makes four writes a second."""
-MIN_FAILURE_TIMEOUT = 1.0
-"""The default and minimum `failure_detection_timeout`, and the fixed one of release 0.2.0. A member
-whose event loop is blocked can be presumed dead up to `KEEPALIVE_SECONDS` earlier.
-"""
-REQUEST_SECONDS = 1.0
-JOIN_SECONDS = 5.0
-"""After a deployment many processes start concurrently, and the store is slow."""
-MAX_REMOVED = 100
-MAX_REMEMBERED = 1000
-REGISTRATION_REFRESH_SECONDS = 600.0
-
-_encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Heartbeat)
 
 
 class _ObservedMember(msgspec.Struct):

@@ -1,3 +1,3 @@
-"""Shared utilities for threads, forks, timers, retries and logging."""
+"""Shared utilities for threads, timers, retries and logging."""
 
 from __future__ import annotations

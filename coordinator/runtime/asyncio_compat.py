@@ -1,4 +1,4 @@
-"""All uses of asyncio's private names.
+"""All uses of asyncio's private names, and helpers that check those of any library before use.
 
 Transactions need only `running_loop`, which falls back to the public API. The rest serves the event
 loop of saga functions, which calls `verify` first. Importing this module never fails because a name
@@ -15,8 +15,6 @@ from types import CodeType, FrameType
 from typing import Any
 
 from ..errors import ConfigurationError
-
-# Helpers for the modules that check a library's private names before they are used.
 
 
 def class_uses(cls: type, name: str) -> bool:
@@ -39,9 +37,6 @@ def require_names(library: str, version: str, present: Mapping[str, bool], fix: 
             f"{library} {version} is not supported by this release of Syncpoint: it has removed or "
             f"changed {', '.join(missing)}. Fix: upgrade Syncpoint, or {fix}"
         )
-
-
-# All uses of asyncio's private names.
 
 
 def _running_loop_by_public_api() -> asyncio.AbstractEventLoop | None:

@@ -1,4 +1,7 @@
-"""Bridge from threads to an event loop, on which the synchronous API is built."""
+"""Calls between threads and an event loop, in both directions, and a watchdog for a blocked loop.
+
+The synchronous API is built on the calls from threads to the loop.
+"""
 
 from __future__ import annotations
 
@@ -148,7 +151,7 @@ class LoopThread:
         self.loop.close()
 
 
-# Run a driver's blocking calls off the event loop.
+# Blocking calls from an event loop.
 
 _Job = tuple[Callable[[], None], Callable[[], None]]
 """The work, and the notification that follows when the thread is available again."""
@@ -239,10 +242,7 @@ class _Worker:
         notify()
 
 
-# Watchdog that finds the code that blocks an event loop.
-#
-# A thread checks a few times per second whether the loop's deadline timer is overdue. Only then
-# does it inspect the stack of the loop's thread.
+# Finding the code that blocks an event loop.
 
 POLL_INTERVAL = 0.25
 """Seconds between two checks."""
@@ -252,7 +252,11 @@ _last_blocked: dict[asyncio.AbstractEventLoop, tuple[float, str]] = {}
 
 
 class LoopWatchdog:
-    """A thread that monitors the running event loop from construction until `stop`."""
+    """A thread that monitors the running event loop from construction until `stop`.
+
+    It checks a few times per second whether the loop's deadline timer is overdue. Only then does it
+    inspect the stack of the loop's thread.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()

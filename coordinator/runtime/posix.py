@@ -1,6 +1,7 @@
-"""Detection of systems without POSIX calls, such as Windows.
+"""Operating system services: POSIX detection, the cache directory, files and TCP keepalive.
 
-Every module must be importable there. A feature that needs those calls starts with `require_posix`.
+Every module must be importable on systems without POSIX calls, such as Windows. A feature that
+needs those calls starts with `require_posix`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,9 @@ from pathlib import Path
 
 from ..errors import ConfigurationError
 from ..sanitize import escape_text
+
+with suppress(ImportError):  # POSIX only
+    import fcntl
 
 _MODULES = ("fcntl", "pwd")
 _ATTRIBUTES = (
@@ -54,10 +58,7 @@ def register_at_fork(**handlers: Callable[[], object]) -> None:
         os.register_at_fork(**handlers)
 
 
-# File helpers: the user's cache directory, file locks and durable writes.
-
-with suppress(ImportError):  # POSIX only
-    import fcntl
+# Files.
 
 
 def cache_directory() -> Path:
@@ -99,7 +100,7 @@ def replace_file(path: Path, content: bytes) -> None:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        temporary.replace(path)
+        temporary.replace(path)  # after the fsync, so that a crash leaves no partial content
     except OSError as error:
         with suppress(OSError):
             temporary.unlink(missing_ok=True)
@@ -125,7 +126,7 @@ def print_progress(text: str) -> None:
     sys.stderr.flush()
 
 
-# Idle timeout and TCP keepalive for network connections.
+# Network connections.
 
 MAX_IDLE_SECONDS = 180.0
 """Idle time after which a connection is replaced. Load balancers and firewalls drop idle

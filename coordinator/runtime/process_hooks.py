@@ -130,13 +130,11 @@ def _current_registry() -> _Registry:
     return _registries.get(pid) or _registries.setdefault(pid, _Registry())
 
 
-# Reversible replacement of a library function that coexists with patches by other code.
-
 Function: TypeAlias = Callable[..., Any]
 
 
 class Patch:
-    """A wrapper around one function or method, named by its module and dotted path.
+    """A removable wrapper around one function or method, named by its module and dotted path.
 
     Other code can keep a reference to a wrapper, or restore it after `remove`. A wrapper must
     therefore only delegate while its feature is off.

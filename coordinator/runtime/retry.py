@@ -1,4 +1,4 @@
-"""Retry with exponential backoff and jitter."""
+"""Retries: exponential backoff with jitter, and detection of temporary resource exhaustion."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from typing import TypeVar
 from ..errors import ProtocolError, TransactionError
 from ..sanitize import get_error_message
 
-# Exponential backoff for retries and polling. Each caller supplies its own bounds, in seconds.
+_T = TypeVar("_T")
 
 MAX_DOUBLINGS = 100
 """Bounds the exponent, since an action that fails for days does so thousands of times."""
 
 
 class Backoff:
-    """A delay that starts at `initial` and doubles after each use, up to `maximum`."""
+    """A delay in seconds that starts at `initial` and doubles after each use, up to `maximum`."""
 
     __slots__ = ("_initial", "_maximum", "delay")
 
@@ -52,11 +52,6 @@ def exponential_delay(initial: float, doublings: int, maximum: float) -> float:
 def jitter(delay: float) -> float:
     """Return a random time from half of `delay` to all of it, so that retries spread out."""
     return random.uniform(delay / 2, delay)
-
-
-# Retry with exponential backoff and jitter.
-
-_T = TypeVar("_T")
 
 
 class RetryMode(Enum):
@@ -110,10 +105,7 @@ async def retry_with_backoff(
         await backoff.sleep()
 
 
-# Detect failures caused by temporary resource exhaustion in this process or on a server.
-#
-# Threads, file descriptors, memory and connections become available again when others release them.
-# Such a failure is not the operation's fault, so the operation is retried later.
+# Resource exhaustion, in this process or on a server.
 
 _ERRNOS = {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
 _MESSAGES = (
@@ -135,7 +127,11 @@ class ResourceExhausted(Exception):
 
 
 def is_resource_exhaustion(error: BaseException) -> bool:
-    """Return whether the error, or one of its causes, indicates temporary resource exhaustion."""
+    """Return whether the error, or one of its causes, indicates temporary resource exhaustion.
+
+    Threads, file descriptors, memory and connections become available again when others release
+    them. Such a failure is not the operation's fault, so the operation is retried later.
+    """
     return any(map(_indicates_exhaustion, _iter_causes(error)))
 
 

@@ -1,8 +1,4 @@
-"""One shared timer for all deadlines on an event loop.
-
-Almost every timeout is cancelled before it fires, and asyncio creates and compares its timers in
-Python. Here, setting or clearing a deadline is one dictionary operation.
-"""
+"""The clock, and primitives for tasks on an event loop: deadlines, a mutex and cancellation."""
 
 from __future__ import annotations
 
@@ -16,8 +12,11 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 _T = TypeVar("_T")
+Listener = Callable[[asyncio.Future[Any]], None]
 
 OVERDUE_TOLERANCE = 0.05
+RECANCEL_SECONDS = 1.0
+"""The time that a cancelled task has for its cleanup before it is cancelled again."""
 
 
 def now_ms() -> int:
@@ -27,6 +26,9 @@ def now_ms() -> int:
 
 class DeadlineTimer:
     """Timer that calls callbacks at their deadlines, in an empty context.
+
+    Almost every timeout is cancelled before it fires, and asyncio creates and compares its timers
+    in Python. Here, setting or clearing a deadline is one dictionary operation.
 
     Use `get_deadline_timer` to get the instance of a loop.
     """
@@ -98,18 +100,15 @@ async def wait_with_timeout(
         timer.clear(future)
 
 
-# An asyncio lock with almost no cost when uncontended.
-#
-# `asyncio.Lock` needs three coroutines and six calls for each use, which is a large part of the
-# cost of opening a branch.
-#
-# The two also differ while the lock passes to a waiter: `asyncio.Lock.locked()` is False until the
-# waiter runs, whereas `Mutex.is_locked` stays True. The PostgreSQL fast path relies on that, so
-# that it never prepares or commits a branch ahead of a task that is queued for it.
-
-
 class Mutex:
     """FIFO mutual exclusion between the tasks of one event loop.
+
+    `asyncio.Lock` needs three coroutines and six calls for each use, which is a large part of the
+    cost of opening a branch. This one costs almost nothing when uncontended.
+
+    The two also differ while the lock passes to a waiter: `asyncio.Lock.locked()` is False until
+    the waiter runs, whereas `Mutex.is_locked` stays True. The PostgreSQL fast path relies on that,
+    so that it never prepares or commits a branch ahead of a task that is queued for it.
 
     Use `async with mutex:`, or on a hot path:
 
@@ -169,13 +168,11 @@ class Mutex:
         self.release()
 
 
-# Done callbacks that run without waiting for the next event loop iteration.
-
-Listener = Callable[[asyncio.Future[Any]], None]
-
-
 class NotifyingFuture(asyncio.Future[Any]):
-    """A future whose producer calls its listeners directly, even if it was cancelled meanwhile."""
+    """A future whose producer calls its listeners directly, even if it was cancelled meanwhile.
+
+    Unlike done callbacks, they do not wait for the next iteration of the event loop.
+    """
 
     listeners: tuple[tuple[Listener, Context], ...] = ()
 
@@ -196,12 +193,6 @@ def add_listener(future: asyncio.Future[Any], listener: Listener) -> None:
         future.listeners += ((listener, copy_context()),)
     else:
         future.add_done_callback(listener)
-
-
-# Stop background tasks.
-
-RECANCEL_SECONDS = 1.0
-"""The time that a cancelled task has for its cleanup before it is cancelled again."""
 
 
 async def stop_tasks(tasks: Iterable[asyncio.Future[Any]], *, grace: float = 0.0) -> None:

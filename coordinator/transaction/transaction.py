@@ -239,7 +239,7 @@ class GlobalTransaction:
         if core.phase in (Phase.ACTIVE, Phase.PREPARING):
             self._driver.post(Published())
         else:  # too late for a record
-            self._engine.remember_unrecorded(core)
+            self._engine.track_unrecorded(core)
 
     @property
     def is_over(self) -> bool:

@@ -15,12 +15,11 @@ from collections.abc import Awaitable, Callable, Container, Coroutine, Sequence
 from contextvars import Context
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
-from typing import Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from msgspec.structs import replace
 
 from syncpoint.coordinator import tracing
-from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import (
     LogFull,
     LogUnavailable,
@@ -28,8 +27,8 @@ from syncpoint.coordinator.errors import (
     ProtocolError,
     TransactionError,
 )
-from syncpoint.coordinator.log.journal import Journal, SagaRun
-from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
+from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.model import SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import (
     MaskedTraceback,
@@ -92,12 +91,14 @@ from ..replay.context_variables import SagaContext
 from ..replay.runner import to_step_failure
 from ..serialization.values import RecordedByNewerCode
 from .children import ChildSupervisor
-from .clock import CancellableTimer, WorkerClock
+from .clock import CancellableTimer
 from .evictable_function import EvictableFunction
-from .executor import StepExecutor, StepUnavailable
+from .executor import StepUnavailable
 from .stats import SagaRecorder
 from .step_context import MarkerWriter
-from .thread_pool import SagaThreadPool
+
+if TYPE_CHECKING:
+    from .engine import SagaEngine
 
 _T = TypeVar("_T")
 
@@ -107,38 +108,12 @@ ACTIVATION_RETRY = StepId("held")
 PARKED_REASON = "it is parked, and its journal says why"
 
 
-class DriverHost(Protocol):
-    """The part of `SagaEngine` that a driver uses."""
-
-    engine: TransactionEngine
-    journal: Journal
-    executor: StepExecutor
-    threads: SagaThreadPool
-    clock: WorkerClock
-    drivers: dict[RunId, SagaDriver]
-
-    async def wait_for_outcome(self, run: RunId, seconds: float) -> SagaFinished | None:
-        """Wait for the end of a saga in this process; return None after the timeout."""
-
-    def on_saga_finished(self, run: RunId, done: SagaFinished) -> None:
-        """Report that the saga's outcome is durable."""
-
-    def on_driver_stopped(self, driver: SagaDriver, reason: str) -> None:
-        """Report that the driver has stopped. `reason` is set if the saga cannot continue here."""
-
-    def hand_over(self, run: RunId, reason: str) -> None:
-        """Let another worker take the saga over soon, because it needs newer code."""
-
-    def schedule_retake(self, run: RunId) -> None:
-        """Request a new driver for the saga, after this one hit a temporary shortage."""
-
-
 class SagaDriver:
     """Drives one saga in this process. All methods are called on the coordinator's event loop."""
 
     def __init__(
         self,
-        host: DriverHost,
+        host: SagaEngine,
         start: SagaStart,
         saga: SagaFunction[..., Any, Any],
         context: SagaContext,
