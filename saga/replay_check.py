@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterable, Sequence
+from contextlib import aclosing
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Literal
 
 import msgspec
@@ -35,7 +37,7 @@ from .core.service import ServiceIdentity
 from .core.state import SagaJournalState
 from .core.timers import TimerTracker, to_timeout_ms
 from .journal import codec, envelopes
-from .journal.export import StoredJournal
+from .journal.export import StoredJournal, read_export, read_log
 from .replay.context_variables import SagaContext
 from .replay.loop import verify_asyncio
 from .sagas import Sagas
@@ -83,6 +85,13 @@ class ReplayReport(msgspec.Struct):
     checked: int = 0
     problems: list[ReplayProblem] = []
     skipped: dict[str, int] = {}
+
+
+async def check_unfinished(coordinator: Coordinator, export_file: Path | None) -> ReplayReport:
+    """Replay the sagas of an export, or else those of the coordinator's log."""
+    journals = read_log(coordinator.log_url) if export_file is None else read_export(export_file)
+    async with aclosing(journals):
+        return await check_journals(coordinator, journals)
 
 
 async def check_journals(

@@ -86,6 +86,16 @@ def open_log(url: URLSource) -> tuple[Log, Membership]:
     raise ConfigurationError(f"there is no log of the kind {scheme}: {URL_HINT}")
 
 
+def require_log_file(url: str) -> None:
+    """Raise `ConfigurationError` if the log is a missing file, which opening it would create."""
+    file = get_log_file(url)
+    if file is not None and not file.exists():
+        raise ConfigurationError(
+            f"there is no decision log at {file}, which the setting `log` names: correct that, or "
+            "restore its backup; a new log is created by the first service that opens it"
+        )
+
+
 def get_log_file(url: str) -> Path | None:
     """Return the path of an SQLite log, or None for other logs. Raises like `open_log`."""
     from .sqlite import SQLiteLog

@@ -13,7 +13,7 @@ from typing import Any
 
 from syncpoint.saga.definition.signature import UserFunction
 from syncpoint.saga.definition.step import StepFunction
-from syncpoint.saga.replay_check import ReplayReport
+from syncpoint.saga.replay_check import ReplayReport, check_unfinished
 from syncpoint.saga.worker.step_context import NULL_RESULT, current_coordinator, current_step
 
 from ..coordinator import Coordinator
@@ -174,9 +174,7 @@ async def check_replay(
         ConfigurationError: No saga is defined, or the file or the log is missing or invalid.
         LogUnavailable: The log cannot be read.
     """
-    from syncpoint._operations.cli.commands.sagas import replay_journals
-
-    return await replay_journals(coordinator, None if journals is None else Path(journals))
+    return await check_unfinished(coordinator, None if journals is None else Path(journals))
 
 
 async def assert_replays(

@@ -24,6 +24,7 @@ import msgspec
 
 from syncpoint.coordinator.errors import PayloadCodecError
 from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES
+from syncpoint.coordinator.model import SagaStart
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.values.stored import EXACT
 
@@ -37,6 +38,9 @@ from ..core.model import (
     WriterToken,
 )
 from ..core.service import ServiceIdentity
+
+LRA_MARKER = "LRA"
+"""Stored in the start record of an LRA in place of a saga's argument digest."""
 
 FORMAT_VERSION = 1
 EXTENDED_START_VERSION = 2
@@ -154,6 +158,16 @@ def encode_start(body: SagaStartRecord, *, run: str) -> bytes:
 def decode_start(data: bytes, *, run: str) -> SagaStartRecord:
     """Decode the body of a run's start record. Raises `ValueError` if it is damaged or too new."""
     return unframe(data, _start_decoder, f"the start of saga run {run}", EXTENDED_START_VERSION)
+
+
+def is_lra(start: SagaStart) -> bool:
+    """Return whether a start record belongs to an LRA rather than a saga."""
+    if start.saga != start.run or not start.definition.startswith(LRA_MARKER):
+        return False
+    try:
+        return decode_start(start.body, run=start.run).digest == LRA_MARKER
+    except ValueError:
+        return False
 
 
 def frame(value: msgspec.Struct, location: str, version: int = FORMAT_VERSION) -> bytes:

@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.log import open_log, require_log_file
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal
-from syncpoint.coordinator.model import RunId, SagaStart
+from syncpoint.coordinator.members.base import Membership
+from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
+from .codec import is_lra
 from .store import ENTRIES_PER_READ
 
 FORMAT_VERSION = 1
@@ -44,14 +48,39 @@ class _ExportTrailer(msgspec.Struct, tag="end"):
     sagas: int
 
 
-async def read_unfinished(
-    journal: Journal, include: Callable[[SagaStart], bool]
-) -> AsyncIterator[StoredJournal]:
-    """Yield the included unfinished journals, oldest first. Raises `LogUnavailable`."""
+@asynccontextmanager
+async def open_journal(log_url: str) -> AsyncIterator[tuple[Journal, Membership]]:
+    """Open a log without a coordinator, and so without its participants.
+
+    Raises:
+        ConfigurationError: The log does not support journals.
+        LogUnavailable: The log cannot be reached.
+    """
+    log, members = open_log(log_url)
+    await log.open()
+    try:
+        if not isinstance(log, Journal):
+            scheme = log_url.partition(":")[0]
+            raise ConfigurationError(f"a log of the kind {scheme}: does not support sagas yet")
+        yield log, members
+    finally:
+        await log.close()
+
+
+async def read_log(log_url: str) -> AsyncGenerator[StoredJournal, None]:
+    """Yield the unfinished sagas of an existing log, as stored, without LRAs."""
+    require_log_file(log_url)
+    async with open_journal(log_url) as (log, _):
+        async for journal in _read_unfinished(log):
+            yield journal
+
+
+async def _read_unfinished(journal: Journal) -> AsyncIterator[StoredJournal]:
+    """Yield the unfinished sagas, oldest first. Raises `LogUnavailable`."""
     after: RunId | None = None
     while True:
         page = await journal.sagas(after, PAGE_SIZE)
-        for start in filter(include, (run.start for run in page.runs)):
+        for start in (run.start for run in page.runs if not is_lra(run.start)):
             entries: list[bytes] = []
             while True:
                 part = await journal.entries(start.run, len(entries), ENTRIES_PER_READ)

@@ -30,10 +30,11 @@ from syncpoint.coordinator.model import (
     id_time_ms,
     parse_transaction_id,
 )
+from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.listing import get_service_label
 
-from ..lra.journal import extract_lra_id, is_lra
+from ..lra.journal import extract_lra_id
 from .locks import list_held_locks
 from .sagas import SagaReader, build_saga_view
 from .snapshot import TransactionView, TransactionViewState, iter_finished_records, view_from_record

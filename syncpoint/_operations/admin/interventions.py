@@ -20,11 +20,12 @@ from syncpoint.saga.core.marks import describe_consequences
 from syncpoint.saga.core.model import LOCK_STEP, OperationKind, StepMarked
 from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal import store
+from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import without_payload_codec
 from syncpoint.saga.worker.locks import list_saga_locks
 
 from ..lra import interventions as lra_interventions
-from ..lra.journal import LRAJournalState, LRAStore, is_lra
+from ..lra.journal import LRAJournalState, LRAStore
 from ..lra.model import LongRunningAction
 
 _PROPOSALS = {

@@ -14,8 +14,8 @@ from syncpoint.coordinator.log.kv.log import KeyValueLog
 from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.log.postgresql import PostgreSQLLog
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
+from syncpoint.saga.journal.codec import is_lra
 
-from ..lra.journal import is_lra
 from .locks import list_held_locks
 from .sagas import SagaReader, iter_runs
 

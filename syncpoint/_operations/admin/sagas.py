@@ -43,6 +43,7 @@ from syncpoint.saga.core.timeline import (
 )
 from syncpoint.saga.core.timeline_details import add_details, add_failure_groups
 from syncpoint.saga.journal import codec, store
+from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec, without_payload_codec
 from syncpoint.saga.journal.listing import (
     SagaSelection,
@@ -63,7 +64,7 @@ from syncpoint.saga.journal.store import outline_timeline
 from syncpoint.saga.worker.locks import list_saga_locks
 
 from ..lra.interventions import read_lra_timeline
-from ..lra.journal import LRAStore, is_lra
+from ..lra.journal import LRAStore
 from ..lra.model import ParticipantResponded
 from ..lra.rules import MAX_BACKOFF
 from .interventions import SagaChoice, list_choices

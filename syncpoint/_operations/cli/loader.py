@@ -17,7 +17,7 @@ from syncpoint.coordinator.config import ServerConfig, load_serve
 from syncpoint.coordinator.config import load as read_file
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
-from syncpoint.coordinator.log import get_log_file
+from syncpoint.coordinator.log import get_log_file, require_log_file
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.passwords import is_secret_address
@@ -61,17 +61,8 @@ def load_with_existing_log(config: Path | None, application: str | None) -> Coor
         ConfigurationError: The log is a missing file. A new, empty log would wrongly suggest that
             nothing is in doubt.
     """
-    return require_log(load_coordinator(config, application))
-
-
-def require_log(coordinator: Coordinator) -> Coordinator:
-    """Return the coordinator, or raise `ConfigurationError` if its log is a missing file."""
-    file = get_log_file(coordinator.log_url)
-    if file is not None and not file.exists():
-        raise ConfigurationError(
-            f"there is no decision log at {file}, which the setting `log` names: correct that, or "
-            "restore its backup; a new log is created by the first service that opens it"
-        )
+    coordinator = load_coordinator(config, application)
+    require_log_file(coordinator.log_url)
     return coordinator
 
 

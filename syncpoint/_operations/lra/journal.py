@@ -34,6 +34,7 @@ from syncpoint.saga.core.model import (
     StepStarted,
 )
 from syncpoint.saga.journal import codec
+from syncpoint.saga.journal.codec import LRA_MARKER, is_lra
 from syncpoint.saga.journal.envelopes import without_payload_codec
 
 from .model import (
@@ -44,9 +45,6 @@ from .model import (
     LRAStarted,
     OutcomeRequested,
 )
-
-LRA_MARKER = "LRA"
-"""Stored in the start record in place of a saga's argument digest."""
 
 _CLOSE = StepId("close")
 _URL = re.compile(
@@ -76,16 +74,6 @@ def extract_lra_id(text: str) -> str:
     """Return the run id in an LRA's URL, or any other text unchanged."""
     match = _URL.search(text)
     return text if match is None else match[1].lower()
-
-
-def is_lra(start: SagaStart) -> bool:
-    """Return whether a start record belongs to an LRA rather than a saga."""
-    if start.saga != start.run or not start.definition.startswith(LRA_MARKER):
-        return False
-    try:
-        return codec.decode_start(start.body, run=start.run).digest == LRA_MARKER
-    except ValueError:
-        return False
 
 
 def encode(entry: LRAEntry, run: RunId, number: int) -> bytes:

@@ -31,13 +31,14 @@ from syncpoint.coordinator.runtime.log_setup import (
 )
 from syncpoint.coordinator.runtime.scheduling import now_ms, stop_tasks
 from syncpoint.participants.lra.protocol import ActionStatus, Links, ParticipantStatus
+from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.retention import build_tombstone, purge_sagas
 from syncpoint.saga.worker.engine import PURGE_INTERVAL, next_poll_delay
 
 from . import rules
 from .callbacks import CallbackClient
 from .driver import LRADriver, logger
-from .journal import Decide, LRAJournalState, LRAStore, is_lra
+from .journal import Decide, LRAJournalState, LRAStore
 from .model import (
     LongRunningAction,
     LRAEvent,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -16,13 +16,10 @@ from rich.tree import Tree
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import (
-    ConfigurationError,
     PayloadCodecError,
     TransactionError,
     one_line,
 )
-from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import shell_quote
 from syncpoint.coordinator.time_format import format_age, format_clock
@@ -34,10 +31,10 @@ from syncpoint.saga.core.protocol import DEADLINE
 from syncpoint.saga.core.timeline import FailureGroup, StepLine, Work
 from syncpoint.saga.journal import store
 from syncpoint.saga.journal.envelopes import with_payload_codec
-from syncpoint.saga.journal.export import StoredJournal, read_export, read_unfinished, write_export
+from syncpoint.saga.journal.export import open_journal, read_log, write_export
 from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, SagaSelection
 from syncpoint.saga.journal.relatives import Relative
-from syncpoint.saga.replay_check import ReplayReport, check_journals
+from syncpoint.saga.replay_check import check_unfinished
 
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention
 from ...admin.saga_values import format_arguments, format_inline
@@ -50,35 +47,25 @@ from ...admin.sagas import (
     iter_selected_sagas,
     name_operation,
 )
-from ...lra.journal import extract_lra_id, is_lra, select_journal
-from ..loader import require_log
+from ...lra.journal import extract_lra_id, select_journal
 from ..output import MAX_ROWS, notify, print_json, print_json_list, stdout_console
 
 # Access to saga journals for commands. Only the log is opened, not the participants.
 
 
 @asynccontextmanager
-async def open_journals(
-    coordinator: Coordinator, *, decode: bool = True
-) -> AsyncIterator[SagaReader]:
+async def open_journals(coordinator: Coordinator) -> AsyncIterator[SagaReader]:
     """Open the coordinator's log for reading and writing saga journals.
 
     Raises:
         ConfigurationError: The log does not support journals.
         LogUnavailable: The log cannot be reached.
     """
-    log, members = open_log(coordinator.log_url)
-    await log.open()
-    try:
-        if not isinstance(log, Journal):
-            scheme = coordinator.log_url.partition(":")[0]
-            raise ConfigurationError(f"a log of the kind {scheme}: does not support sagas yet")
-        journal = with_payload_codec(log, coordinator.payloads) if decode else log
+    async with open_journal(coordinator.log_url) as (log, members):
+        journal = with_payload_codec(log, coordinator.payloads)
         yield SagaReader(
             journal, await members.alive(), FailureThreshold.from_settings(coordinator.settings)
         )
-    finally:
-        await log.close()
 
 
 async def intervene(
@@ -446,24 +433,8 @@ def _describe_owner(view: SagaView) -> list[str]:
 EXIT_PROBLEMS = 4
 
 
-async def read_unfinished_journals(coordinator: Coordinator) -> AsyncGenerator[StoredJournal, None]:
-    """Yield the unfinished sagas of the coordinator's log, as stored, without LRAs."""
-    async with open_journals(require_log(coordinator), decode=False) as sagas:
-        async for journal in read_unfinished(sagas.journal, lambda start: not is_lra(start)):
-            yield journal
-
-
-async def replay_journals(coordinator: Coordinator, export_file: Path | None) -> ReplayReport:
-    """Replay the sagas of an export, or else those of the coordinator's log."""
-    journals = (
-        read_unfinished_journals(coordinator) if export_file is None else read_export(export_file)
-    )
-    async with aclosing(journals):
-        return await check_journals(coordinator, journals)
-
-
 async def _export(coordinator: Coordinator, path: Path) -> int:
-    async with aclosing(read_unfinished_journals(coordinator)) as journals:
+    async with aclosing(read_log(coordinator.log_url)) as journals:
         return await write_export(journals, path)
 
 
@@ -481,7 +452,7 @@ def run_replay(
     coordinator: Coordinator, export_file: Path | None, *, as_json: bool, allow_moved: bool = False
 ) -> int:
     """Run the check, print its report, and return the exit code."""
-    report = asyncio.run(replay_journals(coordinator, export_file))
+    report = asyncio.run(check_unfinished(coordinator, export_file))
     is_accepted = all(allow_moved and problem.kind == "moved" for problem in report.problems)
     code = 0 if is_accepted else EXIT_PROBLEMS
     if as_json:

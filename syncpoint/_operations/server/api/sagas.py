@@ -27,6 +27,7 @@ from syncpoint.saga.core.model import AttemptFailed, AttemptRetried, JournalEntr
 from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.core.timeline import Timeline
 from syncpoint.saga.journal import store
+from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.listing import SagaSelection, select_sagas
 
@@ -34,7 +35,7 @@ from ...admin import sagas as journals
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
 from ...admin.saga_values import InvalidResult, parse_step_result
 from ...admin.sagas import SagaReader, SagaView, UnreadableSaga, describe_saga, iter_selected_sagas
-from ...lra.journal import is_lra, select_journal
+from ...lra.journal import select_journal
 from ..access.tokens import Role
 from ..errors import HTTPProblem, version_conflict
 from .bulk import MAX_BULK_TARGETS, BulkTarget, format_filter

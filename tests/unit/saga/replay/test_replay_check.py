@@ -10,10 +10,9 @@ import sys
 import pytest
 
 from syncpoint import Coordinator, Sagas
-from syncpoint._operations.cli.commands.sagas import read_unfinished_journals
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.saga.journal.export import write_export
+from syncpoint.saga.journal.export import read_log, write_export
 from syncpoint.testing import assert_replays, assert_replays_blocking, check_replay
 from tests.support.saga.deploys import DAY, Deploys, script
 from tests.support.virtual_time import virtual_clock
@@ -52,9 +51,9 @@ async def test_check_gives_the_reason_for_which_a_worker_parks(deploys, new):
 
 async def test_check_runs_no_step_and_writes_nothing(deploys):
     coordinator = deploys.define(script("a", 5)).coordinator  # a worker would charge now
-    before = [journal async for journal in read_unfinished_journals(coordinator)]
+    before = [journal async for journal in read_log(coordinator.log_url)]
     assert (await check_replay(coordinator)).checked == 1
-    assert [journal async for journal in read_unfinished_journals(coordinator)] == before
+    assert [journal async for journal in read_log(coordinator.log_url)] == before
     assert deploys.calls == ["a"]
 
 
@@ -160,7 +159,7 @@ async def test_check_judges_an_export_at_the_time_of_the_export(tmp_path):
     body, path = script(approval()), tmp_path / "sagas.jsonl"
     deploys = Deploys()
     await deploys.run(body)
-    await write_export(read_unfinished_journals(deploys.define(body).coordinator), path)
+    await write_export(read_log(deploys.define(body).coordinator.log_url), path)
     header, rest = path.read_text().split("\n", 1)
     assert await kinds(deploys, body, path, timeout=DAY) == []
     later = json.loads(header)
