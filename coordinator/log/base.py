@@ -14,10 +14,8 @@ Every implementation guarantees the following, and `tests/integration/conformanc
 
 Transactions use `DecisionLog`. The recovery sweep uses `LogMaintenance` to purge records safely.
 
-`propose` returns an existing record first, then compares the horizon, then the claims. An
-unreadable record blocks only its own transaction. A file log that is full reports whether it wrote
-anything, and if not the branches are rolled back immediately. A shared log cannot know that,
-because a request may reach it twice.
+A file log that is full reports whether it wrote anything, and if not the branches are rolled back
+immediately. A shared log cannot know that, because a request may reach it twice.
 
 A participant's name cannot move to another database while unfinished commits need it. This check
 has a gap: in etcd it is a separate step from the change, and with any log a process that still uses
@@ -51,7 +49,16 @@ from ..model import (
     id_time_ms,
 )
 
-# Latency measurement of log requests.
+CLOSE_SECONDS = 5.0
+"""How long a closing coordinator waits for its last writes, and then for the log to close."""
+PAGE_SIZE = 1_000
+"""Number of records that are read or purged in one request."""
+
+KEY_SPACE = "key"
+"""The claim namespace of idempotency keys."""
+
+PERMANENT_TIMEOUT_MS = 2**40
+"""Timeout of an attempt that is never purged. Such an attempt is only ever replaced."""
 
 LOG_OPERATION_KINDS = ("decide", "read", "keep")
 """Kinds of timed requests: writes that transactions wait for, reads, and maintenance.
@@ -87,20 +94,6 @@ def for_background(method: _Method) -> _Method:
     if ismethod(method) and (untimed := getattr(method, "__wrapped__", None)) is not None:
         return partial(untimed, method.__self__)  # type: ignore[return-value]
     return method
-
-
-# Interface of the decision log, which holds a write-once register for each transaction.
-
-CLOSE_SECONDS = 5.0
-"""How long a closing coordinator waits for its last writes, and then for the log to close."""
-PAGE_SIZE = 1_000
-"""Number of records that are read or purged in one request."""
-
-KEY_SPACE = "key"
-"""The claim namespace of idempotency keys."""
-
-PERMANENT_TIMEOUT_MS = 2**40
-"""Timeout of an attempt that is never purged. Such an attempt is only ever replaced."""
 
 
 class Proposal(msgspec.Struct, frozen=True):
@@ -270,7 +263,7 @@ class LogIdentity(msgspec.Struct, frozen=True):
     id: LogId
     created_ms: int
     former_horizon_ms: int = 0
-    """The horizon before it was last lowered, or 0; see `coordinator.log.base`."""
+    """The horizon before it was last lowered, or 0; see `predates_lowering`."""
 
 
 class CompletionMark(msgspec.Struct, frozen=True):
@@ -526,12 +519,6 @@ async def scan_all_records(
 
 
 # Rules for a log whose horizon was lowered after a wrong clock had raised it into the future.
-#
-# Decisions between the new horizon and the former one may have been deleted, and must not be made
-# again. New transactions get ids in the same range, so their ids end in a tag derived from the
-# former horizon. An id below the former horizon without the tag still counts as below the horizon.
-#
-# Lock tokens keep increasing. Release 0.2.0 can use such a log, but does not apply these rules.
 
 METADATA_NAME = "\tformer horizon"
 """The log's metadata entry with the former horizon. No participant's name contains a tab."""
@@ -546,7 +533,15 @@ def tag_id(transaction: TransactionId, former_horizon_ms: int) -> TransactionId:
 
 
 def predates_lowering(transaction: TransactionId, former_horizon_ms: int) -> bool:
-    """Return whether the log may have deleted this id's decision before the horizon was lowered."""
+    """Return whether the log may have deleted this id's decision before the horizon was lowered.
+
+    Decisions between the new horizon and the former one may have been deleted, and must not be made
+    again. New transactions get ids in the same range, so their ids end in a tag derived from the
+    former horizon. An id below the former horizon without the tag still counts as below the
+    horizon.
+
+    Lock tokens keep increasing. Release 0.2.0 can use such a log, but does not apply these rules.
+    """
     if not former_horizon_ms or transaction == id_floor(id_time_ms(transaction)):
         return False  # A floor is not a transaction: it is read to learn the horizon.
     return tag_id(transaction, former_horizon_ms) != transaction

@@ -1,4 +1,4 @@
-"""Findings of `syncpoint check` that are common to all log backends."""
+"""Checks that are common to all log backends: clocks and unfinished records."""
 
 from __future__ import annotations
 
@@ -64,9 +64,7 @@ def check_unfinished(
         )
 
 
-# Read the clocks of the servers that hold a decision log.
-
-TIMEOUT = 1.0
+_CLOCK_TIMEOUT = 1.0
 TOLERANCE_MS = 10_000
 """A smaller difference between clocks may be the delay of the response, and is ignored."""
 
@@ -84,7 +82,9 @@ async def read_server_clocks(location: object) -> list[int]:
     elif isinstance(location, EtcdURL):
         from ..stores.etcd.endpoint import read_clock
 
-        requests = [read_clock(location, endpoint, TIMEOUT) for endpoint in location.endpoints]
+        requests = [
+            read_clock(location, endpoint, _CLOCK_TIMEOUT) for endpoint in location.endpoints
+        ]
     results = await asyncio.gather(*requests, return_exceptions=True)
     return [result for result in results if isinstance(result, int)]
 
@@ -92,9 +92,9 @@ async def read_server_clocks(location: object) -> list[int]:
 async def _read_postgresql_clock(location: PostgresURL) -> int:
     from ..stores.postgresql.session import StoreSession
 
-    session = await StoreSession.open(location, TIMEOUT)
+    session = await StoreSession.open(location, _CLOCK_TIMEOUT)
     try:
         query = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"
-        return int((await session.query(query, TIMEOUT))[-1][0][0])
+        return int((await session.query(query, _CLOCK_TIMEOUT))[-1][0][0])
     finally:
         session.close()

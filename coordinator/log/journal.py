@@ -34,14 +34,14 @@ from ..errors import LogUnavailable, ProtocolError
 from ..model import Claim, RunId, SagaStart, TransactionId, parse_transaction_id
 from .codec import TRANSACTION_BYTES, pack_transaction, unpack_transaction
 
-# Conditions on saga runs that a log evaluates without decoding their journals. No I/O.
-
 ID_LIMIT = (1 << 8 * TRANSACTION_BYTES) - 1
 """A number above every run id."""
 
 
 class RunSearch(msgspec.Struct, frozen=True, kw_only=True):
     """A selection of runs. All conditions must hold; an empty one always does.
+
+    A log evaluates the conditions without decoding the journals.
 
     Attributes:
         low: The lowest run id, as a number.
@@ -105,8 +105,6 @@ def pack_number(run: int) -> bytes:
     """Return the packed id that has this number."""
     return run.to_bytes(TRANSACTION_BYTES, "big")
 
-
-# Interface of the saga journals, which the decision log stores.
 
 MAX_ENTRY_BYTES = 1024 * 1024
 """Maximum size of an entry, or of the body of a start record."""

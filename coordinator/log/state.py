@@ -1,4 +1,4 @@
-"""Pure reference model of the decision log, which defines every operation without I/O.
+"""Pure reference model of the decision log and its saga journals, which defines every operation.
 
 `MemoryLog`, the simulator and the exhaustive search use it, and the conformance suite compares
 every other implementation with it. Each method is one atomic step.
@@ -47,11 +47,6 @@ from .journal import (
 )
 from .rows import record_from_proposal
 
-# Pure reference model of the saga journals, which defines every operation without I/O.
-#
-# `LogState` holds a `JournalState` and uses it to check which sagas a commit may start. Each method
-# is one atomic step.
-
 
 class _StoredRun(msgspec.Struct):
     """A run and its journal. If `awaits` is set, it starts only if that transaction commits."""
@@ -67,7 +62,10 @@ class _StoredRun(msgspec.Struct):
 
 
 class JournalState:
-    """Start records by saga id, the journal of each run, and tombstones of purged runs."""
+    """Start records by saga id, the journal of each run, and tombstones of purged runs.
+
+    `LogState` holds one, and uses it to check which sagas a commit may start.
+    """
 
     def __init__(self) -> None:
         self._runs: dict[RunId, _StoredRun] = {}
@@ -243,9 +241,6 @@ def out_of_sequence_error(number: int, run: SagaRun) -> ProtocolError:
         f"entry {number} of run {run.start.run} is out of sequence: the run has {run.entries} "
         f"entries and {state}"
     )
-
-
-# Pure reference model of the decision log, which defines every operation without I/O.
 
 
 class HeldClaim(NamedTuple):

@@ -4,6 +4,8 @@ Any such store can hold a decision log and its membership: `coordinator.log.kv` 
 this interface. A store guarantees that a transaction is atomic, that it is durable when it is
 acknowledged, and that a read sees every transaction acknowledged earlier. Range deletes are the one
 exception: see `StoreLimits.emulates_ranges`.
+
+`RetryingStore` retries the requests whose response was lost.
 """
 
 from __future__ import annotations
@@ -151,8 +153,6 @@ def is_transient(error: BaseException) -> bool:
     """Return whether a retry may succeed. Other errors need an operator, or are bugs."""
     return isinstance(error, LogUnavailable) and not isinstance(error, LogFull)
 
-
-# Retry of store requests whose response was lost.
 
 ATTEMPT_SECONDS = 2.0
 

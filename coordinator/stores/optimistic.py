@@ -231,11 +231,6 @@ def _get_result_with_revision(result: GetResult, revision: int) -> GetResult:
     return GetResult(tuple(pairs), result.count, result.more)
 
 
-# Storage of values that are too large for one request, as separately written parts.
-#
-# The parts are written first, and then the key with their names. They are deleted after the key. An
-# interruption therefore leaves unreferenced parts at worst, which `log.kv.orphans` deletes.
-
 INLINE = b"="
 """First byte of a stored value that is complete."""
 _IN_PARTS = b"+"
@@ -244,9 +239,12 @@ _PART_NAME = re.compile("((?:[0-9a-f]{2})+)-[0-9a-f]{16}")
 
 
 class ChunkedStore(OptimisticStore):
-    """An `OptimisticStore` that splits large values into parts.
+    """An `OptimisticStore` that splits values that are too large for one request into parts.
 
     The subclass's `_read_snapshot` and `_compare_and_write` handle values in their stored form.
+
+    The parts are written first, and then the key with their names. They are deleted after the key.
+    An interruption therefore leaves unreferenced parts at worst, which `OrphanCollector` deletes.
     """
 
     inline_bytes = 60_000

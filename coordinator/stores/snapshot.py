@@ -241,7 +241,7 @@ def _evaluate_compare(compare: Compare, pair: KeyValue | None) -> bool:
             return actual < expected  # type: ignore[operator]
 
 
-# Planning of a transaction's range reads, for stores that list whole buckets. No I/O.
+# Planning of range reads, for stores that list whole buckets.
 
 SMALL_TABLE = 256
 """Number of buckets up to which listing all of them costs less than avoiding it."""

@@ -1,6 +1,6 @@
 """Decision log in etcd, shared by processes on many machines.
 
-`kv.keyspace` lists the keys. Their approximate sizes in etcd's file, for planning its quota:
+`kv.store` lists the keys. Their approximate sizes in etcd's file, for planning its quota:
 
     a decision with two branches    360 bytes for `retention`
     its marks and its deletion      120 bytes until compaction, ten minutes at most

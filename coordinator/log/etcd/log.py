@@ -1,4 +1,7 @@
-"""Decision log in etcd. A write is acknowledged once a majority has it on disk."""
+"""Decision log in etcd, with its compaction and the checks of the cluster.
+
+A write is acknowledged once a majority has it on disk.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +35,7 @@ from ..kv.check import check_contents
 from ..kv.log import KeyValueLog
 from ..kv.store import Keyspace, LogStore, is_unchanged, raise_as_unavailable
 
-# Versions of etcd that are known to lose acknowledged writes, and under which conditions.
-#
-# The sources are the change logs of etcd 3.4 and 3.5 and etcd's notice about data inconsistency.
+# Versions that are known to lose acknowledged writes.
 
 Version = tuple[int, ...]
 
@@ -42,7 +43,10 @@ _VERSION_PATTERN = re.compile(r"(\d+)\.(\d+)\.(\d+)")
 
 
 class DataLossBug(msgspec.Struct, frozen=True):
-    """A bug in the versions from `first` up to, but not including, `fixed_in`."""
+    """A bug in the versions from `first` up to, but not including, `fixed_in`.
+
+    The sources are the change logs of etcd 3.4 and 3.5 and etcd's notice about data inconsistency.
+    """
 
     first: Version
     fixed_in: Version
@@ -118,7 +122,7 @@ def _format_version(version: Version) -> str:
     return ".".join(str(part) for part in version)
 
 
-# Checks of the etcd cluster's status before a log is opened.
+# The cluster's status, which is checked before a log is opened.
 
 logger = logging.getLogger("syncpoint.log")
 
@@ -222,10 +226,7 @@ def _warn_not_compacted(reason: str) -> None:
     log_event(logger, logging.WARNING, "no-compaction", message, reason, error=reason)
 
 
-# `syncpoint check` for a log in etcd: members, free space, durability and contents.
-#
-# No key is written. Data that etcd's API does not provide, such as the number of fsyncs, is read
-# from each member's `/metrics` page if that is reachable.
+# `syncpoint check`: members, free space, durability and contents.
 
 MEGABYTE = 1024 * 1024
 DEFAULT_QUOTA = 2 * 1024 * MEGABYTE
@@ -241,7 +242,11 @@ _POLL_INTERVAL = 0.2
 
 
 async def check_log(location: EtcdURL, layout: Keyspace, settings: Settings) -> LogCheck:
-    """Check the log without opening or creating it."""
+    """Check the log without opening or creating it.
+
+    No key is written. Data that etcd's API does not provide, such as the number of fsyncs, is read
+    from each member's `/metrics` page if that is reachable.
+    """
     etcd = EtcdStore(location)
     try:
         await etcd.open()
@@ -411,9 +416,6 @@ async def _read_all_metrics(
     requests = (read_metrics(location, member) for member in endpoints)
     results = zip(endpoints, await asyncio.gather(*requests), strict=True)
     return {endpoint: page for endpoint, page in results if page is not None}
-
-
-# Decision log in etcd. A write is acknowledged once a majority has it on disk.
 
 
 class EtcdLog(KeyValueLog):

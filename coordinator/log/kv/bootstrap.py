@@ -1,4 +1,4 @@
-"""Creating, identifying and fencing a log in a key-value store.
+"""Creating, identifying and fencing a key-value log, and repairing its horizon.
 
 The key `log` holds the log's id and the store's cluster identity at the time of writing. A store
 that was restored from a backup does not match that identity. It lacks the decisions made after the
@@ -280,10 +280,7 @@ def stamp_label(label: LogLabel, origin: StoreIdentity, created_ms: int) -> LogL
     )
 
 
-# Handling of a store that is restored to an earlier state while the log is open.
-#
-# Only a running process can notice many restores, and its memory ends with it. So it records the
-# finding in the store through a new client, and rejects all further requests.
+# A store that is restored to an earlier state while the log is open.
 
 WAIT_SECONDS = 2.0
 """How long a rejected request, or `close`, waits for the first attempt to record a rollback."""
@@ -294,6 +291,9 @@ _Result = TypeVar("_Result")
 
 class RollbackGuard:
     """Records a rollback that any client of one log notices, and then rejects their requests.
+
+    Only a running process can notice many restores, and its memory ends with it. So it records the
+    finding in the store through a new client, and rejects all further requests.
 
     Args:
         record: Stores the finding. Returns False if a new client shows that nothing was lost.
@@ -416,13 +416,13 @@ class GuardedStore:
         return await self._guard.run(partial(self._client.get, get, seconds=seconds))
 
 
-# Lower the horizon of a key-value log to the present; see `coordinator.log.base`.
-
-
 async def lower_horizon(
     client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
 ) -> bool:
-    """Set the horizon to now if it or a record lies in the future; return False otherwise."""
+    """Set the horizon to now if it or a record lies in the future; return False otherwise.
+
+    `predates_lowering` has the rules that apply afterwards.
+    """
     while True:
         labels = (await client.get(Get(layout.identity))).pairs
         horizons = (await client.get(Get(layout.horizon))).pairs

@@ -1,7 +1,30 @@
-"""Snapshot reads and conditional writes on the keys of an open log.
+"""The keys of a log in a key-value store, and snapshot reads and conditional writes on them.
 
-Every write also compares the key that holds the log's identity. That key changes when the log is
-recreated or restored from a backup, which fences every process that had it open.
+`record/ID` holds a decision, whose bytes never change. The *pending key* `left/ID` exists while the
+record is unfinished and lists its incomplete branches, eight bytes each, so a completion mark
+changes or deletes only this small key. ID is the packed 16-byte transaction id, so keys sort in id
+order.
+
+The first byte of a record is the outcome of its last resource. While that is unresolved, the
+pending value starts with the same byte, so it never equals the pending value of a resolved record.
+
+The keys below the prefix:
+
+    log, horizon            the log's id, format and start time; the horizon
+    record/, left/          decisions and their incomplete branches
+    claim/, attempt/        idempotency keys with their results, and their attempts
+    claimed/, attempted/    the same, indexed by age
+    saga/, run/, entry/, going/, ended/, ending/, awaiting/    sagas; see `journals`
+    forgotten/, gone/, id-count    ids of purged sagas; see `tombstones`
+    resource/, past/, incident/, word/    JSON, with the content of SQLite's tables of these names
+    member/, holder/        live processes, and those that took a lock; see `coordinator.members`
+    wait/                   the lock waits of each process that has any, for deadlock detection
+    compaction              the time of etcd's last compaction
+
+A log is created only where the prefix has no other keys, and one with a later format is rejected
+and left untouched. An unknown key, or an unreadable `incident/`, `resource/` or `word/`, is
+skipped, logged once and reported by `syncpoint check`. A process does not start if the `resource/`
+of one of its own participants is unreadable.
 """
 
 from __future__ import annotations
@@ -29,35 +52,6 @@ from .. import rows
 from ..base import DecisionRecord, LogIdentity, RecordUnreadable
 from ..codec import BRANCH_BYTES, TRANSACTION_BYTES, unpack_transaction
 from ..rows import AWAITED, RecordRow
-
-# Key layout of a log below its prefix, and the split of a record into two keys.
-#
-# `record/ID` holds a decision, whose bytes never change. The *pending key* `left/ID` exists while
-# the record is unfinished and lists its incomplete branches, eight bytes each, so a completion mark
-# changes or deletes only this small key. ID is the packed 16-byte transaction id, so keys sort in
-# id order.
-#
-# The first byte of a record is the outcome of its last resource. While that is unresolved, the
-# pending value starts with the same byte, so it never equals the pending value of a resolved
-# record.
-#
-# The keys below the prefix:
-#
-#     log, horizon            the log's id, format and start time; the horizon
-#     record/, left/          decisions and their incomplete branches
-#     claim/, attempt/        idempotency keys with their results, and their attempts
-#     claimed/, attempted/    the same, indexed by age
-#     saga/, run/, entry/, going/, ended/, ending/, awaiting/    sagas; see `journals`
-#     forgotten/, gone/, id-count    ids of purged sagas; see `tombstones` and `tombstone_count`
-#     resource/, past/, incident/, word/    JSON, with the content of SQLite's tables of these names
-#     member/, holder/        live processes, and those that took a lock; see `coordinator.members`
-#     wait/                   the lock waits of each process that has any, for deadlock detection
-#     compaction              the time of etcd's last compaction
-#
-# A log is created only where the prefix has no other keys, and one with a later format is rejected
-# and left untouched. An unknown key, or an unreadable `incident/`, `resource/` or `word/`, is
-# skipped, logged once and reported by `syncpoint check`. A process does not start if the
-# `resource/` of one of its own participants is unreadable.
 
 _STATE_BY_ANSWER = {
     None: b"=",
@@ -256,8 +250,6 @@ def parse_claim_holder(claim: KeyValue) -> TransactionId:
     return unpack_transaction(claim.value[1 : 1 + TRANSACTION_BYTES])
 
 
-# Snapshot reads and conditional writes on the keys of an open log.
-
 logger = logging.getLogger("syncpoint.log")
 
 _Result = TypeVar("_Result")
@@ -268,7 +260,11 @@ class HorizonPassed(Exception):
 
 
 class LogStore:
-    """Access to the keys of one open log. Every request can raise `LogUnavailable`."""
+    """Access to the keys of one open log. Every request can raise `LogUnavailable`.
+
+    Every write also compares the key that holds the log's identity. That key changes when the log
+    is recreated or restored from a backup, which fences every process that had it open.
+    """
 
     def __init__(
         self,

@@ -19,13 +19,6 @@ from ..journal import SagaRun
 from ..rows import pack_id
 from .store import KeyRange, Keyspace, LogStore, is_present, is_unchanged
 
-# The number of saga tombstones, maintained without counting all of them.
-#
-# The key `id-count` divides the index `gone/` into consecutive segments, each with its last key and
-# its size. Ids are added at the end of the index and deleted from its beginning, so only the new
-# ids and the first segment are ever counted. Deletions leave the sum too high until that is
-# recounted.
-
 SEGMENT_SIZE = 2_000
 COUNT_PAGE_SIZE = 1_000
 """Ids counted in one read. Ids that an earlier release left are counted at one page per call."""
@@ -40,8 +33,13 @@ _EMPTY = msgspec.msgpack.encode([])
 _segments_decoder = msgspec.msgpack.Decoder(list[_Segment])
 
 
-async def count_surplus(store: LogStore, maximum: int, *, added: int, expired: bytes) -> int:
+async def count_excess(store: LogStore, maximum: int, *, added: int, expired: bytes) -> int:
     """Return by how many the kept ids are known to exceed `maximum`.
+
+    This avoids counting all of them. The key `id-count` divides the index `gone/` into consecutive
+    segments, each with its last key and its size. Ids are added at the end of the index and deleted
+    from its beginning, so only the new ids and the first segment are ever counted. Deletions leave
+    the sum too high until that is recounted.
 
     Args:
         store: The log.
@@ -89,9 +87,8 @@ async def _count_new_ids(store: LogStore, segments: list[_Segment], pages: int) 
             return
 
 
-# Read-ahead for purging, in stores that list a whole directory to find its first keys.
-
 READ_AHEAD = 2_000
+"""Keys to read at once from stores that list a whole directory to find its first keys."""
 
 
 class PurgeBacklog:
@@ -121,8 +118,6 @@ class PurgeBacklog:
         had_keys, self._keys = bool(self._keys), deque()
         return had_keys
 
-
-# Tombstones of purged sagas, which prevent their ids from starting again.
 
 MAX_TOMBSTONES = 1_000_000
 """Above this number the oldest are deleted early. etcd rejects writes beyond a few gigabytes."""
@@ -198,9 +193,9 @@ class TombstonePurger:
         keys = await self._backlog.take(limit, expired)
         if len(keys) < limit:  # otherwise the caller calls again
             added, self.added = self.added, 0
-            surplus = await count_surplus(store, MAX_TOMBSTONES, added=added, expired=expired)
-            if surplus > len(keys):
-                (first,) = await store.read(Get(*index, min(surplus, limit), keys_only=True))
+            excess = await count_excess(store, MAX_TOMBSTONES, added=added, expired=expired)
+            if excess > len(keys):
+                (first,) = await store.read(Get(*index, min(excess, limit), keys_only=True))
                 keys = [pair.key for pair in first.pairs]
         steps = [
             KVTransaction(

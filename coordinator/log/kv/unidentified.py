@@ -1,4 +1,8 @@
-"""Base class for logs in stores that report no cluster identity, such as ZooKeeper and Consul."""
+"""Base class for logs in stores that report no cluster identity, such as ZooKeeper and Consul.
+
+These stores split large values into parts (see `ChunkedStore`), so the log also deletes orphaned
+parts.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,6 @@ from .journals import step_claims
 from .log import KeyValueLog
 from .store import Keyspace, LogStore, is_id, prefix_range, raise_as_unavailable
 
-# Deletion of the parts of large values that no key refers to; see `stores.chunked`.
-#
-# Interrupted writes and deletions leave such orphans, and release 0.2.0 never deleted any part.
-
 INTERVAL = 60.0
 """Seconds between two rounds."""
 GRACE_PERIOD = 600.0
@@ -36,10 +36,12 @@ _PAGES_PER_ROUND = 20
 
 
 class OrphanCollector:
-    """Deletes orphans in rounds of bounded cost.
+    """Deletes the parts of large values that no key refers to, in rounds of bounded cost.
 
     A part's name contains its key, so one read shows whether it is an orphan. Release 0.2.0 named
     parts by a digest: their keys are found by scanning the log, a few pages in each round.
+
+    Interrupted writes and deletions leave such orphans, and release 0.2.0 never deleted any part.
     """
 
     def __init__(self, client: ChunkedStore, layout: Keyspace) -> None:
@@ -132,13 +134,8 @@ class OrphanCollector:
         return []
 
 
-# Base class for logs in stores that report no cluster identity, such as ZooKeeper and Consul.
-
-
 class UnknownOrigin(msgspec.Struct, frozen=True):
-    """An `StoreIdentity` that cannot reveal a restore. Operators run `syncpoint log restored`
-    instead.
-    """
+    """A `StoreIdentity` that cannot reveal a restore: operators run `syncpoint log restored`."""
 
     cluster: int = 0
     surplus: int = 0

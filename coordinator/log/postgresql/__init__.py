@@ -1,7 +1,7 @@
 """Decision log in a PostgreSQL database, shared by processes on many machines.
 
 The log's schema has the table `log`, the sequence `revision` and the function `record`. The table
-holds the keys of `kv.keyspace` below `log/`; a decision takes about 500 bytes.
+holds the keys of `kv.store` below `log/`; a decision takes about 500 bytes.
 
 A request waits 200 ms for a lock and then retries, so a slow COMMIT that records a decision delays
 unrelated decisions by about that much. The wait for a synchronous standby writes an empty logical

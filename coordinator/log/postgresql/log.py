@@ -1,4 +1,4 @@
-"""Decision log in PostgreSQL.
+"""Decision log in PostgreSQL, with its checks, colocated writes and detection of restores.
 
 A write is acknowledged once the server and its synchronous standbys, if any, have it on disk.
 """
@@ -52,9 +52,7 @@ from ..kv.store import Keyspace, LogStore, raise_as_unavailable
 from ..rows import EncodedProposal, encode_proposal
 from .search import iter_candidates
 
-# `syncpoint check` for a log in PostgreSQL: the server, its standbys, and the contents.
-#
-# Nothing is written, and no table is created.
+# `syncpoint check`: the server, its standbys, and the contents.
 
 _TIMEOUT = 5.0
 _MEGABYTE = 1 << 20
@@ -81,7 +79,10 @@ SELECT current_setting('fsync'), current_setting('full_page_writes'),
 
 
 async def check_log(location: PostgresURL, layout: Keyspace, settings: Settings) -> LogCheck:
-    """Check the log without opening or creating it."""
+    """Check the log without opening or creating it.
+
+    Nothing is written, and no table is created.
+    """
     try:
         session = await StoreSession.open(location, _TIMEOUT)
         try:
@@ -158,25 +159,23 @@ def _report_size(status: _LogServerStatus) -> Iterator[Finding]:
         yield Finding("space", Level.OK, f"its table takes {status.size / _MEGABYTE:.1f} MB")
 
 
-# The write of a decision inside a participant's transaction in the log's database.
-#
-# A concurrent abort proposal meets the uncommitted record and waits for it. If the response is
-# lost, the coordinator proposes abort and follows the recorded decision. The record lists this
-# branch as completed. The branch and the log must be connected to the same incarnation of the same
-# server, because a copy has the same tables.
-#
-# The log's identity and horizon must be compared at their current values, which only READ COMMITTED
-# shows. So the branch prepares instead in another isolation level. It also prepares if the database
-# has foreign tables, behind a pooler, under locks, with a last resource, and in a called service.
-#
-# The write calls the function `record`, whose plans an application's DEALLOCATE cannot drop.
-
-
 class ColocatedWrite:
-    """The `DecisionWrite` of the PostgreSQL log.
+    """The `DecisionWrite` that runs inside a participant's transaction in the log's database.
 
     In the staged form the transaction's snapshot may be old, so another connection reads the
     compared keys. Their locks keep them unchanged until the transaction ends.
+
+    A concurrent abort proposal meets the uncommitted record and waits for it. If the response is
+    lost, the coordinator proposes abort and follows the recorded decision. The record lists this
+    branch as completed. The branch and the log must be connected to the same incarnation of the
+    same server, because a copy has the same tables.
+
+    The log's identity and horizon must be compared at their current values, which only READ
+    COMMITTED shows. So the branch prepares instead in another isolation level. It also prepares if
+    the database has foreign tables, behind a pooler, under locks, with a last resource, and in a
+    called service.
+
+    The write calls the function `record`, whose plans an application's DEALLOCATE cannot drop.
     """
 
     def __init__(self, store: LogStore, client: PostgresStore, encoded: EncodedProposal) -> None:
@@ -210,13 +209,7 @@ class ColocatedWrite:
         return self._client.statements.insert(self._puts)
 
 
-# Distinguish a restore from a promotion, for a log whose URL sets `failover=lossless`.
-#
-# Both start a new timeline. Only a restore has a recovery target or runs without streaming.
-#
-# If the recovery settings were removed before any process connected, the target is found only in
-# the timeline history, for which the role needs EXECUTE on `pg_read_file(text, bigint, bigint,
-# boolean)`. A process that has reached the promoted standby rejects the previous primary.
+# Restores and promotions, for a log whose URL sets `failover=lossless`.
 
 logger = logging.getLogger("syncpoint.log")
 
@@ -281,7 +274,15 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
 async def find_restore(
     session: StoreSession, location: PostgresURL, layout: Keyspace, timeline: int, seconds: float
 ) -> str:
-    """Return evidence of a restore since the timeline stored in the log, or an empty string."""
+    """Return evidence of a restore since the timeline stored in the log, or an empty string.
+
+    A promotion also starts a new timeline, but only a restore has a recovery target or runs without
+    streaming.
+
+    If the recovery settings were removed before any process connected, the target is found only in
+    the timeline history, for which the role needs EXECUTE on `pg_read_file(text, bigint, bigint,
+    boolean)`. A process that has reached the promoted standby rejects the previous primary.
+    """
     key = layout.metadata.key(timeline_key(DECISION_LOG).encode())
     keys = collect_access_set(KVTransaction(then=(Get(key), Get(layout.identity))))
     (rows,) = await session.query(select_keys(f"{location.schema}.log", keys), seconds)
@@ -317,8 +318,6 @@ def find_recovery_target(history: str, since: int) -> str:
             return reason
     return ""
 
-
-# Decision log in PostgreSQL.
 
 PREFIX = "log"
 """Prefix of all keys in the table, which holds a single log."""

@@ -1,9 +1,7 @@
-"""`syncpoint log backup`: a consistent copy of a log file while it is in use.
+"""Backup and restore of an SQLite log: copy it page by page, verify it, and publish it atomically.
 
-All pages are read in one read transaction, which blocks no writer. Meanwhile the write-ahead log
-cannot be truncated, and a process that opens the log waits up to SQLite's busy timeout.
-
-A backup that is killed can leave a `.part` file, which may be deleted.
+Only SQLite may read a log, even to copy it. Any other copy misses the write-ahead log, and closing
+the file would drop the process's SQLite locks.
 """
 
 from __future__ import annotations
@@ -40,11 +38,6 @@ from .file import (
     translate_error,
     unusable_log_error,
 )
-
-# Helpers that copy a log file page by page, verify the copy, and publish it atomically.
-#
-# Only SQLite may read a log, even to copy it. Any other copy misses the write-ahead log, and
-# closing the file would drop the process's SQLite locks.
 
 LOCK_TIMEOUT_SECONDS = 5.0
 PAGES_PER_STEP = 1_000
@@ -170,7 +163,7 @@ def translate_write_errors(subject: str) -> Iterator[None]:
         ) from error
 
 
-# `syncpoint log backup`: a consistent copy of a log file while it is in use.
+# `syncpoint log backup`.
 
 
 def back_up(path: Path, target: Path, *, force: bool, progress: PageCopyProgress) -> LogFileSummary:
@@ -179,6 +172,11 @@ def back_up(path: Path, target: Path, *, force: bool, progress: PageCopyProgress
     An existing regular file is replaced only with `force`, and any other kind of file never. A
     symbolic link is followed. After any error, including one from `progress`, no file is left
     behind.
+
+    All pages are read in one read transaction, which blocks no writer. Meanwhile the write-ahead
+    log cannot be truncated, and a process that opens the log waits up to SQLite's busy timeout.
+
+    A backup that is killed can leave a `.part` file, which may be deleted.
 
     Raises:
         ConfigurationError: The log or the target cannot be used.
@@ -256,12 +254,7 @@ def _verify_copy(copied: Path, path: Path) -> LogFileSummary:
         connection.close(True)
 
 
-# `syncpoint log restore`: replace the log with a backup whose horizon is raised to the present.
-#
-# The backup lacks later decisions. A still prepared branch of such a transaction would be rolled
-# back as undecided, so no decision may ever be recorded for it. The horizon is therefore raised in
-# a temporary file before that file becomes the log. If the restore is killed, the path holds the
-# old log, the restored log with its new horizon, or nothing.
+# `syncpoint log restore`.
 
 
 class RestoreResult(msgspec.Struct, frozen=True):
@@ -289,6 +282,11 @@ def restore(path: Path, source: Path, *, force: bool, progress: PageCopyProgress
 
     No process may have the log open. After any error, including one from `progress`, the existing
     log is untouched.
+
+    The backup lacks later decisions. A still prepared branch of such a transaction would be rolled
+    back as undecided, so no decision may ever be recorded for it. The horizon is therefore raised
+    in a temporary file before that file becomes the log. If the restore is killed, the path holds
+    the old log, the restored log with its new horizon, or nothing.
 
     Raises:
         ConfigurationError: The backup or the path cannot be used.

@@ -1,4 +1,4 @@
-"""Opening, validating and upgrading the file of an SQLite log, and classifying SQLite's errors.
+"""The file of an SQLite log: its file system, its lock, opening it, and SQLite's errors.
 
 `open_file` returns a connection to a valid, durable Syncpoint log, or raises `ConfigurationError`
 that names the file, the problem and the fix. It never writes to another application's file. The
@@ -29,7 +29,10 @@ from ..base import METADATA_NAME, LogIdentity
 from ..codec import pack_transaction, unpack_transaction
 from . import schema
 
-# Find the file system of a path, and whether it is safe for an SQLite log.
+with suppress(ImportError):  # POSIX only
+    import fcntl
+
+# File systems, and whether they are safe for a log.
 
 _NETWORK = """
 9p acfs afpfs afs auristorfs beegfs ceph cifs coda cvmfs cvmfs2 davfs drvfs fhgfs gfs gfs2 glusterfs
@@ -151,7 +154,7 @@ def _unescape(text: str) -> str:
     return _ESCAPE.sub(lambda match: chr(int(match[1], 8)), text)
 
 
-# Opening, validating and upgrading the file of an SQLite log, and classifying SQLite's errors.
+# Opening and validating the file.
 
 BUSY_TIMEOUT_MS = 5_000
 MAX_PREPARED_STATEMENTS = 256
@@ -490,15 +493,7 @@ def unusable_log_error(path: Path, problem: str, fix: str) -> ConfigurationError
     return ConfigurationError(f"the decision log {path} cannot be used: {problem}; {fix}")
 
 
-# The inter-process lock file of an SQLite log.
-#
-# SQLite uses POSIX locks, which are lost when any code in the process opens and closes one of the
-# database's files. Two processes could then both record a decision. An `flock` belongs to its
-# descriptor, so it survives that, and the kernel releases it when the process dies. It is held for
-# one transaction at a time.
-
-with suppress(ImportError):  # POSIX only
-    import fcntl
+# The lock file.
 
 _INITIAL_BACKOFF = 0.0001
 _MAX_BACKOFF = 0.001
@@ -513,7 +508,13 @@ def require_file_locks() -> None:
 
 
 class FileLock:
-    """An exclusive lock between processes, and between connections of one process."""
+    """An exclusive lock between processes, and between connections of one process.
+
+    SQLite uses POSIX locks, which are lost when any code in the process opens and closes one of the
+    database's files. Two processes could then both record a decision. An `flock` belongs to its
+    descriptor, so it survives that, and the kernel releases it when the process dies. It is held
+    for one transaction at a time.
+    """
 
     def __init__(self, path: Path) -> None:
         """Open or create the lock file, which is never removed. Raises `OSError`."""

@@ -1,6 +1,8 @@
 """SQL for saga journals. `JournalState` defines the semantics.
 
 Like `SQLiteStore`, all methods are synchronous and run inside the batch's transaction.
+
+A `RunSearch` is evaluated a window of runs at a time.
 """
 
 from __future__ import annotations
@@ -14,8 +16,6 @@ from ..base import ClaimHeld
 from ..codec import pack_transaction, unpack_transaction
 from ..journal import STEP_CLAIM_SPACE, RunSearch, SagaPage, SagaRun, TombstoneFactory, pack_number
 from ..state import out_of_sequence_error, run_conflict_error, undecided_start_error
-
-# Evaluation of a `RunSearch` in SQL, a window of runs at a time.
 
 WINDOW_RUNS = 5_000
 """Runs examined per transaction. Every other process waits for the file meanwhile."""
@@ -65,8 +65,6 @@ def _source(search: RunSearch) -> str:
 def _order(search: RunSearch) -> str:
     return "ORDER BY run DESC" if search.newest_first else "ORDER BY run"
 
-
-# SQL for saga journals. `JournalState` defines the semantics.
 
 _SELECT_RUNS = """
 SELECT run, id, definition, body, ended_ms,

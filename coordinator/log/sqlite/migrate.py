@@ -1,7 +1,7 @@
-"""Export and import of an SQLite log as the keys of a key-value log, for `syncpoint log copy`.
+"""Offline changes to an SQLite log: `syncpoint log copy`, and lowering the horizon.
 
-No other process has the source file open during an export. It is marked as moved and never used
-again.
+A log is exported and imported as the keys of a key-value log. No other process has the source file
+open during an export. It is marked as moved and never used again.
 """
 
 from __future__ import annotations
@@ -308,13 +308,12 @@ class SQLiteImporter:
         self._execute(insert, resource.name, resource.identity, clear, resource.swept_ms)
 
 
-# Lower the horizon of an SQLite log to the present; see `coordinator.log.base`.
-
-
 def lower_horizon(path: Path) -> bool:
     """Set the horizon to now if it or a record lies in the future; return False otherwise.
 
     Raises `ConfigurationError` if the file is not a decision log, or another process has it open.
+
+    `predates_lowering` has the rules that apply afterwards.
     """
     if not path.exists():
         raise file.unusable_log_error(path, "it does not exist", "correct the log's URL")

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain
-from typing import Protocol
 
 import apsw
 import msgspec
@@ -49,11 +48,6 @@ from ..state import identity_conflict_error
 from .journals import SQLiteJournals, pack_run
 
 # Multi-row statements that combine concurrent writes, one statement per table.
-#
-# Each statement releases and reacquires the GIL, which in a busy process costs more than the
-# statement. A batch is therefore written optimistically in one transaction. On a conflict,
-# `SQLiteStore` runs each operation individually. The event loop prepares the rows, because code
-# runs slowly in a thread that is rarely scheduled, like the writer.
 
 MAX_ROWS_PER_STATEMENT = 32
 """Maximum rows per statement. SQLite caches a prepared statement for each row count."""
@@ -63,16 +57,6 @@ BulkStatement = tuple[str, SQLParameters, int]
 """SQL text, its parameters, and the number of rows that it must change."""
 
 
-class OperationTarget(Protocol):
-    """The part of `SQLiteStore` that runs an operation individually."""
-
-    journals: SQLiteJournals
-
-    def record_answer(self, key: bytes, answer: Verdict) -> Verdict | None: ...
-
-    def exchange(self, name: str, value: str, expected: str | None) -> str: ...
-
-
 class StartSagaOperation(msgspec.Struct, frozen=True):
     """A `Journal.start_saga` request, which is called with the store or written in bulk."""
 
@@ -80,7 +64,7 @@ class StartSagaOperation(msgspec.Struct, frozen=True):
     first: bytes | None
     ended_ms: int | None
 
-    def __call__(self, store: OperationTarget) -> SagaRun:
+    def __call__(self, store: SQLiteStore) -> SagaRun:
         return store.journals.start(self.start, self.first, self.ended_ms)
 
 
@@ -92,7 +76,7 @@ class AppendOperation(msgspec.Struct, frozen=True):
     entry: bytes
     ended_ms: int | None
 
-    def __call__(self, store: OperationTarget) -> bytes | None:
+    def __call__(self, store: SQLiteStore) -> bytes | None:
         return store.journals.append(self.run, self.number, self.entry, self.ended_ms)
 
 
@@ -102,7 +86,7 @@ class RecordAnswerOperation(msgspec.Struct, frozen=True):
     key: bytes
     verdict: Verdict
 
-    def __call__(self, store: OperationTarget) -> Verdict | None:
+    def __call__(self, store: SQLiteStore) -> Verdict | None:
         return store.record_answer(self.key, self.verdict)
 
 
@@ -110,11 +94,11 @@ class CompareAndSetOperation(msgspec.Struct, frozen=True):
     """A `Log.exchange` request."""
 
     name: str
-    past: str
+    value: str
     expected: str | None
 
-    def __call__(self, store: OperationTarget) -> str:
-        return store.exchange(self.name, self.past, self.expected)
+    def __call__(self, store: SQLiteStore) -> str:
+        return store.exchange(self.name, self.value, self.expected)
 
 
 class BulkPlan(msgspec.Struct, frozen=True):
@@ -125,7 +109,13 @@ class BulkPlan(msgspec.Struct, frozen=True):
 
 
 def plan_bulk_write(operations: Sequence[object]) -> BulkPlan | None:
-    """Combine operations into multi-row statements, or return None if one is not supported."""
+    """Combine operations into multi-row statements, or return None if one is not supported.
+
+    Each statement releases and reacquires the GIL, which in a busy process costs more than the
+    statement. A batch is therefore written optimistically in one transaction. On a conflict,
+    `SQLiteStore` runs each operation individually. The event loop prepares the rows, because code
+    runs slowly in a thread that is rarely scheduled, like the writer.
+    """
     rows: dict[str, list[SQLParameters]] = {}
     results: list[object] = []
     for operation in operations:
@@ -140,8 +130,10 @@ def plan_bulk_write(operations: Sequence[object]) -> BulkPlan | None:
             rows.setdefault("answer", []).append((operation.key,))
             results.append(operation.verdict)
         elif isinstance(operation, CompareAndSetOperation) and operation.expected is not None:
-            rows.setdefault("past", []).append((operation.name, operation.past, operation.expected))
-            results.append(operation.past)
+            rows.setdefault("past", []).append(
+                (operation.name, operation.value, operation.expected)
+            )
+            results.append(operation.value)
         else:
             return None
     statements: list[BulkStatement] = []
@@ -286,7 +278,7 @@ FINISH = _expand_template(
 )
 
 
-# SQL for the operations of the decision log. All run synchronously inside a transaction.
+# Individual operations.
 
 LATER_FORMAT = bytes([codec.FORMAT_VERSION + 1])
 """Lower bound of the first byte of records written in a newer format."""

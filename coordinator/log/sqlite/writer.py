@@ -40,8 +40,6 @@ from . import file, schema
 from .file import FileLock, MovedFileDetector, require_file_locks, unknown_file_system
 from .store import BulkPlan, SQLiteStore
 
-# Jobs for the SQLite writer thread, and delivery of their results.
-
 WriterOperation = EncodedProposal | Callable[[SQLiteStore], object] | None
 """A proposal, a function of the store, or None to open the file."""
 
@@ -123,8 +121,6 @@ def complete_job(job: WriterJob, outcome: object) -> None:
     except Exception as error:
         future.set_exception(error)
 
-
-# The thread that performs all access to an SQLite log in a process, and its batch queue.
 
 logger = logging.getLogger("syncpoint.log")
 

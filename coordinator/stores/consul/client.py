@@ -37,12 +37,6 @@ from .keys import BUCKET_DIGITS, ConsulKeyCodec, ConsulURL
 if TYPE_CHECKING:
     from .agents import AgentPool, ConsulResponse
 
-# Range reads in Consul, which can only list or read everything below a prefix.
-#
-# A table has a bucket for every few seconds, and listing them makes the server visit all its keys.
-# For a large table the reader remembers where the keys began. It verifies that nothing lies before
-# that position, which costs little, and lists only the buckets that follow it closely.
-
 _DIGITS = "0123456789abcdef"
 _SLICED = ("ending", "gone")
 """Tables whose buckets span 17 minutes. They are read in 16 slices, by the next digit."""
@@ -53,6 +47,11 @@ _MAX_BATCH = 64
 
 class BucketReader:
     """Reads ranges that span several buckets, at a cost independent of the size of the table.
+
+    Consul can only list or read everything below a prefix. A table has a bucket for every few
+    seconds, and listing them makes the server visit all its keys. For a large table the reader
+    remembers where the keys began. It verifies that nothing lies before that position, which costs
+    little, and lists only the buckets that follow it closely.
 
     Args:
         names: The names of the log's keys.
@@ -168,8 +167,6 @@ def _merge(pieces: Sequence[str]) -> Iterator[str]:
         slices = list(group)
         yield from [bucket] if len(slices) == len(_DIGITS) else slices
 
-
-# A key-value store in Consul, accessed through its HTTP API.
 
 MAX_OPERATIONS = 64
 """Maximum number of operations in a transaction. Later Consul versions allow more."""

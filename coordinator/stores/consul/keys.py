@@ -1,4 +1,4 @@
-"""Mapping between the log's keys and Consul key names. No I/O.
+"""The URL of a Consul cluster, and the mapping of the log's keys to Consul's key names. No I/O.
 
 Consul lists by name prefix and has no pagination. Keys that begin with a timestamp, as ids do, are
 therefore grouped into buckets, and a page is read bucket by bucket. Names are hexadecimal, sort
@@ -81,9 +81,6 @@ class ConsulKeyCodec:
             return self.root
         char_pairs = zip(self.encode_prefix(start), self.encode_prefix(end), strict=False)
         return "".join(char for char, _ in takewhile(lambda pair: pair[0] == pair[1], char_pairs))
-
-
-# The URL of a Consul cluster.
 
 
 class ConsulURL(StoreURL, frozen=True):

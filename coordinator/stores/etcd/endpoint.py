@@ -1,4 +1,8 @@
-"""The client's state for one etcd member: connection, authentication token and identity check."""
+"""Access to one etcd member: TLS, the connection, the authentication token and the identity check.
+
+The member's unauthenticated HTTP endpoints, such as `/metrics` and `/health`, provide information
+that the gRPC API restricts to root, or does not offer at all.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +37,6 @@ from .messages import (
 if TYPE_CHECKING:
     from .grpc import GrpcConnection
 
-# TLS set-up for etcd, and its error messages.
-
 
 def tls_context(url: EtcdURL) -> ssl.SSLContext | None:
     """Return a TLS context for HTTP/2, or None without TLS. Raises `ConfigurationError`."""
@@ -49,10 +51,6 @@ def tls_handshake_error(endpoint: str, error: ssl.SSLError) -> ConfigurationErro
     explanation = tls.explain_tls_error(EtcdURL, error)
     return ConfigurationError(f"TLS handshake with etcd at {endpoint} failed: {explanation}")
 
-
-# Reads of an etcd member's unauthenticated HTTP endpoints, such as `/metrics` and `/health`.
-#
-# They provide information that the gRPC API restricts to root, or does not offer at all.
 
 REQUEST_SECONDS = 2.0
 
@@ -140,8 +138,6 @@ async def _http_get(
     head, _, content = response.partition(b"\r\n\r\n")
     return message_from_bytes(head.partition(b"\r\n")[2]), content
 
-
-# The client's state for one etcd member: connection, authentication token and identity check.
 
 _STATUS = b"/etcdserverpb.Maintenance/Status"
 _GET = b"/etcdserverpb.KV/Range"

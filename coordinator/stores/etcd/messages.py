@@ -1,9 +1,9 @@
-"""Direct protobuf encoding and decoding of the few etcd messages that the log needs.
+"""etcd's protocol: its URL, its errors, and the few protobuf messages that the log needs.
 
-The protobuf library creates an object for every field. A decision log sends transactions of
-hundreds of small operations, for which that costs ten times as much as these functions. Also, two
-packages that both bundle etcd's definitions cannot be imported together. Field numbers are from
-`api/etcdserverpb/rpc.proto` in etcd's repository.
+Messages are encoded and decoded directly. The protobuf library creates an object for every field. A
+decision log sends transactions of hundreds of small operations, for which that costs ten times as
+much as these functions. Also, two packages that both bundle etcd's definitions cannot be imported
+together. Field numbers are from `api/etcdserverpb/rpc.proto` in etcd's repository.
 
 Decoding skips unknown fields. Malformed input raises `ValueError`.
 """
@@ -35,22 +35,20 @@ from ..operations import (
 )
 from ..url import StoreURL
 
-# The status of an etcd member, and detection of a cluster restored from a snapshot.
-#
-# A restore with a new `--initial-cluster-token` changes the cluster id, as does copying the keys to
-# another cluster. With the same token it is detected by the revisions, if the snapshot had more
-# than a thousand.
-#
-# Only root may request the status in etcd 3.4.42 to 3.4.45, 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11.
-# The client then reads `/metrics` on the same port. If that fails too, only a new cluster id
-# reveals a restore.
-
 SURPLUS_SLACK = 1000
 """Tolerance for `surplus`, whose two terms are read at different times while clients write."""
 
 
 class EtcdMemberStatus(msgspec.Struct, frozen=True):
     """The status that one endpoint reports. Sizes are in bytes.
+
+    A restore with a new `--initial-cluster-token` changes the cluster id, as does copying the keys
+    to another cluster. With the same token it is detected by the revisions, if the snapshot had
+    more than a thousand.
+
+    Only root may request the status in etcd 3.4.42 to 3.4.45, 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11.
+    The client then reads `/metrics` on the same port. If that fails too, only a new cluster id
+    reveals a restore.
 
     Attributes:
         leader: The id of the leader, or 0 if this member knows of none.
@@ -89,7 +87,7 @@ class EtcdMemberStatus(msgspec.Struct, frozen=True):
         return self.surplus is None or surplus is None or self.surplus > surplus - SURPLUS_SLACK
 
 
-# Direct protobuf encoding and decoding of the few etcd messages that the log needs.
+# Encoding and decoding.
 
 _UNSIGNED = (1 << 64) - 1
 _CACHED_RANGE = range(1 << 16)
@@ -395,9 +393,6 @@ def _finish_varint(content: bytes, offset: int, first: int) -> tuple[int, int]:
     return number | byte << shift, offset + 1
 
 
-# The URL of an etcd cluster.
-
-
 class EtcdURL(StoreURL, frozen=True):
     """`etcd://user:password@a:2379,b:2379/prefix`; `etcds://` with TLS."""
 
@@ -406,15 +401,13 @@ class EtcdURL(StoreURL, frozen=True):
     port: ClassVar[int] = 2379
 
 
-# Classification of etcd's errors.
-#
-# Many causes share a gRPC status code, so errors are classified by their message, as etcd's own
-# clients do. The messages are from `api/v3rpc/rpctypes/error.go` in etcd's repository. Unknown
-# errors are retried.
-
-
 class EtcdErrorKind(Enum):
-    """The category of an etcd error, which determines how the client reacts."""
+    """The category of an etcd error, which determines how the client reacts.
+
+    Many causes share a gRPC status code, so errors are classified by their message, as etcd's own
+    clients do. The messages are from `api/v3rpc/rpctypes/error.go` in etcd's repository. Unknown
+    errors are retried.
+    """
 
     TRANSIENT = auto()
     """Retry on another member, or on this one later."""

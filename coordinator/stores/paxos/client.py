@@ -1,6 +1,7 @@
 """The Paxos store's client, which executes the plans of `Proposer` against the databases.
 
-The module also creates the tables in those databases.
+The module also parses the log's URL, creates the tables, and describes members that are empty,
+stale or foreign.
 """
 
 from __future__ import annotations
@@ -33,14 +34,15 @@ from .messages import Accept, AcceptorRequest, AcceptorState, GetState, JoinBall
 from .proposer import Backoff, BallotView, Broadcast, Plan, Proposer, is_marked_stale
 from .sql import create_tables_sql, grant_sql
 
-# Group commit: transactions that queue during one request share the next one.
-
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 MAX_BATCH_TRANSACTIONS = 200
 
 
 class TransactionBatcher:
-    """Passes queued transactions to `perform` in batches. Each is evaluated separately."""
+    """Passes queued transactions to `perform` in batches. Each is evaluated separately.
+
+    Transactions that queue during one request share the next one.
+    """
 
     def __init__(
         self, perform: Callable[[Sequence[KVTransaction]], Awaitable[Sequence[KVTransactionResult]]]
@@ -136,8 +138,6 @@ def _estimate_bytes(txn: KVTransaction) -> int:
     return total
 
 
-# Describe members that are empty, stale or foreign, for the log and for `syncpoint check`.
-
 _MISSING_TABLES = (psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName)
 _CREATE = "run `syncpoint log create` to let the databases in the log's URL be its members"
 
@@ -169,8 +169,6 @@ def member_problems(proposer: Proposer, databases: Sequence[Acceptor]) -> dict[i
             problems[index] = MemberProblem(message, fix)
     return problems
 
-
-# The URL of a Paxos log.
 
 EXAMPLE = "paxos://log:password@db1.example,db2.example,db3.example/shop"
 VALID_DATABASE_COUNTS = (3, 5)
@@ -223,9 +221,6 @@ class PaxosURL(msgspec.Struct, frozen=True):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self}>"
-
-
-# The Paxos store's client, which executes the plans of `Proposer` against the databases.
 
 
 async def create_tables(url: PaxosURL, seconds: float, role: str = "") -> None:

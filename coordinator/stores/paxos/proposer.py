@@ -40,15 +40,7 @@ from .messages import (
     Verify,
 )
 
-# Decide which members have lost data, and which may vote again after a restart. Pure.
-#
-# A member's position, its ballot and last slot, never decreases. So any record of a higher position
-# proves that the member was restored from a backup.
-#
-# A restored member that is needed for a majority is rejected if a remaining member holds such
-# proof. Otherwise it votes, and decisions that only an unreachable member holds are lost. A copy
-# that includes the server's memory keeps its vote, and is detected only by a process that opens the
-# log or has written since the copy was taken.
+# Members that have lost data.
 
 
 def position(holder: LogPosition | AcceptorState) -> tuple[int, int]:
@@ -60,6 +52,14 @@ def missing_position(
     member: AcceptorState, states: Collection[AcceptorState], notes: Iterable[LogPosition] = ()
 ) -> LogPosition | None:
     """Return the highest position that `member` is known to have had, if it now shows less.
+
+    A member's position, its ballot and last slot, never decreases. So any record of a higher
+    position proves that the member was restored from a backup.
+
+    A restored member that is needed for a majority is rejected if a remaining member holds such
+    proof. Otherwise it votes, and decisions that only an unreachable member holds are lost. A copy
+    that includes the server's memory keeps its vote, and is detected only by a process that opens
+    the log or has written since the copy was taken.
 
     Args:
         member: The state to examine.
@@ -85,7 +85,7 @@ def is_marked_stale(member: AcceptorState) -> bool:
     return note is not None and position(note) > position(member)
 
 
-# The proposer's side of the Paxos protocol. No I/O.
+# Plans.
 
 Responses = Sequence[Any]
 MAX_BALLOT_FAILURES = 3

@@ -24,17 +24,16 @@ from .ddl import ADMIN_FIX
 from .sql import LITERALS, MAX_PREPARED, Binder, PreparingBinder
 from .url import PostgresURL
 
-# Send one simple-query message through libpq, and decode its results.
-#
-# psycopg's `execute` keeps waiting for the server after a cancellation, and sets up a cursor for
-# each result of a script. Here a timeout or cancellation only stops waiting, and the caller must
-# then close the connection.
-
 Rows = Sequence[tuple[Any, ...]]
 
 
 class ScriptRunner:
-    """Runs scripts on one connection in autocommit mode, one at a time."""
+    """Runs scripts on one connection in autocommit mode, one at a time.
+
+    Each is one simple-query message, sent through libpq. psycopg's `execute` keeps waiting for the
+    server after a cancellation, and sets up a cursor for each result of a script. Here a timeout or
+    cancellation only stops waiting, and the caller must then close the connection.
+    """
 
     def __init__(self, raw: psycopg.AsyncConnection[Any]) -> None:
         self._pgconn = raw.pgconn
@@ -114,9 +113,6 @@ async def _wait_for_socket(pgconn: PGconn, deadline: float, *, writing: bool) ->
 def _resolve(future: asyncio.Future[bool], value: bool) -> None:
     if not future.done():
         future.set_result(value)
-
-
-# A session with the log's database, and the mapping of its errors to the log's exceptions.
 
 
 class TransactionConflict(Exception):

@@ -2,7 +2,7 @@
 
 A transaction is one or two simple-query messages, which any pooler passes on. A message that begins
 a transaction sets everything it needs, so no setting of the session, role or database matters.
-Values are written in hexadecimal, so they cannot end a string literal. See `parameters`.
+Values are written in hexadecimal, so they cannot end a string literal. See `Binder`.
 """
 
 from __future__ import annotations
@@ -20,14 +20,7 @@ from ..operations import Compare, CompareOperator, CompareTarget, Get, KeyValue,
 from ..snapshot import AccessSet
 from .ddl import READ_WRITE, Grant, TableGroup
 
-# Values in the store's SQL: as literals, or as parameters of prepared statements. No I/O.
-#
-# Statements are prepared and executed with SQL's PREPARE and EXECUTE. So a request remains one
-# simple-query message, which shows its tag in `pg_stat_activity` and needs no round trip to
-# prepare.
-#
-# Literals are sent behind a pooler, which is recognized by its invented backend pid, and after a
-# prepared statement was found missing. That error rolls the request back, so it is sent again.
+# Values, as literals or as parameters of prepared statements.
 
 MAX_PREPARED = 64
 """A session with this many prepared statements sends literals."""
@@ -99,7 +92,15 @@ LITERALS = Binder()
 
 
 class PreparingBinder(Binder):
-    """Builds messages that prepare each statement at its first use in the session."""
+    """Builds messages that prepare each statement at its first use in the session.
+
+    Statements are prepared and executed with SQL's PREPARE and EXECUTE. So a request remains one
+    simple-query message, which shows its tag in `pg_stat_activity` and needs no round trip to
+    prepare.
+
+    Literals are sent behind a pooler, which is recognized by its invented backend pid, and after a
+    prepared statement was found missing. That error rolls the request back, so it is sent again.
+    """
 
     settings = _GENERIC_PLANS
 
@@ -128,7 +129,7 @@ class PreparingBinder(Binder):
         return f"${len(self._literals)}::{type_name}"
 
 
-# The SQL of the PostgreSQL store: its table, and a script for each transaction. No I/O.
+# Tables and transactions.
 
 _CREATE = """\
 CREATE SEQUENCE IF NOT EXISTS {schema}.revision;
@@ -520,12 +521,7 @@ _OPERATORS = {
 }
 
 
-# Keep the server backends of abandoned requests from accumulating. Pure.
-#
-# A backend that waits for a lock, the disk or a synchronous standby does not notice that its client
-# has closed the socket. Every request therefore starts with a comment that names its session, which
-# `pg_stat_activity` shows even behind a pooler. A new session terminates the abandoned backends
-# that can be terminated safely, and is not used while too many of the others remain.
+# Server backends of abandoned requests.
 
 MAX_LINGERING = 1
 """A group with more abandoned backends than this gets no new session."""
@@ -573,6 +569,12 @@ def find_abandoned(
     backends: Iterable[Backend], group: str, open_sessions: Collection[int], client_pid: int
 ) -> tuple[list[Backend], int]:
     """Return the backends to terminate, and the number of abandoned ones that `group` still has.
+
+    A backend that waits for a lock, the disk or a synchronous standby does not notice that its
+    client has closed the socket. Every request therefore starts with a comment that names its
+    session, which `pg_stat_activity` shows even behind a pooler. A new session terminates the
+    abandoned backends that can be terminated safely, and is not used while too many of the others
+    remain.
 
     Args:
         backends: The result of `LIST_BACKENDS`.

@@ -1,4 +1,4 @@
-"""A key-value store in ZooKeeper, and queries for the status of its servers.
+"""A key-value store in ZooKeeper: its URL, sessions, and queries for the status of its servers.
 
 Each read is preceded by a check that must pass through the quorum, because a partitioned server
 would otherwise return stale data. Later reads on the same connection are at least as recent.
@@ -29,8 +29,6 @@ from . import messages
 from .listing import RangeLister, sort_names
 from .messages import ATTEMPTS, TABLES, Znode, ZnodePaths, ZooKeeperOperation
 
-# The URL of a ZooKeeper ensemble.
-
 
 class ZooKeeperURL(StoreURL, frozen=True):
     """`zookeeper://user:password@a:2181,b:2181/prefix`; `zookeepers://` with TLS."""
@@ -54,8 +52,6 @@ class ZooKeeperURL(StoreURL, frozen=True):
             )
         return prefix
 
-
-# An asyncio session with one ZooKeeper server.
 
 _SESSION_SECONDS = 10.0
 _MAX_FRAME_BYTES = 1 << 30
@@ -195,8 +191,6 @@ class ZooKeeperConnection:
                 await asyncio.sleep(seconds)
                 self._writer.write(messages.ping())
 
-
-# A key-value store in ZooKeeper, and queries for the status of its servers.
 
 _MAX_READS = 500
 _LARGE_RESPONSE = 256 * 1024

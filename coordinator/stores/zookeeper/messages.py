@@ -1,4 +1,4 @@
-"""Encoding and decoding of the few ZooKeeper messages that a decision log needs. No I/O.
+"""The few ZooKeeper messages that a decision log needs, and the znode paths of its keys. No I/O.
 
 Existing libraries either use threads or cannot read several nodes from one snapshot. The constants
 are from `ZooDefs.java` in ZooKeeper's repository.
@@ -217,11 +217,7 @@ def _read_int(response: bytes, offset: int) -> int:
     return size
 
 
-# Mapping of the log's keys and key ranges to znodes. No I/O.
-#
-# Names are hexadecimal and sort like the keys. Keys that begin with a timestamp, as ids do, are
-# grouped into bucket nodes of a few seconds each, so that a page can be read without listing the
-# whole table. Claims with a slash in their name share a bucket named after the part before it.
+# Mapping of the log's keys and key ranges to znodes.
 
 _ID_TABLES = (
     "record",
@@ -254,7 +250,12 @@ class ZnodeLocation(NamedTuple):
 
 
 class ZnodePaths:
-    """Converts the keys below one log prefix to znode paths and back."""
+    """Converts the keys below one log prefix to znode paths and back.
+
+    Names are hexadecimal and sort like the keys. Keys that begin with a timestamp, as ids do, are
+    grouped into bucket nodes of a few seconds each, so that a page can be read without listing the
+    whole table. Claims with a slash in their name share a bucket named after the part before it.
+    """
 
     def __init__(self, prefix: str) -> None:
         self.root = f"/{prefix}"
