@@ -60,30 +60,46 @@ KEY_SPACE = "key"
 PERMANENT_TIMEOUT_MS = 2**40
 """Timeout of an attempt that is never purged. Such an attempt is only ever replaced."""
 
-LOG_OPERATION_KINDS = ("decide", "read", "keep")
-"""Kinds of timed requests: writes that transactions wait for, reads, and maintenance.
-
-Operator decisions are not timed.
-"""
+_TIMED_METHODS = {
+    "decide": ("propose", "record_answer", "name_attempt", "exchange"),
+    "read": (
+        "read",
+        "read_key",
+        "scan",
+        "resources",
+        "attempts",
+        "find_key",
+        "incidents",
+        "operator_decisions",
+    ),
+    "keep": ("finish", "raise_horizon", "forget", "register", "swept", "report"),
+}
+LOG_OPERATION_KINDS = tuple(_TIMED_METHODS)
+"""Kinds of timed requests: writes that transactions wait for, reads, and maintenance."""
 
 LatencyObserver = Callable[[str, Awaitable[Any]], Awaitable[Any]]
 """Callback that takes a kind from `LOG_OPERATION_KINDS` and an awaitable, and times it."""
 
 _Method = TypeVar("_Method", bound=Callable[..., Awaitable[Any]])
+_LogClass = TypeVar("_LogClass", bound=type)
 
 
-def timed(work: str) -> Callable[[_Method], _Method]:
-    """Decorate a log method so that the log's `watch`, if set, times each call."""
+def timed(cls: _LogClass) -> _LogClass:
+    """Decorate an implementation of `Log` so that its `watch`, if set, times its requests."""
+    for kind, names in _TIMED_METHODS.items():
+        for name in names:
+            setattr(cls, name, _time_method(kind, getattr(cls, name)))
+    return cls
 
-    def decorate(method: _Method) -> _Method:
-        @wraps(method)
-        def wrapper(self: Any, *arguments: Any, **options: Any) -> Awaitable[Any]:
-            result = method(self, *arguments, **options)
-            return result if self.watch is None else self.watch(work, result)
 
-        return wrapper  # type: ignore[return-value]
+def _time_method(kind: str, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+    # Not a coroutine function, so that a future which the method returns needs no task.
+    @wraps(method)
+    def wrapper(self: Log, *arguments: Any, **options: Any) -> Awaitable[Any]:
+        result = method(self, *arguments, **options)
+        return result if self.watch is None else self.watch(kind, result)
 
-    return decorate
+    return wrapper
 
 
 def for_background(method: _Method) -> _Method:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Iterator, Sequence
+from contextlib import closing
 
 from ..config import Settings
 from ..model import TransactionId, id_time_ms
@@ -92,9 +93,6 @@ async def read_server_clocks(location: object) -> list[int]:
 async def _read_postgresql_clock(location: PostgresURL) -> int:
     from ..stores.postgresql.session import StoreSession
 
-    session = await StoreSession.open(location, _CLOCK_TIMEOUT)
-    try:
+    with closing(await StoreSession.open(location, _CLOCK_TIMEOUT)) as session:
         query = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"
         return int((await session.query(query, _CLOCK_TIMEOUT))[-1][0][0])
-    finally:
-        session.close()

@@ -37,6 +37,7 @@ def new_log_state() -> LogState:
     return LogState(LogIdentity(LogId(secrets.token_hex(8)), now_ms()))
 
 
+@timed
 class MemoryLog:
     """Implementation of `Log` and `Journal` over a `LogState`, which several logs may share."""
 
@@ -65,55 +66,43 @@ class MemoryLog:
         fix = "use a file, unless this is an experiment: sqlite:///syncpoint.db"
         return LogCheck(None, [Finding("place", Level.NOTE, message, fix)])
 
-    @timed("decide")
     async def propose(self, proposal: Proposal) -> ProposalResult:
         return self._require_open().propose(proposal)
 
-    @timed("decide")
     async def record_answer(self, transaction: TransactionId, answer: Verdict) -> Verdict | None:
         return self._require_open().record_answer(transaction, answer)
 
-    @timed("read")
     async def read(self, transaction: TransactionId) -> ReadResult:
         return self._require_open().read(transaction)
 
-    @timed("read")
     async def read_key(self, claim: Claim) -> KeyState:
         return self._require_open().read_key(claim)
 
-    @timed("decide")
     async def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         return self._require_open().name_attempt(claim, attempt, expected)
 
-    @timed("read")
     async def scan(
         self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True
     ) -> RecordPage:
         return self._require_open().scan(after, limit, unfinished_only=unfinished_only)
 
-    @timed("keep")
     async def finish(self, marks: Sequence[CompletionMark]) -> None:
         self._require_open().finish(marks)
 
-    @timed("keep")
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
         return self._require_open().raise_horizon(to)
 
-    @timed("keep")
     async def forget(self, limit: int, *, claims_before_ms: int) -> int:
         return self._require_open().forget(limit, claims_before_ms=claims_before_ms)
 
-    @timed("keep")
     async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         return self._require_open().register(name, identity, now_ms)
 
-    @timed("keep")
     async def swept(self, name: str, clear: TransactionId, swept_ms: int) -> None:
         self._require_open().swept(name, clear, swept_ms)
 
-    @timed("read")
     async def resources(self) -> Sequence[RegisteredResource]:
         return self._require_open().resources()
 
@@ -123,23 +112,18 @@ class MemoryLog:
     async def read_metadata(self) -> Mapping[str, str]:
         return dict(self._require_open().metadata)
 
-    @timed("decide")
     async def exchange(self, name: str, value: str, expected: str | None) -> str:
         return self._require_open().exchange(name, value, expected)
 
-    @timed("keep")
     async def report(self, incident: Incident) -> None:
         self._require_open().report(incident)
 
-    @timed("read")
     async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, KeyAttempt]:
         return self._require_open().attempts(space, after, limit)
 
-    @timed("read")
     async def find_key(self, transaction: TransactionId) -> str:
         return self._require_open().find_key(transaction)
 
-    @timed("read")
     async def incidents(self) -> Sequence[Incident]:
         return self._require_open().incidents()
 
@@ -149,7 +133,6 @@ class MemoryLog:
     async def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:
         return self._require_open().record_operator_decision(decision)
 
-    @timed("read")
     async def operator_decisions(self) -> Sequence[OperatorDecision]:
         return self._require_open().operator_decisions()
 

@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 
 import msgspec
 
 from ..config import Settings
 from ..errors import ConfigurationError, LogUnavailable, one_line
 from ..participant import Finding, Level, LogCheck
+from ..stores.base import opened
 from ..stores.paxos.client import PaxosStore, PaxosURL, create_tables
 from ..stores.paxos.proposer import RestoreProposer, position
 from ..stores.paxos.sql import current_rows_sql, stored_keys_sql
@@ -70,13 +72,10 @@ async def check_log(location: PaxosURL, layout: Keyspace, settings: Settings) ->
 
 async def _query_database(location: PostgresURL) -> AcceptorStatus:
     try:
-        session = await StoreSession.open(location, _TIMEOUT)
-        try:
+        with closing(await StoreSession.open(location, _TIMEOUT)) as session:
             state = await query_server_state(session, location, _TIMEOUT)
             (disabled,) = await session.query(_DISABLED_SETTINGS_SQL, _TIMEOUT)
             has_tables = await table_exists(session, location, _TIMEOUT, "acceptor")
-        finally:
-            session.close()
     except (ConfigurationError, LogUnavailable) as error:
         return AcceptorStatus(location, one_line(error))
     return AcceptorStatus(
@@ -157,12 +156,8 @@ class PaxosLog(UnidentifiedStoreLog):
     async def create(self, role: str = "") -> None:
         """Create missing tables, and make the databases in the URL the voting members."""
         await create_tables(self.location, CREATE_TIMEOUT, role)
-        client = self._connect()
-        await client.open()
-        try:
+        async with opened(self._connect()) as client:
             await client.replace_members()
-        finally:
-            await client.close()
 
     async def mark_restored(self) -> None:
         """Handle a restore: let databases that no other can verify vote again with their data."""

@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -147,6 +148,19 @@ class StoreIdentity(Protocol):
 
     def continues(self, cluster: int, surplus: int | None) -> bool:
         """Return whether the store has all data of one that earlier reported these values."""
+
+
+_Store = TypeVar("_Store", bound=KeyValueStore)
+
+
+@asynccontextmanager
+async def opened(store: _Store) -> AsyncIterator[_Store]:
+    """Keep a new client open for the duration of the block."""
+    await store.open()
+    try:
+        yield store
+    finally:
+        await store.close()
 
 
 def is_transient(error: BaseException) -> bool:

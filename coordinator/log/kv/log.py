@@ -22,7 +22,7 @@ from ...errors import ConfigurationError, LogFull, LogUnavailable
 from ...model import Claim, RunId, SagaStart, TransactionId, Verdict, id_floor, id_time_ms
 from ...participant import LogCheck
 from ...runtime.scheduling import stop_tasks
-from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack
+from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack, opened
 from ...stores.operations import Compare, CompareOperator, CompareTarget, Get, KVTransaction, Put
 from ..base import (
     CompletionMark,
@@ -91,6 +91,7 @@ async def forget(store: LogStore, limit: int, claims_before_ms: int) -> int:
 _T = TypeVar("_T")
 
 
+@timed
 class KeyValueLog(ABC):
     """Base class that implements `Log` and `Journal` below a key prefix.
 
@@ -149,22 +150,18 @@ class KeyValueLog(ABC):
 
     async def _record_rollback(self, finding: StoreRolledBack) -> bool:
         """Store the finding through a new client, which the store does not refuse."""
-        opened = self._identity
-        if opened is None:
+        identity = self._identity
+        if identity is None:
             return False
-        client = self._connect()
-        await client.open()
-        try:
+        async with opened(self._connect()) as client:
             if finding.origin is None:
                 origin: StoreIdentity | None = await self._read_origin(client)
             else:
                 origin = await self._confirm_rollback(client, finding.origin)
             if origin is not None:
-                arguments = client, self.location, self._layout, origin, opened, str(finding)
+                arguments = client, self.location, self._layout, origin, identity, str(finding)
                 await record_rollback(*arguments, decided_ms=self._newest_ms)
             return origin is not None
-        finally:
-            await client.close()
 
     async def _verify_history(self) -> None:
         """Raise `StoreRolledBack` if the last decision that this process recorded is gone."""
@@ -204,23 +201,15 @@ class KeyValueLog(ABC):
 
     async def exists(self) -> bool:
         """Return whether the log has been created, without creating it."""
-        client = self._connect()
-        await client.open()
-        try:
+        async with opened(self._connect()) as client:
             return bool((await client.get(Get(self._layout.identity))).pairs)
-        finally:
-            await client.close()
 
     async def mark_restored(self) -> None:
         """Raise the horizon after a restore, so that lost decisions cannot be made again."""
-        client = self._connect()
-        await client.open()
-        try:
+        async with opened(self._connect()) as client:
             await record_manual_restore(
                 client, self.location, self._layout, await self._read_origin(client)
             )
-        finally:
-            await client.close()
 
     async def lower_horizon(self) -> bool:
         """Repair the log after a clock was ahead; return False if nothing lies in the future.
@@ -228,28 +217,20 @@ class KeyValueLog(ABC):
         The caller must make sure that the local clock is right. Processes that have the log open
         can write nothing more.
         """
-        client = self._connect()
-        await client.open()
-        try:
+        async with opened(self._connect()) as client:
             return await lower_horizon(
                 client, self.location, self._layout, await self._read_origin(client)
             )
-        finally:
-            await client.close()
 
     async def import_keys(
         self, start: tuple[LogIdentity, bytes], pairs: KeyValuePairs, progress: KeyCopyProgress
     ) -> int:
         """Make this log a copy of another, whose identity and horizon are in `start`."""
-        client = self._connect()
-        await client.open()
-        try:
+        async with opened(self._connect()) as client:
             importer = KeyValueImporter(
                 client, self.location, self._layout, await self._read_origin(client)
             )
             return await import_log(importer, start, pairs, progress)
-        finally:
-            await client.close()
 
     @asynccontextmanager
     async def export_keys(
@@ -259,9 +240,7 @@ class KeyValueLog(ABC):
 
         The log stays closed to all processes, unless the block raises.
         """
-        client = self._connect()
-        await client.open()
-        try:
+        async with opened(self._connect()) as client:
             exporter = KeyValueExporter(client, self.location, self._layout)
             start = await exporter.fence()
             try:
@@ -269,8 +248,6 @@ class KeyValueLog(ABC):
             except BaseException:
                 await exporter.release()
                 raise
-        finally:
-            await client.close()
 
     @property
     def layout(self) -> Keyspace:
@@ -292,7 +269,6 @@ class KeyValueLog(ABC):
                 await stop_tasks([*proposals.abandon(), *self._write_tasks])
                 raise
 
-    @timed("decide")
     async def propose(self, proposal: Proposal) -> ProposalResult:
         if predates_lowering(proposal.transaction, self._require_open().identity.former_horizon_ms):
             return result_from_reading(await self.read(proposal.transaction))
@@ -303,23 +279,19 @@ class KeyValueLog(ABC):
             self._newest_ms = max(self._newest_ms, id_time_ms(answer.record.transaction))
         return answer
 
-    @timed("decide")
     async def record_answer(self, transaction: TransactionId, answer: Verdict) -> Verdict | None:
         return await self._run_write(
             records.record_answer(self._require_open(), transaction, answer)
         )
 
-    @timed("read")
     async def read(self, transaction: TransactionId) -> ReadResult:
         store = self._require_open()
         reading = await records.read(store, transaction)
         return adjust_reading(reading, transaction, store.identity.former_horizon_ms)
 
-    @timed("read")
     async def read_key(self, claim: Claim) -> KeyState:
         return await claims.read_key(self._require_open(), claim)
 
-    @timed("decide")
     async def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
@@ -327,7 +299,6 @@ class KeyValueLog(ABC):
             claims.name_attempt(self._require_open(), claim, attempt, expected)
         )
 
-    @timed("read")
     async def scan(
         self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True
     ) -> RecordPage:
@@ -335,33 +306,27 @@ class KeyValueLog(ABC):
             self._require_open(), after, limit, unfinished_only=unfinished_only
         )
 
-    @timed("keep")
     async def finish(self, marks: Sequence[CompletionMark]) -> None:
         if marks:
             await self._run_write(records.finish(self._require_open(), tuple(marks)))
 
-    @timed("keep")
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
         return await self._run_write(raise_horizon(self._require_open(), to))
 
-    @timed("keep")
     async def forget(self, limit: int, *, claims_before_ms: int) -> int:
         store = self._require_open()
         purged = await self._run_write(forget(store, limit, claims_before_ms))
         await self._run_write(self._reclaim_space(store))
         return purged
 
-    @timed("keep")
     async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         return await self._run_write(
             metadata.register(self._require_open(), self, name, identity, now_ms)
         )
 
-    @timed("keep")
     async def swept(self, name: str, clear: TransactionId, swept_ms: int) -> None:
         await self._run_write(metadata.swept(self._require_open(), name, clear, swept_ms))
 
-    @timed("read")
     async def resources(self) -> Sequence[RegisteredResource]:
         return await metadata.resources(self._require_open())
 
@@ -371,23 +336,18 @@ class KeyValueLog(ABC):
     async def read_metadata(self) -> Mapping[str, str]:
         return await metadata.read_metadata(self._require_open())
 
-    @timed("decide")
     async def exchange(self, name: str, value: str, expected: str | None) -> str:
         return await self._run_write(metadata.exchange(self._require_open(), name, value, expected))
 
-    @timed("keep")
     async def report(self, incident: Incident) -> None:
         await self._run_write(metadata.report(self._require_open(), incident))
 
-    @timed("read")
     async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, KeyAttempt]:
         return await claims.attempts(self._require_open(), space, after, limit)
 
-    @timed("read")
     async def find_key(self, transaction: TransactionId) -> str:
         return await claims.find_key(self._require_open(), transaction)
 
-    @timed("read")
     async def incidents(self) -> Sequence[Incident]:
         incidents = await metadata.incidents(self._require_open())
         # Every sweep starts here, so this check precedes each presumed abort.
@@ -402,7 +362,6 @@ class KeyValueLog(ABC):
             metadata.record_operator_decision(self._require_open(), decision)
         )
 
-    @timed("read")
     async def operator_decisions(self) -> Sequence[OperatorDecision]:
         return await metadata.operator_decisions(self._require_open())
 

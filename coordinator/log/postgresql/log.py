@@ -17,7 +17,7 @@ from ...model import DecisionWrite, LogId, LogLocation, TransactionId
 from ...participant import Finding, Level, LogCheck
 from ...runtime.log_setup import log_event
 from ...runtime.scheduling import now_ms
-from ...stores.base import REQUEST_SECONDS, StoreIdentity, StoreRolledBack
+from ...stores.base import REQUEST_SECONDS, StoreIdentity, StoreRolledBack, opened
 from ...stores.operations import Get, KVTransaction, Put
 from ...stores.postgresql.client import (
     PostgresStore,
@@ -84,13 +84,10 @@ async def check_log(location: PostgresURL, layout: Keyspace, settings: Settings)
     Nothing is written, and no table is created.
     """
     try:
-        session = await StoreSession.open(location, _TIMEOUT)
-        try:
+        with closing(await StoreSession.open(location, _TIMEOUT)) as session:
             state = await query_server_state(session, location, _TIMEOUT)
             ((row,),) = await session.query(_STATUS_SQL.format(schema=location.schema), _TIMEOUT)
             has_table = await table_exists(session, location, _TIMEOUT)
-        finally:
-            session.close()
         status = msgspec.convert(row, _LogServerStatus)
         log, contents = None, [_report_missing_log(location, status)]
         if has_table and status.may_write:
@@ -108,11 +105,8 @@ async def _check_table_contents(
     location: PostgresURL, layout: Keyspace, settings: Settings
 ) -> tuple[LogId | None, list[Finding]]:
     client = PostgresStore(location, durable=False)  # must work while a standby is down
-    await client.open()
-    try:
+    async with opened(client):
         return await check_contents(client, location, layout, settings, client.state)
-    finally:
-        await client.close()
 
 
 def _report_missing_log(location: PostgresURL, status: _LogServerStatus) -> Finding:

@@ -56,7 +56,7 @@ from ..rows import (
     pack_id,
     record_from_proposal,
 )
-from . import check as inspection
+from .check import check_log
 from .store import (
     AppendOperation,
     CompareAndSetOperation,
@@ -140,6 +140,7 @@ class SQLiteBatcher:
 _Result = TypeVar("_Result")
 
 
+@timed
 class SQLiteLog:
     """Implementation of `Log` and `Journal` over one SQLite file.
 
@@ -184,7 +185,7 @@ class SQLiteLog:
 
     async def check(self, settings: Settings) -> LogCheck:
         """Implement `CheckableLog.check`. The log need not be open."""
-        return await asyncio.to_thread(inspection.check_log, self.path, settings)
+        return await asyncio.to_thread(check_log, self.path, settings)
 
     async def close(self) -> None:
         batcher, self._batcher = self._batcher, None
@@ -198,7 +199,6 @@ class SQLiteLog:
             raise
         await batcher.writer.release()
 
-    @timed("decide")
     def propose(self, proposal: Proposal) -> asyncio.Future[ProposalResult]:
         try:
             batcher, identity = self._require_open()
@@ -225,7 +225,6 @@ class SQLiteLog:
         answer: ProposalResult = outcome
         return answer
 
-    @timed("decide")
     def record_answer(
         self, transaction: TransactionId, answer: Verdict
     ) -> asyncio.Future[Verdict | None]:
@@ -237,7 +236,6 @@ class SQLiteLog:
         except (TransactionError, ValueError) as error:
             return failed_future(error)
 
-    @timed("read")
     async def read(self, transaction: TransactionId) -> ReadResult:
         _, identity = self._require_open()
         key = pack_id(transaction)
@@ -245,12 +243,10 @@ class SQLiteLog:
         reading = ReadResult(None if row is None else self._decode_record(row, identity), horizon)
         return adjust_reading(reading, transaction, identity.former_horizon_ms)
 
-    @timed("read")
     async def read_key(self, claim: Claim) -> KeyState:
         check_claim(claim)
         return await self._read(lambda store: store.read_key(claim))
 
-    @timed("decide")
     async def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
@@ -258,7 +254,6 @@ class SQLiteLog:
         pack_id(attempt.transaction)
         return await self._write(lambda store: store.name_attempt(claim, attempt, expected))
 
-    @timed("read")
     async def scan(
         self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True
     ) -> RecordPage:
@@ -276,33 +271,27 @@ class SQLiteLog:
         more = len(rows) > limit and bool(records)
         return RecordPage(tuple(records), unpack_transaction(rows[limit - 1].id) if more else None)
 
-    @timed("keep")
     async def finish(self, marks: Sequence[CompletionMark]) -> None:
         marks = tuple(marks)
         if marks:
             await self._write(lambda store: store.finish(marks))
 
-    @timed("keep")
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
         key = pack_id(to)
         return await self._write(lambda store: store.raise_horizon(key))
 
-    @timed("keep")
     async def forget(self, limit: int, *, claims_before_ms: int) -> int:
         return await self._write(
             lambda store: store.forget(limit, claims_before_ms=claims_before_ms)
         )
 
-    @timed("keep")
     async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         return await self._write(lambda store: store.register(name, identity, now_ms))
 
-    @timed("keep")
     async def swept(self, name: str, clear: TransactionId, swept_ms: int) -> None:
         key = pack_id(clear)
         await self._write(lambda store: store.swept(name, key, swept_ms))
 
-    @timed("read")
     async def resources(self) -> Sequence[RegisteredResource]:
         return await self._read(lambda store: store.resources())
 
@@ -312,7 +301,6 @@ class SQLiteLog:
     async def read_metadata(self) -> Mapping[str, str]:
         return await self._read(lambda store: store.read_metadata())
 
-    @timed("decide")
     def exchange(self, name: str, value: str, expected: str | None) -> asyncio.Future[str]:
         try:
             batcher, _ = self._require_open()
@@ -320,20 +308,16 @@ class SQLiteLog:
         except LogUnavailable as error:
             return failed_future(error)
 
-    @timed("keep")
     async def report(self, incident: Incident) -> None:
         await self._write(lambda store: store.report(incident))
 
-    @timed("read")
     async def attempts(self, space: str, after: str, limit: int) -> Mapping[str, KeyAttempt]:
         return await self._read(lambda store: store.attempts(space, after, limit))
 
-    @timed("read")
     async def find_key(self, transaction: TransactionId) -> str:
         packed = pack_id(transaction)
         return await self._read(lambda store: store.find_key(packed))
 
-    @timed("read")
     async def incidents(self) -> Sequence[Incident]:
         return await self._read(lambda store: store.incidents())
 
@@ -349,7 +333,6 @@ class SQLiteLog:
             ) from error
         return await self._write(lambda store: store.record_operator_decision(decision))
 
-    @timed("read")
     async def operator_decisions(self) -> Sequence[OperatorDecision]:
         return await self._read(lambda store: store.operator_decisions())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import msgspec
@@ -276,11 +276,9 @@ class Acceptor:
     async def _join(self, join: JoinBallot, primary: Acceptor) -> LogPosition | None:
         """Copy the primary's current log, starting after the slots that both are known to have."""
         sql = self._statements
-        target = await StoreSession.open(self.url, REQUEST_SECONDS)
-        try:
+        with closing(await StoreSession.open(self.url, REQUEST_SECONDS)) as target:
             target_state = _parse_state(*(await target.query(sql.lock(), REQUEST_SECONDS))[-2:])
-            source = await StoreSession.open(primary.url, REQUEST_SECONDS)
-            try:
+            with closing(await StoreSession.open(primary.url, REQUEST_SECONDS)) as source:
                 source_state = _parse_state(
                     (await source.query(sql.primary(join.ballot), REQUEST_SECONDS))[-1]
                 )
@@ -299,13 +297,9 @@ class Acceptor:
                     if len(page) < COPY_PAGE_ROWS:
                         break
                     key, slot, *_ = page[-1]
-            finally:
-                source.close()
             return _parse_position(
                 await target.query(sql.join(source_state, is_whole=not known), COPY_SECONDS)
             )
-        finally:
-            target.close()
 
     async def trim(self) -> bool:
         """Delete one batch of obsolete rows, and return whether more remain."""
