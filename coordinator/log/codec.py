@@ -214,3 +214,9 @@ def pack_branches(branches: Sequence[BranchId | MemberId]) -> bytes:
     if packed.hex(" ", BRANCH_BYTES) != digits:
         raise ValueError(f"{digits!r} are not ids of sixteen lower-case hexadecimal digits")
     return packed
+
+
+def split_branch_ids(branches: bytes) -> list[bytes]:
+    """Split concatenated branch ids into the packed ids."""
+    starts = range(0, len(branches), BRANCH_BYTES)
+    return [branches[start : start + BRANCH_BYTES] for start in starts]

@@ -143,10 +143,10 @@ class StoreIdentity(Protocol):
         """The id of the cluster."""
 
     @property
-    def surplus(self) -> int | None:
+    def restore_counter(self) -> int | None:
         """A counter that decreases only when the store is restored; None if it is unavailable."""
 
-    def continues(self, cluster: int, surplus: int | None) -> bool:
+    def continues(self, cluster: int, restore_counter: int | None) -> bool:
         """Return whether the store has all data of one that earlier reported these values."""
 
 

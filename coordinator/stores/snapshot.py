@@ -243,6 +243,13 @@ def _evaluate_compare(compare: Compare, pair: KeyValue | None) -> bool:
 
 # Planning of range reads, for stores that list whole buckets.
 
+_ID_TABLES = (
+    "record", "left", "claimed", "attempted", "run", "entry", "going", "ended", "awaiting",
+)  # fmt: skip
+BUCKET_DIGITS = {**dict.fromkeys(_ID_TABLES, 9), "ending": 11, "gone": 11}
+"""Timestamp digits that name a bucket. It spans 4 seconds for ids, and otherwise 17 minutes.
+
+They are part of the stored key names in ZooKeeper and Consul."""
 SMALL_TABLE = 256
 """Number of buckets up to which listing all of them costs less than avoiding it."""
 _GROWTH = 4

@@ -141,7 +141,7 @@ async def read_cluster_status(etcd: EtcdStore, location: EtcdURL) -> EtcdMemberS
         message = "the decision log %s may lose decisions: %s; %s"
         fields = {"place": str(location), "flaw": problem, "fix": fix}
         log_event(logger, logging.WARNING, "old-etcd", message, *fields.values(), **fields)
-    if cluster.surplus is None:
+    if cluster.restore_counter is None:
         message = "the decision log %s may not notice that etcd was restored: %s; %s"
         fields = {"place": str(location), "reason": STATUS_HIDDEN, "fix": STATUS_HIDDEN_HINT}
         log_event(logger, logging.WARNING, "hidden-etcd", message, *fields.values(), **fields)
@@ -296,7 +296,7 @@ def _check_reachability(location: EtcdURL, members: Sequence[EtcdMemberStatus]) 
 def _check_status_access(members: Sequence[EtcdMemberStatus]) -> Iterator[Finding]:
     """Report members whose status is available only to root."""
     hidden = [member for member in members if member.only_root]
-    unseen = [member.endpoint for member in hidden if member.surplus is None]
+    unseen = [member.endpoint for member in hidden if member.restore_counter is None]
     if unseen:
         message = (
             f"{', '.join(unseen)} hides its version, its free space and whether it was restored "
@@ -439,7 +439,7 @@ class EtcdLog(KeyValueLog):
     ) -> StoreIdentity | None:
         # A member that is catching up looks restored too, but then another one is up to date.
         members = [member for member in await client.status() if not member.failure]
-        if any(member.continues(before.cluster, before.surplus) for member in members):
+        if any(member.continues(before.cluster, before.restore_counter) for member in members):
             return None
         return first_reachable_member(members, self.location)
 

@@ -48,8 +48,8 @@ FORMAT = 1
 MOVED_FORMAT = 1000
 """Format version of a log that was copied elsewhere, which every release rejects."""
 
-UNKNOWN_SURPLUS = -(1 << 62)
-"""A surplus below any real one, so that every release compares only the cluster id."""
+UNKNOWN_RESTORE_COUNTER = -(1 << 62)
+"""A counter below any real one, so that every release compares only the cluster id."""
 
 
 class LogLabel(msgspec.Struct, frozen=True):
@@ -60,11 +60,11 @@ class LogLabel(msgspec.Struct, frozen=True):
     id: str = ""
     created_ms: int = 0
     cluster: str = ""
-    surplus: int = 0
+    restore_counter: int = msgspec.field(default=0, name="surplus")
 
     def matches(self, origin: StoreIdentity) -> bool:
         """Return whether the store was not restored from a snapshot since the label was written."""
-        return origin.continues(int(self.cluster or "0", 16), self.surplus)
+        return origin.continues(int(self.cluster or "0", 16), self.restore_counter)
 
 
 async def open_store(
@@ -274,9 +274,14 @@ async def _raise_after_restore(
 
 def stamp_label(label: LogLabel, origin: StoreIdentity, created_ms: int) -> LogLabel:
     """Return the label with the store's current cluster identity and a new `created_ms`."""
-    surplus = UNKNOWN_SURPLUS if origin.surplus is None else origin.surplus
+    restore_counter = (
+        UNKNOWN_RESTORE_COUNTER if origin.restore_counter is None else origin.restore_counter
+    )
     return msgspec.structs.replace(
-        label, created_ms=created_ms, cluster=f"{origin.cluster:016x}", surplus=surplus
+        label,
+        created_ms=created_ms,
+        cluster=f"{origin.cluster:016x}",
+        restore_counter=restore_counter,
     )
 
 

@@ -27,7 +27,7 @@ from ...stores.operations import (
     Put,
 )
 from ..base import CompletionMark, DecisionRecord, ReadResult, RecordPage, UndecodableRecord
-from ..codec import FORMAT_VERSION, pack_branches, unpack_transaction
+from ..codec import FORMAT_VERSION, pack_branches, split_branch_ids, unpack_transaction
 from ..rows import pack_id
 from . import journals
 from .store import (
@@ -43,7 +43,6 @@ from .store import (
     parse_horizon,
     record_value,
     require_record,
-    split_branch_ids,
     successor,
 )
 

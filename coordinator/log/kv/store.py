@@ -50,7 +50,7 @@ from ...stores.operations import (
 )
 from .. import rows
 from ..base import DecisionRecord, LogIdentity, RecordUnreadable
-from ..codec import BRANCH_BYTES, TRANSACTION_BYTES, unpack_transaction
+from ..codec import BRANCH_BYTES, TRANSACTION_BYTES, split_branch_ids, unpack_transaction
 from ..rows import AWAITED, RecordRow
 
 _STATE_BY_ANSWER = {
@@ -193,13 +193,6 @@ def pending_value(answer: str | None, branches: bytes) -> bytes:
         b"".join(sorted(split_branch_ids(branches))) if len(branches) > BRANCH_BYTES else branches
     )
     return UNRESOLVED + ordered if answer == AWAITED else ordered
-
-
-def split_branch_ids(branches: bytes) -> list[bytes]:
-    """Split a pending value, without its `UNRESOLVED` prefix, into eight-byte branch ids."""
-    return [
-        branches[offset : offset + BRANCH_BYTES] for offset in range(0, len(branches), BRANCH_BYTES)
-    ]
 
 
 def is_unresolved(pending: bytes) -> bool:

@@ -138,9 +138,9 @@ class UnknownOrigin(msgspec.Struct, frozen=True):
     """A `StoreIdentity` that cannot reveal a restore: operators run `syncpoint log restored`."""
 
     cluster: int = 0
-    surplus: int = 0
+    restore_counter: int = 0
 
-    def continues(self, cluster: int, surplus: int | None) -> bool:
+    def continues(self, cluster: int, restore_counter: int | None) -> bool:
         return True
 
 

@@ -235,7 +235,7 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
     (label,) = await store.read_keys(store.layout.identity)
     if known == timeline or label is None:
         return
-    previous = max(known, read_label(label, location).surplus)
+    previous = max(known, read_label(label, location).restore_counter)
     promotion = None
     if previous < timeline:
         change = f"from timeline {previous} to {timeline}"
@@ -283,7 +283,10 @@ async def find_restore(
     pairs = build_snapshot(keys, rows).pairs
     stored, label = pairs.get(key), pairs.get(layout.identity)
     known = decode_timeline(stored.value.decode(errors="replace") if stored else None).number
-    if label is None or (previous := max(known, read_label(label, location).surplus)) >= timeline:
+    if (
+        label is None
+        or (previous := max(known, read_label(label, location).restore_counter)) >= timeline
+    ):
         return ""
     ((row,),) = await session.query(_RECOVERY, seconds)
     target, has_restore_command, may_check_streaming, may_read_history = row
@@ -351,7 +354,10 @@ class PostgreSQLLog(KeyValueLog):
         self, client: PostgresStore, before: StoreIdentity
     ) -> StoreIdentity | None:
         # A pooler may have switched back to the server that has everything.
-        is_same = (client.state.cluster, client.state.timeline) == (before.cluster, before.surplus)
+        is_same = (client.state.cluster, client.state.timeline) == (
+            before.cluster,
+            before.restore_counter,
+        )
         return client.state if is_same else None
 
     async def _verify_history(self) -> None:

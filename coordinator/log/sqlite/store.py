@@ -41,7 +41,7 @@ from ..base import (
     OperatorDecision,
     RegisteredResource,
 )
-from ..codec import BRANCH_BYTES, pack_branches, pack_transaction, unpack_transaction
+from ..codec import pack_branches, pack_transaction, unpack_transaction
 from ..journal import STEP_CLAIM_SPACE, SagaRun
 from ..rows import AWAITED, EncodedProposal, RecordRow, is_finished
 from ..state import identity_conflict_error
@@ -464,7 +464,7 @@ class SQLiteStore:
         row = self.read(key)
         if row is None:
             return
-        remaining = _remove_branches(row.pending_branches, set(_split_branch_ids(ended)))
+        remaining = _remove_branches(row.pending_branches, set(codec.split_branch_ids(ended)))
         if remaining != row.pending_branches:
             self._connection.execute(
                 "UPDATE record SET unmarked = ?, unfinished = unfinished AND ? WHERE id = ?",
@@ -631,9 +631,4 @@ class SQLiteStore:
 
 
 def _remove_branches(pending: bytes, ended: set[bytes]) -> bytes:
-    return b"".join([branch for branch in _split_branch_ids(pending) if branch not in ended])
-
-
-def _split_branch_ids(branches: bytes) -> list[bytes]:
-    starts = range(0, len(branches), BRANCH_BYTES)
-    return [branches[start : start + BRANCH_BYTES] for start in starts]
+    return b"".join([branch for branch in codec.split_branch_ids(pending) if branch not in ended])

@@ -31,8 +31,8 @@ from ...errors import ConfigurationError, LogUnavailable, install_command, one_l
 from ..base import StoreLimits, check_not_forked
 from ..operations import KeyValue, KVTransaction, KVTransactionResult
 from ..optimistic import ChunkedStore, VersionedKey
-from ..snapshot import SMALL_TABLE, AccessSet, KeyRange, choose_batch, plan_reads
-from .keys import BUCKET_DIGITS, ConsulKeyCodec, ConsulURL
+from ..snapshot import BUCKET_DIGITS, SMALL_TABLE, AccessSet, KeyRange, choose_batch, plan_reads
+from .keys import ConsulKeyCodec, ConsulURL
 
 if TYPE_CHECKING:
     from .agents import AgentPool, ConsulResponse

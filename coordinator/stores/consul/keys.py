@@ -11,21 +11,9 @@ from itertools import takewhile
 from typing import ClassVar
 from urllib.parse import unquote
 
+from ..snapshot import BUCKET_DIGITS
 from ..url import StoreURL
 
-_ID_TABLES = (
-    "record",
-    "left",
-    "claimed",
-    "attempted",
-    "run",
-    "entry",
-    "going",
-    "ended",
-    "awaiting",
-)
-BUCKET_DIGITS = {**dict.fromkeys(_ID_TABLES, 9), "ending": 11, "gone": 11}
-"""Timestamp digits that name a bucket. It spans 4 seconds for ids, and otherwise 17 minutes."""
 _TERMINATOR = "."
 
 

@@ -132,7 +132,6 @@ class EtcdStore:
         return KVTransaction((), (txn,), (Put(f"{self.url.prefix}/quota".encode(), b""),))
 
     async def get(self, get: Get, *, seconds: float | None = None) -> GetResult:
-        """Read linearizably: return the state at some time after the call began."""
         decode = partial(decode_get, containing=get.containing)
         return await self._request(_GET, encode_get(get), decode, seconds)
 
@@ -235,7 +234,7 @@ class EtcdStore:
     def _verify_identity(self, status: EtcdMemberStatus) -> None:
         """Reject a member of another or a restored cluster, which holds different decisions."""
         known = self._known_status
-        if known is None or (known.surplus is None and known.cluster == status.cluster):
+        if known is None or (known.restore_counter is None and known.cluster == status.cluster):
             self._known_status = status
         elif status.cluster != known.cluster:
             raise ConfigurationError(
@@ -243,7 +242,7 @@ class EtcdStore:
                 f"{known.endpoint} to {known.cluster:x}: name members of one cluster; if this one "
                 "was recreated, its data is lost"
             )
-        elif not status.continues(known.cluster, known.surplus):
+        elif not status.continues(known.cluster, known.restore_counter):
             raise StoreRolledBack(
                 f"etcd at {status.endpoint} was restored from a snapshot, and lacks everything "
                 "written since",

@@ -322,7 +322,7 @@ def _status_from_metrics(
         cluster=response_header.cluster,
         member=response_header.member,
         term=response_header.term,
-        surplus=None,
+        restore_counter=None,
         only_root=True,
     )
     if metrics is None:
@@ -332,7 +332,7 @@ def _status_from_metrics(
         version=metrics.version,
         size=metrics.size,
         quota=metrics.quota or None,
-        surplus=metrics.applied - metrics.revision
+        restore_counter=metrics.applied - metrics.revision
         if metrics.applied and metrics.revision
         else None,
     )

@@ -35,8 +35,8 @@ from ..operations import (
 )
 from ..url import StoreURL
 
-SURPLUS_SLACK = 1000
-"""Tolerance for `surplus`, whose two terms are read at different times while clients write."""
+RESTORE_COUNTER_SLACK = 1000
+"""Tolerance for `restore_counter`, whose terms are read at different times during writes."""
 
 
 class EtcdMemberStatus(msgspec.Struct, frozen=True):
@@ -55,10 +55,10 @@ class EtcdMemberStatus(msgspec.Struct, frozen=True):
         quota: None before etcd 3.6, which does not report it.
         errors: etcd's messages, such as `etcdserver: no leader` or `memberID:… alarm:NOSPACE`.
         failure: The reason why the endpoint did not respond, or an empty string.
-        surplus: Applied Raft entries minus the store's revision, or None if unavailable. An entry
-            produces at most one revision, so this never decreases in a running cluster. A cluster
-            restored from a snapshot keeps the revisions but starts with few entries, so its value
-            is far lower.
+        restore_counter: Applied Raft entries minus the store's revision, or None if unavailable. An
+            entry produces at most one revision, so this never decreases in a running cluster. A
+            cluster restored from a snapshot keeps the revisions but starts with few entries, so its
+            value is far lower.
         only_root: True if this version reports its status only to root. The other fields then come
             from unauthenticated sources.
     """
@@ -73,10 +73,10 @@ class EtcdMemberStatus(msgspec.Struct, frozen=True):
     quota: int | None = None
     errors: tuple[str, ...] = ()
     failure: str = ""
-    surplus: int | None = 0
+    restore_counter: int | None = 0
     only_root: bool = False
 
-    def continues(self, cluster: int, surplus: int | None) -> bool:
+    def continues(self, cluster: int, restore_counter: int | None) -> bool:
         """Return whether the cluster has all data of one that earlier reported these values.
 
         The id alone is not enough: a cluster restored from a snapshot keeps its id unless the
@@ -84,7 +84,11 @@ class EtcdMemberStatus(msgspec.Struct, frozen=True):
         """
         if self.cluster != cluster:
             return False
-        return self.surplus is None or surplus is None or self.surplus > surplus - SURPLUS_SLACK
+        return (
+            self.restore_counter is None
+            or restore_counter is None
+            or self.restore_counter > restore_counter - RESTORE_COUNTER_SLACK
+        )
 
 
 # Encoding and decoding.
@@ -299,7 +303,7 @@ def decode_status(endpoint: str, content: bytes) -> EtcdMemberStatus:
         size=fields.get(3, 0),
         quota=fields.get(12),
         errors=tuple(str(value, "utf-8") for number, value in _iter_fields(content) if number == 8),
-        surplus=fields.get(7, 0) - response_header.revision,
+        restore_counter=fields.get(7, 0) - response_header.revision,
     )
 
 

@@ -52,11 +52,11 @@ class ServerState(msgspec.Struct, frozen=True):
     home: LogLocation
 
     @property
-    def surplus(self) -> int:
+    def restore_counter(self) -> int:
         return self.timeline
 
-    def continues(self, cluster: int, surplus: int | None) -> bool:
-        return self.cluster == cluster and (self.lossless or self.timeline == surplus)
+    def continues(self, cluster: int, restore_counter: int | None) -> bool:
+        return self.cluster == cluster and (self.lossless or self.timeline == restore_counter)
 
 
 class RecordKeys(msgspec.Struct, frozen=True):

@@ -11,10 +11,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from string import hexdigits
 from typing import NamedTuple
 
-from ..snapshot import SMALL_TABLE, KeyRange, choose_batch
+from ..snapshot import BUCKET_DIGITS, SMALL_TABLE, KeyRange, choose_batch
 from . import messages
 from .messages import (
-    BUCKET_DIGITS,
     CLAIMS,
     NO_BUCKET,
     TABLES,

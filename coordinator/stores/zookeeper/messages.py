@@ -10,6 +10,8 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from ..snapshot import BUCKET_DIGITS
+
 NO_NODE, NO_AUTH, BAD_VERSION = -101, -102, -103
 NODE_EXISTS, NOT_EMPTY, QUOTA_EXCEEDED = -110, -111, -125
 AUTH_FAILED = -115
@@ -219,19 +221,6 @@ def _read_int(response: bytes, offset: int) -> int:
 
 # Mapping of the log's keys and key ranges to znodes.
 
-_ID_TABLES = (
-    "record",
-    "left",
-    "claimed",
-    "attempted",
-    "run",
-    "entry",
-    "going",
-    "ended",
-    "awaiting",
-)
-BUCKET_DIGITS = {**dict.fromkeys(_ID_TABLES, 9), "ending": 11, "gone": 11}
-"""Timestamp digits that name a bucket. It spans 4 seconds for ids, and otherwise 17 minutes."""
 ATTEMPTS, CLAIMS = "attempt", "claim"
 TABLES = (
     *BUCKET_DIGITS, ATTEMPTS, CLAIMS, "saga", "forgotten", "resource", "past", "incident", "word",

@@ -17,10 +17,10 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.embedded.etcd import CURRENT, OLD, QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.etcd import EtcdLog
-from syncpoint.coordinator.log.etcd import log as compaction
+from syncpoint.coordinator.log.etcd import log as etcd_log
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.stores.etcd import endpoint
-from syncpoint.coordinator.stores.etcd.messages import SURPLUS_SLACK, EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import RESTORE_COUNTER_SLACK, EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.testing import QUICK as QUICKLY
 from syncpoint.testing import Memory
@@ -218,8 +218,12 @@ class TestWithoutRoot:
         assert scraped.only_root and not reported.only_root
         for name in ("version", "cluster", "member", "term"):
             assert getattr(scraped, name) == getattr(reported, name), name
-        assert scraped.size and reported.surplus is not None and scraped.surplus is not None
-        assert abs(scraped.surplus - reported.surplus) < SURPLUS_SLACK
+        assert (
+            scraped.size
+            and reported.restore_counter is not None
+            and scraped.restore_counter is not None
+        )
+        assert abs(scraped.restore_counter - reported.restore_counter) < RESTORE_COUNTER_SLACK
 
     @pytest.mark.usefixtures("no_status")
     async def test_coordinator_reconnects_without_status(self, guarded: EmbeddedEtcd) -> None:
@@ -270,8 +274,8 @@ class TestWithoutRoot:
         caplog: pytest.LogCaptureFixture,
     ) -> None:
         """Since 2026, only root may compact."""
-        monkeypatch.setattr(compaction, "HISTORY_SECONDS", 0)
-        monkeypatch.setattr(compaction, "AUTO_COMPACTION_TIMEOUT", 0)
+        monkeypatch.setattr(etcd_log, "HISTORY_SECONDS", 0)
+        monkeypatch.setattr(etcd_log, "AUTO_COMPACTION_TIMEOUT", 0)
         caplog.set_level(logging.WARNING, "syncpoint.log")
         url = as_user(guarded, APP, "shop/grows")
         log = EtcdLog(EtcdURL.parse(url))

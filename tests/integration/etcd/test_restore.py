@@ -76,11 +76,11 @@ async def test_decision_lost_in_restore_is_not_made_again(
     monkeypatch.setattr(proposals, "REQUEST_SECONDS", PATIENCE)
     monkeypatch.setattr(bootstrap, "WAIT_SECONDS", PATIENCE)
     if careless:
-        monkeypatch.setattr(messages, "SURPLUS_SLACK", 1 << 60)
+        monkeypatch.setattr(messages, "RESTORE_COUNTER_SLACK", 1 << 60)
     log = await harness.open()
     async with connected(etcd.url("others")) as client:
-        # Each write adds a revision; detection needs more than SURPLUS_SLACK of them.
-        writes = 1 if careless else messages.SURPLUS_SLACK + 100
+        # Each write adds a revision; detection needs more than RESTORE_COUNTER_SLACK of them.
+        writes = 1 if careless else messages.RESTORE_COUNTER_SLACK + 100
         step = KVTransaction(then=(Put(b"others/any", b""),))
         await asyncio.gather(*(client.perform(step, seconds=PATIENCE) for _ in range(writes)))
         (before,) = await client.status()

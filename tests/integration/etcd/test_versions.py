@@ -25,7 +25,7 @@ from syncpoint.coordinator.log.base import (
     RegisteredResource,
 )
 from syncpoint.coordinator.log.etcd import EtcdLog
-from syncpoint.coordinator.log.etcd import log as opening
+from syncpoint.coordinator.log.etcd import log as etcd_log
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.log.kv.bootstrap import LogLabel
 from syncpoint.coordinator.log.kv.store import Keyspace
@@ -87,10 +87,12 @@ async def client(url: EtcdURL) -> AsyncIterator[EtcdStore]:
 
 async def label(client: EtcdStore, url: EtcdURL, written: bytes) -> bytes:
     """Return the value of the key `log`, adapted to this cluster."""
-    cluster = opening.first_reachable_member(await client.status(), url)
+    cluster = etcd_log.first_reachable_member(await client.status(), url)
     known = msgspec.json.decode(written, type=LogLabel)
     return msgspec.json.encode(
-        msgspec.structs.replace(known, cluster=f"{cluster.cluster:016x}", surplus=cluster.surplus)
+        msgspec.structs.replace(
+            known, cluster=f"{cluster.cluster:016x}", restore_counter=cluster.restore_counter
+        )
     )
 
 

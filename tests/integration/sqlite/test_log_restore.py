@@ -18,8 +18,7 @@ import pytest
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
-from syncpoint.coordinator.log.sqlite import SQLiteLog, schema
-from syncpoint.coordinator.log.sqlite import backup as restore
+from syncpoint.coordinator.log.sqlite import SQLiteLog, backup, schema
 from syncpoint.coordinator.log.sqlite.backup import RestoreResult, back_up
 from syncpoint.coordinator.model import ABORT, Status, TransactionId, id_floor, id_time_ms
 from syncpoint.participants.memory import Memory
@@ -67,7 +66,7 @@ class RestoreScenario:
         return with_log(self.path, record)
 
     def restore(self, *, force: bool = True) -> RestoreResult:
-        return restore.restore(self.path, self.backup, force=force, progress=no_progress)
+        return backup.restore(self.path, self.backup, force=force, progress=no_progress)
 
     def list_files(self) -> list[str]:
         return sorted(name for name in os.listdir(self.path.parent) if not name.endswith(".lock"))
@@ -232,11 +231,11 @@ def test_restore_safety(stage: RestoreScenario, check: Callable[[RestoreScenario
 
 
 def keeps_the_old_horizon(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(restore, "id_floor", lambda unix_ms: id_floor(0))
+    patch.setattr(backup, "id_floor", lambda unix_ms: id_floor(0))
 
 
 def raises_horizon_after_rename(patch: pytest.MonkeyPatch) -> None:
-    replace = restore._replace
+    replace = backup._replace
 
     def planted(path: Path, temporary: Path, previous: object) -> Path | None:
         late = read_horizon(temporary)
@@ -245,25 +244,25 @@ def raises_horizon_after_rename(patch: pytest.MonkeyPatch) -> None:
         edit(path, f"UPDATE log SET horizon = x'{late.replace('-', '')}'")
         return kept
 
-    patch.setattr(restore, "_replace", planted)
+    patch.setattr(backup, "_replace", planted)
 
 
 def leaves_the_write_ahead_log(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(restore, "remove_with_suffixes", lambda *names: None)
+    patch.setattr(backup, "remove_with_suffixes", lambda *names: None)
 
 
 def treats_damaged_log_as_intact(patch: pytest.MonkeyPatch) -> None:
     """Its write-ahead log goes first, and what is left looks sound."""
-    close = restore._checkpoint_replaced_log
+    close = backup._checkpoint_replaced_log
     patch.setattr(
-        restore,
+        backup,
         "_checkpoint_replaced_log",
         lambda path: msgspec.structs.replace(close(path), is_self_contained=True),
     )
 
 
 def skips_in_use_check(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(restore, "_checkpoint_replaced_log", lambda path: restore._ReplacedLog())
+    patch.setattr(backup, "_checkpoint_replaced_log", lambda path: backup._ReplacedLog())
 
 
 def writes_into_the_log_itself(patch: pytest.MonkeyPatch) -> None:
@@ -272,7 +271,7 @@ def writes_into_the_log_itself(patch: pytest.MonkeyPatch) -> None:
         path.write_bytes(b"")
         yield path
 
-    patch.setattr(restore, "temporary_sibling", planted)
+    patch.setattr(backup, "temporary_sibling", planted)
 
 
 def keeps_nothing(patch: pytest.MonkeyPatch) -> None:
@@ -324,17 +323,17 @@ def test_restore_includes_write_ahead_log_of_source(stage: RestoreScenario) -> N
     for end in ("", "-wal"):
         os.rename(f"{stage.path}{end}", f"{moved}{end}")
     before = moved.read_bytes()
-    restore.restore(stage.path, moved, force=False, progress=no_progress)
+    backup.restore(stage.path, moved, force=False, progress=no_progress)
     restored = {record.transaction for record in read_records(stage.path)}
     assert restored > set(stage.known + stage.lost), "what was in the write-ahead log too"
     assert moved.read_bytes() == before
 
 
 def test_restore_rejects_invalid_backup(stage: RestoreScenario, tmp_path: Path) -> None:
-    def refused(match: str, backup: Path, force: bool = True) -> None:
+    def refused(match: str, source: Path, force: bool = True) -> None:
         before = stage.path.read_bytes()
         with pytest.raises(ConfigurationError, match=match) as caught:
-            restore.restore(stage.path, backup, force=force, progress=no_progress)
+            backup.restore(stage.path, source, force=force, progress=no_progress)
         assert "\n" not in str(caught.value)
         assert stage.list_files() == ["log.db"]
         after = stage.path.read_bytes()

@@ -23,9 +23,9 @@ class MemoryStoreState:
 
 class FixedStoreIdentity:
     cluster = 1
-    surplus = 0
+    restore_counter = 0
 
-    def continues(self, cluster: int, surplus: int | None) -> bool:
+    def continues(self, cluster: int, restore_counter: int | None) -> bool:
         return True
 
 

@@ -118,7 +118,7 @@ def test_member_status_is_decoded() -> None:
     alarms = ["etcdserver: no leader", "memberID:2 alarm:NOSPACE "]
     full = message("StatusResponse")(**fields, errors=alarms, dbSizeQuota=1 << 31)
     expected = EtcdMemberStatus(
-        "a:1", "3.7.3", 1, 2, 2, 3, 20480, 1 << 31, tuple(alarms), surplus=-10
+        "a:1", "3.7.3", 1, 2, 2, 3, 20480, 1 << 31, tuple(alarms), restore_counter=-10
     )
     assert messages.decode_status("a:1", full.SerializeToString()) == expected
     older = message("StatusResponse")(**fields).SerializeToString()
