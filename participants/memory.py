@@ -138,13 +138,7 @@ class Memory:
         return self._open_branches[branch].get(key, self.store.committed.get(key))
 
     async def open(self, binding: ParticipantBinding) -> str:
-        """Attach to a coordinator. See `Participant.open`.
-
-        Args:
-            binding: The coordinator's identity and shared metadata.
-
-        Returns:
-            The identity of the store.
+        """Attach to a coordinator; see `Participant.open`.
 
         Raises:
             ConfigurationError: The participant is already open.
@@ -164,14 +158,7 @@ class Memory:
         self._xids.clear()
 
     async def prepare(self, xid: Xid) -> Vote:
-        """Vote on a branch. See `Participant.prepare`.
-
-        Args:
-            xid: The branch to prepare.
-
-        Returns:
-            The vote.
-        """
+        """Vote on a branch; see `Participant.prepare`."""
         writes = self._open_branches.get(xid.branch)
         if writes is None:
             return Vote(VoteKind.ABORTED, reason=f"nothing is open in {self._name} under {xid}")
@@ -182,13 +169,7 @@ class Memory:
         return Vote(VoteKind.PREPARED, token=b"\x01")
 
     async def commit(self, branch: Branch) -> BranchOutcome:
-        """Apply a prepared branch's writes. See `Participant.commit`.
-
-        Args:
-            branch: The branch to commit.
-
-        Returns:
-            How the branch ended.
+        """Apply a prepared branch's writes; see `Participant.commit`.
 
         Raises:
             ProtocolError: The branch was not prepared.
@@ -210,14 +191,7 @@ class Memory:
         )
 
     async def rollback(self, branch: Branch) -> BranchOutcome:
-        """Discard a branch's writes. See `Participant.rollback`.
-
-        Args:
-            branch: The branch to roll back.
-
-        Returns:
-            How the branch ended.
-        """
+        """Discard a branch's writes; see `Participant.rollback`."""
         if self.store.ended.get(branch.id) is Verdict.COMMIT:
             return BranchOutcome(BranchOutcomeKind.HEURISTIC_COMMIT, f"{branch.xid} was committed")
         self.store.prepared.pop(branch.id, None)
@@ -225,14 +199,7 @@ class Memory:
         return FINISHED
 
     async def commit_one_phase(self, branch: Branch) -> tuple[Verdict, str, bool]:
-        """Commit a branch without preparing it. See `OnePhase.commit_one_phase`.
-
-        Args:
-            branch: The branch to commit.
-
-        Returns:
-            The verdict, the reason for an abort, and whether a retry may succeed.
-        """
+        """Commit a branch without preparing it; see `OnePhase.commit_one_phase`."""
         writes = self._open_branches.get(branch.id)
         if writes is None:
             return Verdict.ABORT, f"nothing is open in {self._name} under {branch.xid}", False

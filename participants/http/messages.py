@@ -1,10 +1,11 @@
-"""Messages that services exchange about a transaction, signed with the cluster's secret.
+"""The signed messages about a transaction that services exchange, and the fencing header.
 
 A message is text for a header or a body: `v1.KIND.PAYLOAD.SIGNATURE`. The payload is JSON and the
 signature is an HMAC-SHA256 (RFC 2104) of everything before it, both in base64url (RFC 4648, section
 5). A message of one kind thus cannot be used as another, and a forged payload is never parsed.
 
-The secret is in the configuration, because in the log it would be copied with every backup.
+The key is the cluster's secret. It is in the configuration, because in the log it would be copied
+with every backup.
 """
 
 from __future__ import annotations
@@ -193,13 +194,7 @@ class MessageSigner:
         return urlsafe_b64encode(digest).decode().rstrip("=")
 
 
-# Send fencing tokens in a header, so that a called service can reject a stale lock holder.
-#
-#     Syncpoint-Fence: stock/17 1798098000382 0f3a5c7e91b2d468
-#
-# Lock names are percent-encoded (RFC 3986), and locks are separated by commas. The last field is
-# the id of the decision log that issued the token, since tokens of different logs are not
-# comparable.
+# The fencing header, which is not signed.
 
 FENCE_HEADER = "Syncpoint-Fence"
 
@@ -216,6 +211,14 @@ def fence_headers() -> dict[str, str]:
     """Return the fencing header for the locks held in the current context.
 
     Raises `LockLost` if one of them is known to be lost.
+
+    With it, a called service can reject a stale lock holder:
+
+        Syncpoint-Fence: stock/17 1798098000382 0f3a5c7e91b2d468
+
+    Lock names are percent-encoded (RFC 3986), and locks are separated by commas. The last field is
+    the id of the decision log that issued the token, since tokens of different logs are not
+    comparable.
     """
     parts = [part for lock in current_locks() for part in _format_locks(lock.held, lock.log_id)]
     return {FENCE_HEADER: ", ".join(parts)} if parts else {}

@@ -44,66 +44,14 @@ if TYPE_CHECKING:
     import urllib3
     from requests.adapters import BaseAdapter
 
-# `syncpoint check` for called services. It changes nothing in them.
-
-_FORWARD_HEADERS_HINT = "forward all headers that begin with Syncpoint-, in both directions"
-
-
-async def check_service(
-    base: Address, sender: Sender, signer: MessageSigner, log: LogId | None
-) -> Finding:
-    """Probe a service with an empty second-phase request, which only this cluster accepts."""
-    request = SecondPhaseRequest(log or LogId("0" * 16), TransactionId(str(uuid7())))
-    try:
-        status, headers, text = await sender.post(base, signer.sign(request))
-    except TransactionError as error:
-        reason = str(error.__cause__) or type(error.__cause__).__name__
-        return Finding(
-            str(base), Level.NOTE, f"does not answer: {reason}", "start it before its callers"
-        )
-    rejection = headers.get(REFUSED_HEADER)
-    if rejection and log is None and status == 409:
-        return Finding(str(base), Level.OK, "it answers; there is no log yet to compare")
-    if rejection:
-        fix = "give all services the same secret and the same log"
-        return Finding(str(base), Level.MUST_CHANGE, f"it would refuse a call: {rejection}", fix)
-    try:
-        result = signer.verify(text, SecondPhaseResponse)
-    except InvalidMessage:
-        message = f"it responds with {status}, but not with a Syncpoint message"
-        fix = "install TransactionMiddleware there, and let POST to /.syncpoint through"
-        return Finding(str(base), Level.MUST_CHANGE, message, fix)
-    return _check_header_forwarding(str(base), result, VOTES_HEADER in headers)
-
-
-def _check_header_forwarding(base: str, result: SecondPhaseResponse, has_votes: bool) -> Finding:
-    """Check that the transaction header and the votes header both got through."""
-    summary = "it answers, and has the same secret and the same log"
-    if result.carried is None:
-        message = f"{summary}, but cannot tell whether a proxy drops the header {CALL_HEADER}"
-        return Finding(base, Level.NOTE, message, "upgrade Syncpoint there, and check again")
-    if not result.carried:
-        message = (
-            f"a proxy drops the header {CALL_HEADER}: the service would commit outside the "
-            "transaction"
-        )
-        return Finding(base, Level.MUST_CHANGE, message, _FORWARD_HEADERS_HINT)
-    if not has_votes:
-        message = (
-            f"a proxy drops the header {VOTES_HEADER} of its responses: every call would abort"
-        )
-        return Finding(base, Level.MUST_CHANGE, message, _FORWARD_HEADERS_HINT)
-    return Finding(base, Level.OK, summary)
-
-
-# The `Services` participant: HTTP calls to other services within a transaction.
-
 KEEPALIVE_SECONDS = 1.0
 """How long an idle connection is kept.
 
 Servers close idle connections (gunicorn after 2 s, uvicorn after 5 s), and a request sent at that
 moment gets no response.
 """
+
+_FORWARD_HEADERS_HINT = "forward all headers that begin with Syncpoint-, in both directions"
 
 
 class Services:
@@ -253,14 +201,7 @@ class Services:
     # Participant interface. `RemoteService` finishes the remote branches; there are no local ones.
 
     async def open(self, binding: ParticipantBinding) -> str:
-        """Create the HTTP transport for phase two. See `Participant.open`.
-
-        Args:
-            binding: The coordinator's identity and shared metadata.
-
-        Returns:
-            The identity of this participant.
-        """
+        """Create the HTTP transport for phase two; see `Participant.open`."""
         self._binding = binding
         self._sender = Sender(self.verify, KEEPALIVE_SECONDS)
         return f"services:{self._name}"
@@ -271,38 +212,17 @@ class Services:
             await sender.aclose()
 
     async def prepare(self, xid: Xid) -> Vote:
-        """Reject the call: branches belong to the called services, not to this participant.
-
-        Args:
-            xid: The branch to prepare.
-
-        Raises:
-            ProtocolError: Always.
-        """
+        """Raise `ProtocolError`, as the services have the branches; see `Participant.prepare`."""
         raise ProtocolError(
             f"{self._name} has no branch {xid}: called services vote in their responses"
         )
 
     async def commit(self, branch: Branch) -> BranchOutcome:
-        """Reject the call: branches belong to the called services, not to this participant.
-
-        Args:
-            branch: The branch to commit.
-
-        Raises:
-            ProtocolError: Always.
-        """
+        """Raise `ProtocolError`, as the services have the branches; see `Participant.commit`."""
         raise ProtocolError(f"{self._name} has no branch {branch.xid}")
 
     async def rollback(self, branch: Branch) -> BranchOutcome:
-        """Reject the call: branches belong to the called services, not to this participant.
-
-        Args:
-            branch: The branch to roll back.
-
-        Raises:
-            ProtocolError: Always.
-        """
+        """Raise `ProtocolError`, as the services have the branches; see `Participant.rollback`."""
         raise ProtocolError(f"{self._name} has no branch {branch.xid}")
 
     async def recover(self) -> Collection[Branch]:
@@ -310,29 +230,13 @@ class Services:
         return ()
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
-        """Check that each service responds and would participate. See `Checkable.check`.
-
-        Args:
-            log: The id of the decision log, if known.
-            settings: The coordinator's settings.
-
-        Returns:
-            The findings.
-        """
+        """Check that each service responds and would participate; see `Checkable.check`."""
         async with (sender := Sender(self.verify, KEEPALIVE_SECONDS)):
             checks = (check_service(base, sender, self.seal, log) for base in self._urls)
             return await asyncio.gather(*checks)
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """Describe a transaction's unanswered calls. See `WaitReporter.waits_of`.
-
-        Args:
-            transaction: The transaction's id.
-            seconds: The time limit for the diagnosis.
-
-        Returns:
-            One description for each wait.
-        """
+        """Describe a transaction's unanswered calls; see `WaitReporter.waits_of`."""
         called = [
             services
             for key, services in self._remote_services.items()
@@ -399,6 +303,56 @@ class BlockingServices:
             from .requests_client import TransactionAdapter
 
         return TransactionAdapter(self._services, inner, max_retries)
+
+
+async def check_service(
+    base: Address, sender: Sender, signer: MessageSigner, log: LogId | None
+) -> Finding:
+    """Probe a service with an empty second-phase request, which only this cluster accepts.
+
+    This is `syncpoint check` for a called service, and changes nothing in it.
+    """
+    request = SecondPhaseRequest(log or LogId("0" * 16), TransactionId(str(uuid7())))
+    try:
+        status, headers, text = await sender.post(base, signer.sign(request))
+    except TransactionError as error:
+        reason = str(error.__cause__) or type(error.__cause__).__name__
+        return Finding(
+            str(base), Level.NOTE, f"does not answer: {reason}", "start it before its callers"
+        )
+    rejection = headers.get(REFUSED_HEADER)
+    if rejection and log is None and status == 409:
+        return Finding(str(base), Level.OK, "it answers; there is no log yet to compare")
+    if rejection:
+        fix = "give all services the same secret and the same log"
+        return Finding(str(base), Level.MUST_CHANGE, f"it would refuse a call: {rejection}", fix)
+    try:
+        result = signer.verify(text, SecondPhaseResponse)
+    except InvalidMessage:
+        message = f"it responds with {status}, but not with a Syncpoint message"
+        fix = "install TransactionMiddleware there, and let POST to /.syncpoint through"
+        return Finding(str(base), Level.MUST_CHANGE, message, fix)
+    return _check_header_forwarding(str(base), result, VOTES_HEADER in headers)
+
+
+def _check_header_forwarding(base: str, result: SecondPhaseResponse, has_votes: bool) -> Finding:
+    """Check that the transaction header and the votes header both got through."""
+    summary = "it answers, and has the same secret and the same log"
+    if result.carried is None:
+        message = f"{summary}, but cannot tell whether a proxy drops the header {CALL_HEADER}"
+        return Finding(base, Level.NOTE, message, "upgrade Syncpoint there, and check again")
+    if not result.carried:
+        message = (
+            f"a proxy drops the header {CALL_HEADER}: the service would commit outside the "
+            "transaction"
+        )
+        return Finding(base, Level.MUST_CHANGE, message, _FORWARD_HEADERS_HINT)
+    if not has_votes:
+        message = (
+            f"a proxy drops the header {VOTES_HEADER} of its responses: every call would abort"
+        )
+        return Finding(base, Level.MUST_CHANGE, message, _FORWARD_HEADERS_HINT)
+    return Finding(base, Level.OK, summary)
 
 
 def _connection_limits() -> httpx.Limits:

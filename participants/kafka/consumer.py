@@ -47,14 +47,16 @@ from .participant import Kafka
 from .producer.producer import GroupMembership
 from .producer.state import RETRIABLE_ERRORS, GroupMembershipLost
 
-# Find where a consumer group continues in a partition, and detect offsets that lost their meaning.
-#
-# An offset is only valid for one topic id, and for the records that survived later leader elections
-# (KIP-320). Each committed offset therefore carries the topic id and leader epoch as its metadata.
-# An offset without them, such as one that an operator has set, is trusted if it is in range.
-#
-# Brokers delete offsets with their topic and after `offsets.retention.minutes`. To tell that from a
-# new group, the decision log lists the partitions for which a group has committed.
+logger = logging.getLogger("syncpoint.consumer")
+
+POLL_TIMEOUT = 0.5
+MAX_POLL_RECORDS = 100
+IDLE_COMMIT_INTERVAL = 1.0
+"""Seconds between commits that only move an offset past markers and aborted records."""
+
+RecordHandler = Callable[[ConsumerRecord], Awaitable[object]]
+
+# A group's position in a partition.
 
 _TRANSIENT_ERRORS = RETRIABLE_ERRORS | {
     KafkaErrorCode.FENCED_LEADER_EPOCH,
@@ -76,6 +78,11 @@ class Position(NamedTuple):
     """A group's next offset, and the topic id and leader epoch for which it is valid.
 
     `initial_partitions` is the topic's partition count when the group started.
+
+    An offset is only valid for one topic id, and for the records that survived later leader
+    elections (KIP-320). Each committed offset therefore carries the topic id and leader epoch as
+    its metadata. An offset without them, such as one that an operator has set, is trusted if it is
+    in range.
     """
 
     offset: int
@@ -200,7 +207,11 @@ def _find_loss(
 
 
 class GroupHistory:
-    """A decision log entry: a topic's initial partition count, then the partitions consumed."""
+    """A decision log entry: a topic's initial partition count, then the partitions consumed.
+
+    Brokers delete offsets with their topic and after `offsets.retention.minutes`. To tell that from
+    a new group, the decision log lists the partitions for which a group has committed.
+    """
 
     def __init__(self, log: Log, participant: str, group: str, topic: str) -> None:
         digest = hashlib.sha256(f"{topic}/{group}".encode()).hexdigest()[:32]
@@ -233,18 +244,6 @@ def _raise_for_code(code: int, subject: str) -> None:
         raise KafkaUnavailable(f"{subject} are not settled: {format_error_code(code)}")
     if code:
         raise RequestRefused(code, subject)
-
-
-# Consume records with exactly-once effects on the other participants.
-
-logger = logging.getLogger("syncpoint.consumer")
-
-POLL_TIMEOUT = 0.5
-MAX_POLL_RECORDS = 100
-IDLE_COMMIT_INTERVAL = 1.0
-"""Seconds between commits that only move an offset past markers and aborted records."""
-
-RecordHandler = Callable[[ConsumerRecord], Awaitable[object]]
 
 
 class Consumer:

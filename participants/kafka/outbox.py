@@ -2,6 +2,9 @@
 
 The database is accessed through the `OutboxDatabase` protocol, which `PostgreSQL` implements. A
 record is published, by `relay`, if and only if its transaction commits.
+
+Rows are ordered by id, which is assigned on insert. Transactions that block each other, such as two
+that update the same account, get their ids in commit order.
 """
 
 from __future__ import annotations
@@ -44,10 +47,29 @@ from .producer.records import (
     validate_topic,
 )
 
-# SQL and row types of the outbox table. No I/O.
-#
-# Rows are ordered by id, which is assigned on insert. Transactions that block each other, such as
-# two that update the same account, get their ids in commit order.
+BACKLOG_WARNING_SECONDS = 60.0
+"""Age of the oldest row above which `syncpoint check` reports a backlog."""
+
+_UNDEFINED_TABLE = "42P01"
+_UNDEFINED_COLUMN = "42703"
+_INSUFFICIENT_PRIVILEGE = "42501"
+
+OFFSETS_UNSUPPORTED_MESSAGE = (
+    "send_offsets is not possible in mode outbox: the records are sent later by a relay, so the "
+    "offsets would be committed without them. Use mode prepared or last_resource, or write the "
+    "offsets into a table of the database"
+)
+
+
+_open_for_admin: list[OutboxDatabase] = []
+"""Databases that an admin command currently has open."""
+
+SendFuture = asyncio.Future[Any]
+_AnyFuture = TypeVar("_AnyFuture", SendFuture, Future[Any])
+_RawRecord = tuple[object, object, object, object]
+_Rows = tuple[str, int | None, list[KafkaRecord]]
+
+# SQL and row types of the outbox table.
 
 TABLE = "syncpoint_outbox"
 
@@ -165,31 +187,6 @@ def _parse_row(columns: Sequence[Any]) -> OutboxRow:
     id_, topic, partition, key, value, header_keys, header_values, timestamp_ms = columns
     headers = list(zip(header_keys or (), header_values or (), strict=True))
     return OutboxRow(id_, topic, partition, KafkaRecord(value, key, timestamp_ms, headers))
-
-
-# Mode `outbox`: store records as database rows in the same transaction as the other work.
-
-BACKLOG_WARNING_SECONDS = 60.0
-"""Age of the oldest row above which `syncpoint check` reports a backlog."""
-
-_UNDEFINED_TABLE = "42P01"
-_UNDEFINED_COLUMN = "42703"
-_INSUFFICIENT_PRIVILEGE = "42501"
-
-OFFSETS_UNSUPPORTED_MESSAGE = (
-    "send_offsets is not possible in mode outbox: the records are sent later by a relay, so the "
-    "offsets would be committed without them. Use mode prepared or last_resource, or write the "
-    "offsets into a table of the database"
-)
-
-
-_open_for_admin: list[OutboxDatabase] = []
-"""Databases that an admin command currently has open."""
-
-SendFuture = asyncio.Future[Any]
-_AnyFuture = TypeVar("_AnyFuture", SendFuture, Future[Any])
-_RawRecord = tuple[object, object, object, object]
-_Rows = tuple[str, int | None, list[KafkaRecord]]
 
 
 class OutboxDrivers(Protocol):

@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from aiokafka.structs import RecordMetadata
 
@@ -52,123 +52,6 @@ from .producer.branch import READ_ONLY_TOKEN
 from .producer.producer import BranchProducer
 from .producer.records import Batch, Headers, KafkaRecord, ProducerOptions
 from .resource_manager import KafkaResourceManager
-
-# `Kafka.blocking`: the synchronous API.
-#
-# All work runs on the coordinator's event loop. The calling thread waits until its record is
-# queued, not until it is written.
-
-
-class AsyncKafka(Protocol):
-    """The part of `Kafka` that its synchronous API wraps."""
-
-    outbox: Outbox | None
-
-    @property
-    def name(self) -> str: ...
-
-    def _new_batch(self) -> Batch: ...
-
-    def _require_manager(self) -> KafkaResourceManager: ...
-
-
-class BlockingKafka:
-    """Synchronous API of `Kafka`. The threads of a transaction may use it concurrently.
-
-    Methods raise `TransactionError` in an asynchronous transaction, and on a thread with a running
-    event loop, which they would block. They return `concurrent.futures` futures.
-    """
-
-    def __init__(self, participant: AsyncKafka) -> None:
-        self._participant = participant
-
-    def __repr__(self) -> str:
-        return f"{self._participant!r}.blocking"
-
-    def send(
-        self,
-        topic: str,
-        value: bytes | None = None,
-        key: bytes | None = None,
-        partition: int | None = None,
-        timestamp_ms: int | None = None,
-        headers: Headers | None = None,
-    ) -> Future[RecordMetadata]:
-        """Send a record in the current transaction. Arguments and errors are those of `Kafka.send`.
-
-        Returns:
-            A future that completes when the brokers have acknowledged the record.
-        """
-        if (outbox := self._participant.outbox) is not None:
-            return outbox.send_blocking(topic, partition, (value, key, timestamp_ms, headers))
-        transaction = self._require_transaction("send()")
-
-        async def send() -> Future[RecordMetadata]:
-            producer = await self._get_producer(transaction)
-            return _to_concurrent_future(
-                await producer.send(topic, value, key, partition, timestamp_ms, headers)
-            )
-
-        return transaction.run(send())
-
-    def create_batch(self) -> Batch:
-        """Create an empty batch. See `Kafka.create_batch`."""
-        self._require_transaction("create_batch()")
-        return self._participant._new_batch()
-
-    def send_batch(
-        self, batch: Batch, topic: str, *, partition: int
-    ) -> Future[RecordMetadata | None]:
-        """Send a batch in the current transaction. See `Kafka.send_batch`.
-
-        Returns:
-            A future for the metadata of the first record, or for None if the batch is empty.
-        """
-        if (outbox := self._participant.outbox) is not None:
-            return outbox.send_batch_blocking(batch, topic, partition)
-        transaction = self._require_transaction("send_batch()")
-
-        async def send() -> Future[RecordMetadata | None]:
-            producer = await self._get_producer(transaction)
-            return _to_concurrent_future(await producer.send_batch(batch, topic, partition))
-
-        return transaction.run(send())
-
-    def send_offsets(self, offsets: Mapping[Any, Any], group: Any) -> None:
-        """Commit a group's offsets with the current transaction. See `Kafka.send_offsets`."""
-        if (outbox := self._participant.outbox) is not None:
-            raise outbox.reject_offsets("blocking.send_offsets()", blocking=True)
-        transaction = self._require_transaction("send_offsets()")
-
-        async def send() -> None:
-            await (await self._get_producer(transaction)).send_offsets(offsets, group)
-
-        transaction.run(send())
-
-    def _require_transaction(self, method: str) -> GlobalTransaction:
-        return required(f"{self._participant.name}.blocking.{method}", blocking=True)
-
-    async def _get_producer(self, transaction: GlobalTransaction) -> BranchProducer:
-        return await self._participant._require_manager().get_producer(transaction)
-
-
-def _to_concurrent_future(future: asyncio.Future[Any]) -> Future[Any]:
-    """Mirror an asyncio future in a thread-safe future that cannot be cancelled."""
-    result: Future[Any] = Future()
-    result.set_running_or_notify_cancel()
-
-    def done(source: asyncio.Future[Any]) -> None:
-        error = source.exception()
-        if error is not None:
-            result.set_exception(error)
-        else:
-            result.set_result(source.result())
-
-    future.add_done_callback(done)
-    return result
-
-
-# The `Kafka` participant: records that consumers see if and only if the transaction commits.
 
 _T = TypeVar("_T")
 
@@ -372,12 +255,7 @@ class Kafka:
     # Participant interface.
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
-        """Find the outbox database among the coordinator's participants.
-
-        See `DependentParticipant`.
-
-        Args:
-            participants: The coordinator's participants, by name.
+        """Find the outbox database among the participants; see `DependentParticipant.meet`.
 
         Raises:
             ConfigurationError: The outbox is misconfigured, or two participants conflict over one
@@ -399,15 +277,10 @@ class Kafka:
                 )
 
     async def open(self, binding: ParticipantBinding) -> str:
-        """Connect and check that the brokers support the mode.
+        """Connect and check that the brokers support the mode; see `Participant.open`.
 
-        In mode `outbox` the brokers are not contacted until a relay sends.
-
-        Args:
-            binding: The decision log and member of the opening coordinator.
-
-        Returns:
-            The identity of the Kafka cluster, or of the outbox.
+        In mode `outbox` the brokers are not contacted until a relay sends, and the identity is that
+        of the outbox.
 
         Raises:
             ConfigurationError: The participant is already open, or the brokers are unreachable or
@@ -453,14 +326,7 @@ class Kafka:
             await manager.close()
 
     async def prepare(self, xid: Xid) -> Vote:
-        """Vote once all records and offsets are acknowledged. See `Participant.prepare`.
-
-        Args:
-            xid: The branch to prepare.
-
-        Returns:
-            The vote.
-        """
+        """Vote once all records and offsets are acknowledged; see `Participant.prepare`."""
         manager = self._require_manager()
         open_branch = manager.open_branches.get(xid.branch)
         if open_branch is None:
@@ -473,13 +339,7 @@ class Kafka:
             return vote
 
     async def commit(self, branch: Branch) -> BranchOutcome:
-        """Commit a branch. See `Participant.commit`. `KafkaUnavailable` may be retried.
-
-        Args:
-            branch: The branch to commit.
-
-        Returns:
-            How the branch ended.
+        """Commit a branch; see `Participant.commit`. `KafkaUnavailable` may be retried.
 
         Raises:
             ProtocolError: The branch was not prepared.
@@ -501,11 +361,7 @@ class Kafka:
         return ending
 
     def prepare_at_once(self, xid: Xid) -> SendRequest | None:
-        """Return the fast-path prepare, if available. See `FastPathParticipant.prepare_at_once`.
-
-        Args:
-            xid: The branch to prepare.
-        """
+        """Return the fast-path prepare, if any; see `FastPathParticipant.prepare_at_once`."""
         manager = self._require_manager()
         open_branch = manager.open_branches.get(xid.branch)
         send = None if open_branch is None else open_branch.prepare_nowait()
@@ -523,11 +379,7 @@ class Kafka:
         return prepare
 
     def commit_at_once(self, branch: Branch) -> SendRequest | None:
-        """Return the fast-path commit, if available. See `FastPathParticipant.commit_at_once`.
-
-        Args:
-            branch: The branch to commit.
-        """
+        """Return the fast-path commit, if any; see `FastPathParticipant.commit_at_once`."""
         manager = self._require_manager()
         send = manager.completer.commit_nowait(branch) if manager.is_recent(branch.id) else None
         if send is None:
@@ -544,14 +396,7 @@ class Kafka:
         return commit
 
     async def rollback(self, branch: Branch) -> BranchOutcome:
-        """Roll back a branch. See `Participant.rollback`. `KafkaUnavailable` may be retried.
-
-        Args:
-            branch: The branch to roll back.
-
-        Returns:
-            How the branch ended.
-        """
+        """Roll back a branch; see `Participant.rollback`. `KafkaUnavailable` may be retried."""
         manager = await self._connected_manager()
         open_branch = manager.open_branches.get(branch.id)
         if open_branch is not None:
@@ -571,16 +416,9 @@ class Kafka:
         return ending
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
-        """Resolve a last resource. See `LastResource.ask`.
+        """Resolve a last resource; see `LastResource.ask`.
 
         EndTxn is the decision; the broker serializes competing commits and aborts.
-
-        Args:
-            branch: The branch whose outcome decides the transaction.
-            commit: True to request a commit, False to request an abort.
-
-        Returns:
-            The decision, which may differ from the request.
 
         Raises:
             ProtocolError: The branch was not prepared.
@@ -611,28 +449,12 @@ class Kafka:
     # Diagnostics.
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
-        """Check the brokers, topics and outbox. See `Checkable.check`.
-
-        Args:
-            log: The id of the decision log, if known.
-            settings: The coordinator's settings.
-
-        Returns:
-            The findings.
-        """
+        """Check the brokers, topics and outbox; see `Checkable.check`."""
         findings = await check_cluster(self._name, self.location, self.mode, log, settings)
         return findings if self.outbox is None else [*findings, *await self.outbox.check()]
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """Describe a transaction's unacknowledged sends. See `WaitReporter.waits_of`.
-
-        Args:
-            transaction: The transaction's id.
-            seconds: The time limit for the diagnosis.
-
-        Returns:
-            One description for each wait.
-        """
+        """Describe a transaction's unacknowledged sends; see `WaitReporter.waits_of`."""
         open_branches = [] if self._manager is None else self._manager.open_branches.values()
         descriptions = [
             open_branch.producer.wait_description
@@ -650,14 +472,7 @@ class Kafka:
         return acl_commands(self._name, self.location)
 
     async def holdings(self, branches: Collection[Branch]) -> Sequence[ResourceBranchState]:
-        """Describe the branches' state at the brokers. See `BranchStateReporter.holdings`.
-
-        Args:
-            branches: The branches to describe.
-
-        Returns:
-            The state of the branches.
-        """
+        """Describe the branches' state at the brokers; see `BranchStateReporter.holdings`."""
         manager = await self._connected_manager()
         located = [await manager.completer.with_token(branch) for branch in branches]
         return await describe_branches(self._name, manager.cluster, str(self.location), located)
@@ -737,3 +552,102 @@ class Kafka:
                 "a coordinator of its own"
             )
         return self._manager
+
+
+class BlockingKafka:
+    """Synchronous API of `Kafka`. The threads of a transaction may use it concurrently.
+
+    Methods raise `TransactionError` in an asynchronous transaction, and on a thread with a running
+    event loop, which they would block. They return `concurrent.futures` futures.
+
+    All work runs on the coordinator's event loop. The calling thread waits until its record is
+    queued, not until it is written.
+    """
+
+    def __init__(self, participant: Kafka) -> None:
+        self._participant = participant
+
+    def __repr__(self) -> str:
+        return f"{self._participant!r}.blocking"
+
+    def send(
+        self,
+        topic: str,
+        value: bytes | None = None,
+        key: bytes | None = None,
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+        headers: Headers | None = None,
+    ) -> Future[RecordMetadata]:
+        """Send a record in the current transaction. Arguments and errors are those of `Kafka.send`.
+
+        Returns:
+            A future that completes when the brokers have acknowledged the record.
+        """
+        if (outbox := self._participant.outbox) is not None:
+            return outbox.send_blocking(topic, partition, (value, key, timestamp_ms, headers))
+        transaction = self._require_transaction("send()")
+
+        async def send() -> Future[RecordMetadata]:
+            producer = await self._get_producer(transaction)
+            return _to_concurrent_future(
+                await producer.send(topic, value, key, partition, timestamp_ms, headers)
+            )
+
+        return transaction.run(send())
+
+    def create_batch(self) -> Batch:
+        """Create an empty batch. See `Kafka.create_batch`."""
+        self._require_transaction("create_batch()")
+        return self._participant._new_batch()
+
+    def send_batch(
+        self, batch: Batch, topic: str, *, partition: int
+    ) -> Future[RecordMetadata | None]:
+        """Send a batch in the current transaction. See `Kafka.send_batch`.
+
+        Returns:
+            A future for the metadata of the first record, or for None if the batch is empty.
+        """
+        if (outbox := self._participant.outbox) is not None:
+            return outbox.send_batch_blocking(batch, topic, partition)
+        transaction = self._require_transaction("send_batch()")
+
+        async def send() -> Future[RecordMetadata | None]:
+            producer = await self._get_producer(transaction)
+            return _to_concurrent_future(await producer.send_batch(batch, topic, partition))
+
+        return transaction.run(send())
+
+    def send_offsets(self, offsets: Mapping[Any, Any], group: Any) -> None:
+        """Commit a group's offsets with the current transaction. See `Kafka.send_offsets`."""
+        if (outbox := self._participant.outbox) is not None:
+            raise outbox.reject_offsets("blocking.send_offsets()", blocking=True)
+        transaction = self._require_transaction("send_offsets()")
+
+        async def send() -> None:
+            await (await self._get_producer(transaction)).send_offsets(offsets, group)
+
+        transaction.run(send())
+
+    def _require_transaction(self, method: str) -> GlobalTransaction:
+        return required(f"{self._participant.name}.blocking.{method}", blocking=True)
+
+    async def _get_producer(self, transaction: GlobalTransaction) -> BranchProducer:
+        return await self._participant._require_manager().get_producer(transaction)
+
+
+def _to_concurrent_future(future: asyncio.Future[Any]) -> Future[Any]:
+    """Mirror an asyncio future in a thread-safe future that cannot be cancelled."""
+    result: Future[Any] = Future()
+    result.set_running_or_notify_cancel()
+
+    def done(source: asyncio.Future[Any]) -> None:
+        error = source.exception()
+        if error is not None:
+            result.set_exception(error)
+        else:
+            result.set_result(source.result())
+
+    future.add_done_callback(done)
+    return result

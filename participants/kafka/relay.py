@@ -3,7 +3,7 @@
 Each round is an ordinary transaction that deletes the first rows and sends their records
 atomically. Kafka is its last resource, which works with default broker settings. If the relay is
 killed mid-round, the recovery sweep finishes the transaction. If the database cannot prepare, a
-round takes the steps in `outbox_batch` instead.
+round takes the steps in `BatchPublisher` instead.
 
 Several relays may run. Only one at a time publishes a participant's rows, and another takes over
 when it stops.
@@ -35,29 +35,29 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.participant import OptionalPrepare
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event, retry_level
 
-from . import outbox as outbox_table
 from .client.pool import KafkaUnavailable
-from .outbox import TABLE, Outbox, OutboxRow, fetch_rows
+from .outbox import LOCK, PEEK, SELECT_BY_ID, TABLE, TAKE, Outbox, OutboxRow, fetch_rows, parse_rows
 from .participant import Kafka
 
-# Exactly-once publishing from an outbox whose database cannot prepare.
-#
-# The relay cannot delete rows and send their records atomically there, so it takes three steps,
-# each of which any relay may repeat:
-#
-# 1. A marker row in the outbox table names the rows of the next batch and an idempotency key.
-# 2. A transaction under that key sends the records, or cancels the batch. The key commits once.
-# 3. The marker is deleted, together with the rows if they were sent.
-#
-# A participant has at most one marker, which keeps the batches in order.
-#
-# Each round leaves its key in the log for `key_retention`. If a marker belongs to another log, or
-# is older than 90% of `key_retention`, the outcome of its batch is unknown. The relay then stops
-# publishing, and its error names the rows to check and the statement that removes the marker. A
-# relay that is stopped removes its marker first.
-#
-# A batch can be published twice after a crash if a process with a shorter `key_retention` purges
-# its key early, or if a relay of release 0.2.0, which ignores markers, takes over.
+logger = logging.getLogger("syncpoint.relay")
+
+MAX_ROWS = 500
+MAX_BYTES = 4 * 1024 * 1024
+MIN_POLL_INTERVAL = 0.02
+MAX_POLL_INTERVAL = 0.5
+INITIAL_ROW_BACKOFF = 1.0
+MAX_ROW_BACKOFF = 60.0
+
+_INFRASTRUCTURE_ERRORS = (
+    ConfigurationError,
+    HeuristicOutcome,
+    KafkaUnavailable,
+    LogUnavailable,
+    OutcomeUnknown,
+    ProtocolError,
+)
+
+# Batches, for a database that cannot prepare.
 
 RETENTION_FRACTION = 0.9
 """The part of `key_retention` in which a batch's key certainly exists, allowing for clock skew."""
@@ -100,7 +100,25 @@ class RelayBatch(msgspec.Struct, frozen=True):
 
 
 class BatchPublisher:
-    """Creates, publishes and removes the batches of one outbox."""
+    """Publishes the batches of an outbox whose database cannot prepare, each exactly once.
+
+    The relay cannot delete rows and send their records atomically there, so it takes three steps,
+    each of which any relay may repeat:
+
+    1. A marker row in the outbox table names the rows of the next batch and an idempotency key.
+    2. A transaction under that key sends the records, or cancels the batch. The key commits once.
+    3. The marker is deleted, together with the rows if they were sent.
+
+    A participant has at most one marker, which keeps the batches in order.
+
+    Each round leaves its key in the log for `key_retention`. If a marker belongs to another log, or
+    is older than 90% of `key_retention`, the outcome of its batch is unknown. The relay then stops
+    publishing, and its error names the rows to check and the statement that removes the marker. A
+    relay that is stopped removes its marker first.
+
+    A batch can be published twice after a crash if a process with a shorter `key_retention` purges
+    its key early, or if a relay of release 0.2.0, which ignores markers, takes over.
+    """
 
     def __init__(self, coordinator: Coordinator, outbox: Outbox) -> None:
         self._coordinator = coordinator
@@ -118,8 +136,8 @@ class BatchPublisher:
         ((key, log, ids, age),) = markers
         created_at = asyncio.get_running_loop().time() - age
         parameters = {**self._names, "ids": msgspec.json.decode(ids)}
-        rows = await fetch_rows(connection, outbox_table.SELECT_BY_ID, parameters)
-        self._unfinished = RelayBatch(key, log.decode(), created_at, outbox_table.parse_rows(rows))
+        rows = await fetch_rows(connection, SELECT_BY_ID, parameters)
+        self._unfinished = RelayBatch(key, log.decode(), created_at, parse_rows(rows))
         return self._unfinished
 
     async def create(self, connection: Any, rows: Sequence[OutboxRow]) -> RelayBatch:
@@ -201,27 +219,6 @@ class BatchPublisher:
                 parameters = {**self._names, "key": batch.key, "ids": ids}
                 await fetch_rows(connection, _DELETE_MARKER, parameters)
         self._unfinished = None
-
-
-# The outbox relay: publishes rows in order, exactly once for `read_committed` consumers.
-
-logger = logging.getLogger("syncpoint.relay")
-
-MAX_ROWS = 500
-MAX_BYTES = 4 * 1024 * 1024
-MIN_POLL_INTERVAL = 0.02
-MAX_POLL_INTERVAL = 0.5
-INITIAL_ROW_BACKOFF = 1.0
-MAX_ROW_BACKOFF = 60.0
-
-_INFRASTRUCTURE_ERRORS = (
-    ConfigurationError,
-    HeuristicOutcome,
-    KafkaUnavailable,
-    LogUnavailable,
-    OutcomeUnknown,
-    ProtocolError,
-)
 
 
 class BlockedTopic(msgspec.Struct):
@@ -379,15 +376,15 @@ class Relay:
                 # Each statement must see all that the lock's previous holder committed.
                 await connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
                 parameters = {"participant": self._kafka.name}
-                ((has_lock,),) = await fetch_rows(connection, outbox_table.LOCK, parameters)
+                ((has_lock,),) = await fetch_rows(connection, LOCK, parameters)
                 if not has_lock:
                     return None
                 if batch := await self._batches.find(connection):
                     return batch
                 if not can_prepare:
-                    first = await self._fetch_first(connection, outbox_table.PEEK, rows_max)
+                    first = await self._fetch_first(connection, PEEK, rows_max)
                     return await self._batches.create(connection, first) if first else None
-                rows += await self._fetch_first(connection, outbox_table.TAKE, rows_max)
+                rows += await self._fetch_first(connection, TAKE, rows_max)
             await self._send_rows(rows)
         return None
 
@@ -419,7 +416,7 @@ class Relay:
             "rows": rows_max,
             "bytes": MAX_BYTES,
         }
-        return outbox_table.parse_rows(await fetch_rows(connection, statement, parameters))
+        return parse_rows(await fetch_rows(connection, statement, parameters))
 
     def _block_topic(self, row: OutboxRow, reason: str) -> None:
         previous = self._blocked.get(row.topic)

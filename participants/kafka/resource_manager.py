@@ -13,12 +13,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Set
-from typing import Protocol
+from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import Branch, BranchId, LogId, Xid
-from syncpoint.coordinator.participant import Participant, ParticipantBinding
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .client.cluster import KafkaCluster, ProducerIdAndEpoch, RequestRefused
@@ -31,6 +31,9 @@ from .producer.producer import SEND_AFTER_COMMIT, BranchProducer
 from .producer.records import ProducerOptions
 from .twophase.completion import KafkaBranchCompleter
 from .twophase.transactional_ids import TransactionalIdPool
+
+if TYPE_CHECKING:
+    from .participant import Kafka
 
 NO_TIMEOUT_MS = 2**31 - 1
 """Brokers from 4.1 on never abort a transaction with exactly this timeout."""
@@ -114,12 +117,6 @@ class _KafkaEnlistment:
         self.branch: BranchId | None = None
 
 
-class KafkaParticipant(Participant, Protocol):
-    """The part of `Kafka` that its resource manager uses."""
-
-    mode: KafkaMode
-
-
 class KafkaResourceManager:
     """The resources that a `Kafka` participant holds between `open` and `close`.
 
@@ -128,7 +125,7 @@ class KafkaResourceManager:
 
     def __init__(
         self,
-        participant: KafkaParticipant,
+        participant: Kafka,
         binding: ParticipantBinding,
         cluster: KafkaCluster,
         options: ProducerOptions,

@@ -2,6 +2,8 @@
 
 Generators yield the requests and receive the responses, so that asynchronous and synchronous code
 share one implementation.
+
+All participants of a process share one pool of HTTP connections.
 """
 
 from __future__ import annotations
@@ -25,8 +27,6 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from .context import Action, ActionRefused
 from .protocol import RECOVERY, ActionStatus, Links
 from .tls import create_tls_context
-
-# HTTP connections to coordinators, shared by all participants of a process.
 
 TIMEOUT_SECONDS = 30.0
 
@@ -120,7 +120,7 @@ def get_pool(tls: ssl.SSLContext) -> HTTPClientPool:
 _pools: dict[tuple[ssl.SSLContext, int], HTTPClientPool] = {}
 
 
-# Requests from a service to its LRA coordinators.
+# Requests.
 
 RETRY_DELAYS = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)
 """Seconds between attempts, during which another daemon may take over from a dead one."""

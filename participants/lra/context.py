@@ -1,4 +1,8 @@
-"""The current task's or thread's long running action, and its propagation to HTTP requests."""
+"""The context of running code: its long running action, and the HTTP request that it serves.
+
+The action belongs to the current task or thread, and the transports propagate it to outgoing
+requests. The middleware, the endpoint and its barriers share one `RequestState`.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +16,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import httpx
 import msgspec
 
 from syncpoint.coordinator.errors import TransactionError
 
+from ..local.adapters import is_instance
 from .protocol import CONTEXT
 
 
@@ -55,18 +60,11 @@ class PossibleDuplicate(ActionRefused):
     """Rejection of work that may already have been done. The caller decides how the action ends."""
 
 
-class NamedParticipant(Protocol):
-    """The part of an LRA `Participant` that identifies its barrier rows."""
-
-    @property
-    def name(self) -> str: ...
-
-
 class ActionContext(msgspec.Struct, frozen=True):
     """The action that code runs in. `task` is "work" in an endpoint, else the callback's name."""
 
     action: Action
-    participant: NamedParticipant | None = None
+    participant: Participant | None = None
     task: str = "work"
 
 
@@ -176,7 +174,7 @@ def _with_action_header(request: httpx.Request) -> Iterator[None]:
             del request.headers[name]
 
 
-# Recognize the endpoints and error responses of web frameworks without importing them.
+# Endpoints and error responses of web frameworks, recognized without importing them.
 
 _STATUS_LINES = {f"{status} {status.phrase}".lower() for status in HTTPStatus}
 
@@ -193,7 +191,7 @@ def is_endpoint(
     """
     views = [request.get("endpoint")]
     for argument in arguments:
-        if _is_instance(argument, "django.http", "HttpRequest") or _is_instance(
+        if is_instance(argument, "django.http", "HttpRequest") or is_instance(
             argument, "rest_framework.request", "Request"
         ):
             views.append(getattr(getattr(argument, "resolver_match", None), "func", None))
@@ -211,14 +209,14 @@ def shows_error(result: object, arguments: Iterable[object]) -> bool:
         if isinstance(result[1], int | str):
             return _is_error(result[1])
         result = result[0]
-    if _is_instance(result, "werkzeug.exceptions", "HTTPException"):
+    if is_instance(result, "werkzeug.exceptions", "HTTPException"):
         return _is_error(getattr(result, "code", None))
     if hasattr(result, "status_code"):
         return _is_error(result.status_code)
     return any(
         _is_error(getattr(argument, "status_code", None))
         for argument in arguments
-        if _is_instance(argument, "starlette.responses", "Response")
+        if is_instance(argument, "starlette.responses", "Response")
     )
 
 
@@ -237,22 +235,21 @@ def _is_in_flask() -> bool:
     return any(module and module.has_request_context() for module in modules)
 
 
-def _is_instance(value: object, module: str, name: str) -> bool:
-    return isinstance(value, getattr(sys.modules.get(module), name, ()))
-
-
 def _unwrap(function: Callable[..., Any]) -> object:
     inner = inspect.unwrap(function)
     return getattr(inner, "__func__", inner)
 
 
-# State of one HTTP request, shared by the middleware, the endpoint and its barriers.
+# The state of one HTTP request.
 
 if TYPE_CHECKING:
     from .client import LRAClient, RequestSteps
 
     DeferredEnd = tuple[LRAClient, Callable[[bool], RequestSteps[None]]]
     """A client, and the steps that end an action given whether the request failed."""
+
+if TYPE_CHECKING:
+    from .participant import Participant
 
 MAX_BODY_BYTES = 1024 * 1024
 """The middleware reads a body up to this size in advance, to recognize a repeated request."""

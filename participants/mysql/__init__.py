@@ -7,7 +7,7 @@ It imports only `syncpoint.adapter` and the ORM integrations. Read the protocol 
 3. `markers`: a row that the branch inserts tells how it ended.
 4. `recovery`: any process can list and finish the branches whose sessions are lost.
 
-The others provide connections (`database`, `drivers`, `url`, `statements`), the objects that
+The others provide connections (`database`, `drivers`, `url`), the objects that
 applications use (`connection`, `orm`) and `syncpoint check` (`check`).
 """
 

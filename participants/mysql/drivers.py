@@ -1,4 +1,8 @@
-"""Run the adapter's own statements on a connection of any driver, and translate its errors."""
+"""The adapter's own statements, independent of the driver.
+
+Sessions run them on a connection of any driver and translate its errors. Pure functions format the
+names of a branch and classify the application's statements.
+"""
 
 from __future__ import annotations
 
@@ -212,7 +216,7 @@ def _to_text(row: Any) -> tuple[str, ...]:
     )
 
 
-# The names of a branch in SQL, and the classification of an application's statements. No I/O.
+# Names in SQL, and the classification of statements. No I/O.
 
 FORMAT_ID = 2**31 - 1
 """MySQL's crash recovery orders XA ids inconsistently if their format ids differ, and rolls back a

@@ -7,6 +7,9 @@ deletes everything.
 Under root the server runs as `nobody`, because PostgreSQL refuses to run as root. If this process
 dies, a watchdog shell stops the server and deletes its directory. Only processes started here are
 signalled, by process id.
+
+Each major version is installed once from conda-forge. If that is unreachable, a Debian-style system
+installation is used. `SYNCPOINT_POSTGRESQL_<major>` names a `bin` directory to use instead.
 """
 
 from __future__ import annotations
@@ -37,11 +40,13 @@ from syncpoint.coordinator.embedded.process import (
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.runtime.posix import cache_directory, print_progress, require_posix
 
-# Locate or install the PostgreSQL binaries for the embedded server.
-#
-# Each major version is installed once from conda-forge. If that is unreachable, a Debian-style
-# system installation is used. `SYNCPOINT_POSTGRESQL_<major>` names a `bin` directory to use
-# instead.
+with suppress(ImportError):  # POSIX only
+    import pwd
+
+START_TIMEOUT = 60.0
+STOP_TIMEOUT = 30.0
+_POLL_SECONDS = 0.01
+_STOP_SIGNALS = {"smart": "SIGTERM", "fast": "SIGINT", "immediate": "SIGQUIT"}
 
 with suppress(ImportError):  # POSIX only
     import pwd
@@ -79,7 +84,8 @@ def find_binaries(major: int | None = None) -> Path:
         if (packaged := _find_system_binaries(major)) is None:
             raise ConfigurationError(
                 f"PostgreSQL {version} is not available: {error}. Let this machine reach "
-                f"{downloads.CHANNEL} once, or set {variable} to the bin directory of an installation"
+                f"{downloads.CHANNEL} once, or set {variable} to the bin directory of an "
+                "installation"
             ) from error
         print_progress(f"using the PostgreSQL of {packaged}; {error}")
         return packaged
@@ -140,17 +146,6 @@ def _find_system_binaries(major: int | None) -> Path | None:
 def _can_run(bin_dir: Path) -> bool:
     postgres = bin_dir / "postgres"
     return postgres.exists() and server_can_access(postgres)
-
-
-# A real PostgreSQL server for tests and demos that needs neither root nor Docker.
-
-with suppress(ImportError):  # POSIX only
-    import pwd
-
-START_TIMEOUT = 60.0
-STOP_TIMEOUT = 30.0
-_POLL_SECONDS = 0.01
-_STOP_SIGNALS = {"smart": "SIGTERM", "fast": "SIGINT", "immediate": "SIGQUIT"}
 
 
 class EmbeddedServer(ServerProcess, Startable):

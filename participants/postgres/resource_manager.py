@@ -296,9 +296,9 @@ class PostgresResourceManager:
             check_role(self._name, session.user, self._session_user.decode())
             await self._reject_clone(session.server_info)
             self._identities.add(session.driver.identity_key, session.server_info)
-            terms = await self._enlist_branch(transaction, entry)
+            context = await self._enlist_branch(transaction, entry)
             entry.driver = session
-            branch = self._create_branch(transaction, entry, terms)
+            branch = self._create_branch(transaction, entry, context)
             try:
                 options = self._options_for(transaction)
                 await branch.begin_on_driver(session, options, transaction, self.completer)
@@ -384,11 +384,11 @@ class PostgresResourceManager:
             deadline = self._connection_deadline(transaction)
         if entry.branch is None:
             try:
-                terms = await self._enlist_branch(transaction, entry)
+                context = await self._enlist_branch(transaction, entry)
             except BaseException:
                 owner.release(session)
                 raise
-            entry.branch = self._create_branch(transaction, entry, terms)
+            entry.branch = self._create_branch(transaction, entry, context)
         entry.branch.owner = owner
         try:
             begin = self._options_for(transaction)
@@ -425,12 +425,12 @@ class PostgresResourceManager:
         )
 
     def _create_branch(
-        self, transaction: GlobalTransaction, entry: Enlistment, terms: BranchContext
+        self, transaction: GlobalTransaction, entry: Enlistment, context: BranchContext
     ) -> PostgresBranch:
         kind = ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
-        entry.branch = branch = PostgresBranch(self.pool, terms, kind, self._checker)
-        self.branches[terms.xid.branch] = branch
-        self._transactions[terms.xid.branch] = transaction
+        entry.branch = branch = PostgresBranch(self.pool, context, kind, self._checker)
+        self.branches[context.xid.branch] = branch
+        self._transactions[context.xid.branch] = transaction
         return branch
 
     def _options_for(self, transaction: GlobalTransaction) -> BeginOptions:

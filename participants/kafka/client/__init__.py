@@ -1,1 +1,1 @@
-"""Minimal Kafka protocol client: connections, metadata, requests and codecs."""
+"""Minimal Kafka protocol client: connections, metadata, requests, responses and codecs."""

@@ -1,6 +1,6 @@
 """Specialized codecs for the requests that every transaction sends.
 
-The declarative codecs of `schema_types` are several times slower and are used for all other
+The declarative codecs of `schemas` are several times slower and are used for all other
 requests. The layouts follow Kafka's protocol guide; a unit test compares them with aiokafka's.
 """
 

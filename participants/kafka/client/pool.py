@@ -1,4 +1,4 @@
-"""Pool of broker connections, shared by all work of one participant on one event loop.
+"""Broker connections and their pool, shared by all work of one participant on one event loop.
 
 A broker handles one request per connection at a time. The pool therefore opens several connections
 to a broker on demand and picks the least loaded. Callers that need ordering await each response
@@ -30,10 +30,19 @@ from . import aiokafka_compat
 from .codec import PRODUCE, frame_request, read_throttle_ms
 from .requests import KafkaErrorCode, KafkaRequest, UnsupportedApiVersion
 
-# A connection to one broker, after the handshake.
-#
-# aiokafka connects and authenticates. Responses are then read here, because aiokafka's stream, task
-# and timer for each response cost more CPU time than the response itself.
+MAX_CONNECTIONS = 8
+"""Per broker."""
+MAX_THROTTLED_CONNECTIONS = 8
+"""Additional connections allowed per broker when some are throttled."""
+
+INITIAL_BACKOFF, MAX_BACKOFF = 0.01, 0.25
+
+_CLOSE_TIMEOUT = 1.0
+_SASL_ERRORS: dict[int, str] = {
+    KafkaErrorCode.UNSUPPORTED_SASL_MECHANISM: "the broker does not offer this sasl_mechanism",
+    KafkaErrorCode.ILLEGAL_SASL_STATE: "the listener does not use SASL",
+    KafkaErrorCode.SASL_AUTHENTICATION_FAILED: "the broker rejected the username or password",
+}
 
 SESSION_LIFETIME_FRACTION = 0.75
 """Fraction of the broker's SASL session lifetime after which a connection is retired."""
@@ -50,6 +59,9 @@ class BrokerConnection(asyncio.Protocol):
     """Pipelined broker connection that matches responses to requests by correlation id.
 
     Takes exclusive ownership of `connection`, which comes from `aiokafka_compat.connect`.
+
+    aiokafka connects and authenticates. Responses are then read here, because aiokafka's stream,
+    task and timer for each response cost more CPU time than the response itself.
     """
 
     def __init__(self, connection: Any) -> None:
@@ -197,23 +209,6 @@ def _fail_future(future: asyncio.Future[Any], error: Exception) -> None:
     if not future.done():
         future.set_exception(error)
         future.exception()  # mark it as retrieved: the waiter may just have been cancelled
-
-
-# Pool of broker connections, shared by all work of one participant on one event loop.
-
-MAX_CONNECTIONS = 8
-"""Per broker."""
-MAX_THROTTLED_CONNECTIONS = 8
-"""Additional connections allowed per broker when some are throttled."""
-
-INITIAL_BACKOFF, MAX_BACKOFF = 0.01, 0.25
-
-_CLOSE_TIMEOUT = 1.0
-_SASL_ERRORS: dict[int, str] = {
-    KafkaErrorCode.UNSUPPORTED_SASL_MECHANISM: "the broker does not offer this sasl_mechanism",
-    KafkaErrorCode.ILLEGAL_SASL_STATE: "the listener does not use SASL",
-    KafkaErrorCode.SASL_AUTHENTICATION_FAILED: "the broker rejected the username or password",
-}
 
 
 class KafkaUnavailable(TransactionError):

@@ -12,14 +12,9 @@ from enum import IntEnum
 from io import BytesIO
 from typing import Any, NamedTuple
 
-from . import codec as wire
-from . import schemas
+from . import codec, schemas
 from .codec import MessageCodec
 from .schemas import INT16, INT32, TEXT, define_message, read_varint, skip_tags
-
-# Decode a cluster's finalized feature levels (KIP-584).
-#
-# They are a tagged field of the ApiVersions v3 response, whose header has no tagged fields.
 
 TRANSACTION_VERSION = "transaction.version"
 """From level 2, each transaction of a transactional id has its own epoch (KIP-890)."""
@@ -33,6 +28,10 @@ class FeaturesResponse(NamedTuple):
 
 
 def _decode_features(response: bytes) -> FeaturesResponse:
+    """Decode a cluster's finalized feature levels (KIP-584).
+
+    They are a tagged field of the ApiVersions v3 response, whose header has no tagged fields.
+    """
     stream = BytesIO(response)
     stream.seek(INT32.size)  # correlation id
     (code,) = INT16.unpack(stream.read(INT16.size))
@@ -64,9 +63,6 @@ FEATURES = MessageCodec(
     is_flexible=True,
     throttle_offset=None,
 )
-
-
-# Request builders, each for one fixed API version, and Kafka's error codes.
 
 
 class KafkaErrorCode(IntEnum):
@@ -183,7 +179,7 @@ def metadata(topics: Sequence[str], *, create: bool) -> KafkaRequest:
 
 def init_producer_id(transactional_id: str, timeout_ms: int) -> KafkaRequest:
     """Build InitProducerId, which also aborts and fences the id's open transaction."""
-    return KafkaRequest("InitProducerId", wire.INIT_PRODUCER_ID, transactional_id, timeout_ms)
+    return KafkaRequest("InitProducerId", codec.INIT_PRODUCER_ID, transactional_id, timeout_ms)
 
 
 def add_partitions(
@@ -191,7 +187,7 @@ def add_partitions(
 ) -> KafkaRequest:
     producer_fields = transactional_id, producer_id, epoch
     return KafkaRequest(
-        "AddPartitionsToTxn", wire.ADD_PARTITIONS_TO_TXN, *producer_fields, partitions
+        "AddPartitionsToTxn", codec.ADD_PARTITIONS_TO_TXN, *producer_fields, partitions
     )
 
 
@@ -235,7 +231,7 @@ def end_transaction(
     transactional_id: str, producer_id: int, epoch: int, *, commit: bool
 ) -> KafkaRequest:
     """Build EndTxn v0, which is safe on every cluster and leaves the epoch unchanged."""
-    return KafkaRequest("EndTxn", wire.END_TXN, transactional_id, producer_id, epoch, commit)
+    return KafkaRequest("EndTxn", codec.END_TXN, transactional_id, producer_id, epoch, commit)
 
 
 def end_transaction_v5(
@@ -254,7 +250,7 @@ def produce(
     transactional_id: str, batches: Mapping[str, Iterable[tuple[int, bytes]]], timeout_ms: int
 ) -> KafkaRequest:
     """Build Produce with acks=all. `batches` maps each topic to (partition, batch) pairs."""
-    return KafkaRequest("Produce", wire.PRODUCE, transactional_id, timeout_ms, batches)
+    return KafkaRequest("Produce", codec.PRODUCE, transactional_id, timeout_ms, batches)
 
 
 def fetch_offsets(group: str, partitions: _Partitions, *, stable: bool = False) -> KafkaRequest:

@@ -1,6 +1,14 @@
-"""Schemas, from Kafka's protocol guide, of the messages outside the hot path.
+"""Declarative schemas, from Kafka's protocol guide, of the messages outside the hot path.
 
 Every broker from 3.0 on supports these versions.
+
+As in Kafka's protocol guide, a struct is a dict of its fields in order. An array is a list of one
+type:
+
+    {"error_code": INT16, "topics": [{"name": TEXT, "partitions": [INT32]}]}
+
+Structs are decoded to named tuples. Flexible versions (KIP-482) use varint lengths and end each
+struct with tagged fields; none are sent, and those received are skipped.
 """
 
 from __future__ import annotations
@@ -13,15 +21,7 @@ from typing import Any, NamedTuple
 
 from .codec import MessageCodec
 
-# Build codecs from declarative message schemas, for requests outside the hot path.
-#
-# As in Kafka's protocol guide, a struct is a dict of its fields in order. An array is a list of one
-# type:
-#
-#     {"error_code": INT16, "topics": [{"name": TEXT, "partitions": [INT32]}]}
-#
-# Structs are decoded to named tuples. Flexible versions (KIP-482) use varint lengths and end each
-# struct with tagged fields; none are sent, and those received are skipped.
+# Codecs.
 
 INT8, INT16, INT32, INT64 = map(struct.Struct, (">b", ">h", ">i", ">q"))
 BOOLEAN = struct.Struct(">?")
@@ -166,7 +166,7 @@ def skip_tags(stream: BytesIO) -> None:
         stream.seek(read_varint(stream), 1)
 
 
-# Schemas, from Kafka's protocol guide, of the messages outside the hot path.
+# Messages.
 
 _TOPIC_PARTITIONS = [{"name": TEXT, "partition_indexes": [INT32]}]
 _BROKER = {"node_id": INT32, "host": TEXT, "port": INT32, "rack": TEXT}

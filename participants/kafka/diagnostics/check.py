@@ -1,6 +1,6 @@
 """`syncpoint check` for Kafka: compare brokers and topics with the requirements.
 
-`cluster_info` reads the cluster, and `rules` evaluates it.
+`cluster_info` reads the cluster, and `KafkaCheckRules` evaluates it.
 
 The check changes nothing, so it cannot tell whether the user may begin transactions. Opening the
 participant tests that.
@@ -42,11 +42,6 @@ from .formatting import (
 from .hanging import hanging_findings
 from .show import OFFSETS_TOPIC
 
-# Rules that evaluate Kafka broker and topic settings for `syncpoint check`. No I/O.
-#
-# Based on Kafka's configuration reference, KIP-98 (transactions), KIP-664 (ListTransactions) and
-# KIP-939 (transactions without a timeout).
-
 KAFKA_4_1_LIST_TRANSACTIONS_VERSION = 2
 """The ListTransactions version introduced by Kafka 4.1."""
 
@@ -59,7 +54,11 @@ _RECOMMENDED_REPLICAS, _RECOMMENDED_MIN_ISR = 3, 2
 
 
 class KafkaCheckRules:
-    """Evaluates a cluster snapshot. `servers` is used in messages and suggested commands."""
+    """Evaluates a cluster snapshot. `servers` is used in messages and suggested commands.
+
+    The rules do no I/O. They are based on Kafka's configuration reference, KIP-98 (transactions),
+    KIP-664 (ListTransactions) and KIP-939 (transactions without a timeout).
+    """
 
     def __init__(
         self,
@@ -507,8 +506,6 @@ def _format_brokers(numbers: Iterable[int]) -> str:
 def _format_brokers_with_verb(numbers: Sequence[int]) -> str:
     return f"{_format_brokers(numbers)} {'is' if len(numbers) == 1 else 'are'}"
 
-
-# `syncpoint check` for Kafka: compare brokers and topics with the requirements.
 
 CHECK_TIMEOUT = 20.0
 

@@ -18,7 +18,6 @@ from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId, Xid
 
 from ..client import requests
-from ..client import requests as messages
 from ..client.cluster import TopicPartition
 from ..client.pool import BrokerConnectionPool, KafkaUnavailable
 from ..client.requests import BROKER, TOPIC, TRANSACTION_VERSION, KafkaErrorCode
@@ -132,7 +131,7 @@ async def read_cluster(
     }
     hanging = await find_hanging_transactions(reader.request, leaders, alive)
     missing_acls = await reader.missing_acls(log)
-    levels = (await reader.request(first, messages.features())).levels
+    levels = (await reader.request(first, requests.features())).levels
     version = levels.get(TRANSACTION_VERSION, 0)
     return KafkaClusterInfo(brokers, topics, transactions, missing_acls, hanging, version)
 
@@ -209,11 +208,11 @@ class _ClusterReader:
 
     async def transactions(self, address: Address) -> list[OpenKafkaTransaction]:
         """Return the open transactions that the broker at `address` coordinates."""
-        listed = await self.request(address, messages.list_transactions(["Ongoing"]))
+        listed = await self.request(address, requests.list_transactions(["Ongoing"]))
         names = [name for name, *_ in listed.transaction_states]
         now_ms, ages = time.time() * 1000, {}
         for chunk in _chunks(names):
-            response = await self.request(address, messages.describe_transactions(chunk))
+            response = await self.request(address, requests.describe_transactions(chunk))
             for code, name, _, _, started_ms, *_ in response.transaction_states:
                 if not code and started_ms >= 0:
                     ages[name] = max(now_ms - started_ms, 0) / 1000
@@ -223,15 +222,15 @@ class _ClusterReader:
         """Probe for missing ACLs. Brokers authorize first, so the resources need not exist."""
         missing = []
         if log is not None:
-            request = messages.describe_transactions([str(Xid(log, *_PROBE_XID_PARTS))])
+            request = requests.describe_transactions([str(Xid(log, *_PROBE_XID_PARTS))])
             ((code, *_),) = (await self.request(self._first, request)).transaction_states
             if code == KafkaErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED:
                 missing.append(f"DESCRIBE on transactional ids that begin with {Xid.prefix(log)}")
-        request = messages.metadata([TRANSACTION_LOG], create=False)
+        request = requests.metadata([TRANSACTION_LOG], create=False)
         ((code, *_),) = (await self.request(self._first, request)).topics
         if code == KafkaErrorCode.TOPIC_AUTHORIZATION_FAILED:
             missing.append(f"DESCRIBE on topic {TRANSACTION_LOG}")
         return missing
 
-    async def request(self, address: Address, request: messages.KafkaRequest) -> Any:
+    async def request(self, address: Address, request: requests.KafkaRequest) -> Any:
         return await self._connections.request(address, request, _REQUEST_TIMEOUT)

@@ -1,4 +1,4 @@
-"""Describe a Kafka branch for `syncpoint show`.
+"""Describe a Kafka branch, and the consumers that it blocks, for `syncpoint show`.
 
 Uses DescribeTransactions and DescribeProducers (KIP-664), which need DESCRIBE on the transactional
 id. Each further request needs its own ACL; the output notes any that is missing.
@@ -18,7 +18,6 @@ from syncpoint.coordinator.participant import ResourceBranchState
 from syncpoint.coordinator.time_format import format_clock
 
 from ..client import requests
-from ..client import requests as messages
 from ..client.cluster import KafkaCluster, KafkaUnavailable, TopicPartition
 from ..client.requests import TOPIC, format_error_code
 from ..client.responses import (
@@ -31,10 +30,19 @@ from ..resource_manager import NO_TIMEOUT_MS
 from ..twophase.completion import KafkaBranchToken, get_transactional_id
 from .formatting import alter_topic_command, format_duration, pluralize
 
-# Find the offsets and consumer groups that an open transaction blocks.
-#
-# A `read_committed` consumer stops at the first record of any open transaction (KIP-98), so the
-# records of other producers are delayed too.
+SHOW_TIMEOUT = 10.0
+RETENTION_WARNING_FRACTION = 0.5
+"""Fraction of the shortest topic retention after which to warn about in-doubt records."""
+
+_EXPLANATIONS = {
+    KafkaTransactionStatus.OPEN: "it is open: prepared, or its service still works on it",
+    KafkaTransactionStatus.COMMITTED: "it has committed",
+    KafkaTransactionStatus.ABORTED: "it was aborted",
+    KafkaTransactionStatus.FENCED: "it was aborted, and its producer was fenced",
+    KafkaTransactionStatus.UNKNOWN: (
+        "it cannot be known how it ended: another producer has used the id"
+    ),
+}
 
 OFFSETS_TOPIC = "__consumer_offsets"
 MAX_GROUPS = 50
@@ -60,6 +68,9 @@ async def describe_blocked_consumers(
     """Return a (heading, text) pair for each partition in a producer's open transaction.
 
     Broker failures are described in the text, not raised.
+
+    A `read_committed` consumer stops at the first record of any open transaction (KIP-98), so the
+    records of other producers are delayed too.
     """
     data_partitions = [
         TopicPartition(*touched) for touched in sorted(partitions) if touched[0] != OFFSETS_TOPIC
@@ -107,12 +118,12 @@ async def _read_offsets(
     leader = await fetch_leader(cluster, topic, number)
     ends = []
     for committed in (True, False):
-        request = messages.list_offsets({topic: [number]}, messages.LATEST, committed=committed)
+        request = requests.list_offsets({topic: [number]}, requests.LATEST, committed=committed)
         ((_, ((_, code, _, offset),)),) = (await cluster.request(leader, request)).topics
         if code:
             raise KafkaUnavailable(format_error_code(code))
         ends.append(offset)
-    response = await cluster.request(leader, messages.describe_producers({topic: [number]}))
+    response = await cluster.request(leader, requests.describe_producers({topic: [number]}))
     ((_, ((_, code, _, producers),)),) = response.topics
     starts = [starts for candidate, _, _, _, _, starts in producers if candidate == producer_id]
     return _PartitionOffsets(ends[0], ends[1], None if code else max(starts, default=-1))
@@ -137,7 +148,7 @@ async def _find_blocked_groups(
     blocked: dict[TopicPartition, dict[str, int]] = {}
 
     async def ask(group: str) -> None:
-        request = messages.fetch_offsets(group, topics)
+        request = requests.fetch_offsets(group, topics)
         for topic, numbers in (await cluster.request_group_coordinator(group, request)).topics:
             for number, offset, _, _, code in numbers:
                 partition = TopicPartition(topic, number)
@@ -167,23 +178,6 @@ def _format_partition(offsets: _PartitionOffsets, groups: Mapping[str, int]) -> 
         line += f"; groups: {', '.join(displayed)}"
         line += f" and {pluralize(more, 'other')}" if more else ""
     return line
-
-
-# Describe a Kafka branch for `syncpoint show`.
-
-SHOW_TIMEOUT = 10.0
-RETENTION_WARNING_FRACTION = 0.5
-"""Fraction of the shortest topic retention after which to warn about in-doubt records."""
-
-_EXPLANATIONS = {
-    KafkaTransactionStatus.OPEN: "it is open: prepared, or its service still works on it",
-    KafkaTransactionStatus.COMMITTED: "it has committed",
-    KafkaTransactionStatus.ABORTED: "it was aborted",
-    KafkaTransactionStatus.FENCED: "it was aborted, and its producer was fenced",
-    KafkaTransactionStatus.UNKNOWN: (
-        "it cannot be known how it ended: another producer has used the id"
-    ),
-}
 
 
 async def describe_branches(

@@ -1,6 +1,6 @@
 """Run a local cluster of real Kafka brokers, without root or Docker.
 
-`Brokers` runs Apache Kafka from its published jars (see `jars` and `java`). The brokers have
+`Brokers` runs Apache Kafka from its published jars (see `java`). The brokers have
 temporary data directories and listen in plain text on 127.0.0.1 only. Meant for demos and tests:
 all data is deleted by `close()`, or when this process exits for any reason.
 """

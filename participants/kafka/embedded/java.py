@@ -1,8 +1,13 @@
-"""Build the Java command line for Kafka: the JVM, its flags and the class path.
+"""What an embedded broker needs to start: jars, a Java command line and `server.properties`.
 
 The JVM is the system's, or is installed from conda-forge. Class loading takes at least half of a
 broker's startup time. For each JVM and set of jars, a broker is therefore run once to write a class
 archive into the user's cache. The archive is optional: without it, startup is slower.
+
+The jars are downloaded from Maven Central into the user's cache, once and atomically. `jars.txt`
+lists them in class path order, each with its SHA-256: the runtime dependencies of
+`org.apache.kafka:kafka_2.13`, and `log4j-slf4j-impl`, without which a broker logs nothing, not even
+fatal errors. Only demos and tests need this.
 """
 
 from __future__ import annotations
@@ -28,11 +33,7 @@ from syncpoint.coordinator.embedded.downloads import retry_download
 from syncpoint.coordinator.errors import ConfigurationError, install_command, one_line
 from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock, print_progress
 
-# Download the Apache Kafka jars from Maven Central into the user's cache, once and atomically.
-#
-# `jars.txt` lists them in class path order, each with its SHA-256: the runtime dependencies of
-# `org.apache.kafka:kafka_2.13`, and `log4j-slf4j-impl`, without which a broker logs nothing, not
-# even fatal errors. Only demos and tests need this.
+# Jars.
 
 VERSION = "4.4.0"
 DIRECTORY_VARIABLE = "SYNCPOINT_KAFKA_JARS"
@@ -144,7 +145,7 @@ def _download(jar: Jar, directory: Path) -> None:
     (directory / jar.file_name).write_bytes(content)
 
 
-# Build the Java command line for Kafka: the JVM, its flags and the class path.
+# The JVM.
 
 MIN_JAVA_RELEASE = 17
 DEFAULT_JAVA_RELEASE = 25
@@ -266,7 +267,7 @@ def _parse_release(version: str) -> int | None:
     return int(matched.group(1)) if matched else None
 
 
-# Configuration of embedded brokers: `server.properties`, ports and the cluster id.
+# Broker configuration.
 
 NO_TIMEOUT_MS = 2_147_483_647
 """The `transaction.max.timeout.ms` that mode `prepared` needs. Kafka's default is 900000."""

@@ -1,7 +1,7 @@
 """One open Kafka branch and its vote.
 
-A branch takes any number of sends, then is prepared once or abandoned. `completion` commits it or
-rolls it back at the brokers.
+A branch takes any number of sends, then is prepared once or abandoned. `twophase.completion`
+commits it or rolls it back at the brokers.
 """
 
 from __future__ import annotations

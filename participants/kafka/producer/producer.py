@@ -22,7 +22,6 @@ from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.model import Xid
 
 from ..client import aiokafka_compat, requests
-from ..client import requests as messages
 from ..client.cluster import (
     KafkaCluster,
     KafkaUnavailable,
@@ -55,19 +54,32 @@ from .state import (
     most_severe_code,
 )
 
-# Send a branch's batches to the partition leaders with AddPartitionsToTxn and Produce.
-#
-# Records are buffered until a batch is full, `linger_ms` elapses, or the branch is prepared. Their
-# partitions are added to the transaction in the meantime, which saves the vote a round trip.
-# Batches are sent in rounds: at most one per partition, to all leaders concurrently. After a
-# retriable error a batch is resent in the next round, in the same order and with the same sequence
-# number, until the deadline.
+_T = TypeVar("_T")
+
+MAX_QUEUED_BATCHES = 16
+"""Number of queued batches in a partition at which `send` blocks."""
+
+SEND_AFTER_COMMIT = "send after the commit began: finish every send before the function returns"
+STILL_SENDING = (
+    "a send was still running when its transaction ended: wait for every task and thread that "
+    "sends before the function returns"
+)
+
+TRANSACTION_HEADER = "syncpoint-transaction"
+"""Header with the transaction id, added for tracing to each record not sent in a batch."""
 
 _MISSING_RESULT = (KafkaErrorCode.REQUEST_TIMED_OUT, UNKNOWN_OFFSET, -1, -1)
 
 
 class BatchSender:
-    """Sends the queued batches of one branch. If the branch fails, all of them fail."""
+    """Sends the queued batches of one branch. If the branch fails, all of them fail.
+
+    Records are buffered until a batch is full, `linger_ms` elapses, or the branch is prepared.
+    Their partitions are added to the transaction in the meantime, which saves the vote a round
+    trip. Batches are sent in rounds: at most one per partition, to all leaders concurrently. After
+    a retriable error a batch is resent in the next round, in the same order and with the same
+    sequence number, until the deadline.
+    """
 
     def __init__(self, state: ProducerState, options: ProducerOptions) -> None:
         self._state = state
@@ -180,7 +192,7 @@ class BatchSender:
         if retry_reason or self._state.failure is not None:
             return retry_reason
         queues = [queue for queue in self._queues.values() if queue.batches and queue.is_added]
-        requests: list[tuple[int, list[PartitionQueue]]] = []
+        sends: list[tuple[int, list[PartitionQueue]]] = []
         by_leader: dict[int, tuple[int, list[PartitionQueue]]] = {}
         for queue in queues:
             if not queue.batches:
@@ -193,12 +205,12 @@ class BatchSender:
             size, request_queues = by_leader.get(leader, (0, []))
             if not request_queues or size + batch_size > self._options.max_request_size:
                 size, request_queues = 0, []
-                requests.append((leader, request_queues))
+                sends.append((leader, request_queues))
             request_queues.append(queue)
             by_leader[leader] = size + batch_size, request_queues
-        if len(requests) == 1:  # the common case, which needs no extra task
-            return await self._produce(producer, *requests[0]) or retry_reason
-        results = await asyncio.gather(*(self._produce(producer, *request) for request in requests))
+        if len(sends) == 1:  # the common case, which needs no extra task
+            return await self._produce(producer, *sends[0]) or retry_reason
+        results = await asyncio.gather(*(self._produce(producer, *send) for send in sends))
         return next(filter(None, results), retry_reason)
 
     def _unregistered_queues(self) -> list[PartitionQueue]:
@@ -218,7 +230,7 @@ class BatchSender:
                 queue.topic_partition.partition
             )
         producer_fields = state.transactional_id, producer.producer_id, producer.epoch
-        request = messages.add_partitions(*producer_fields, topics)
+        request = requests.add_partitions(*producer_fields, topics)
         try:
             response = await state.cluster.request_coordinator(
                 producer_fields[0], request, state.remaining
@@ -253,7 +265,7 @@ class BatchSender:
         if not topics:
             return ""
         milliseconds = int(min(state.remaining, self._options.replication_seconds) * 1000)
-        request = messages.produce(state.transactional_id, topics, max(milliseconds, 1))
+        request = requests.produce(state.transactional_id, topics, max(milliseconds, 1))
         try:
             response = await state.cluster.request(leader, request)
         except KafkaUnavailable as error:
@@ -305,9 +317,6 @@ class BatchSender:
         return f"{queue} has no leader"
 
 
-# Commit consumer group offsets in a branch (KIP-98), with member fencing (KIP-447).
-
-
 class GroupMembership(msgspec.Struct, frozen=True):
     """A consumer group and, optionally, the membership that the broker must verify."""
 
@@ -337,7 +346,7 @@ class GroupMembership(msgspec.Struct, frozen=True):
 
 
 class OffsetCommitter:
-    """Commits consumer offsets in the Kafka transaction of one branch."""
+    """Commits consumer offsets in a branch's transaction (KIP-98), fencing members (KIP-447)."""
 
     def __init__(self, state: ProducerState) -> None:
         self._state = state
@@ -405,23 +414,6 @@ class OffsetCommitter:
                 raise abort_error(target, code)
             backoff = await self._state.back_off(backoff, reason)
             self._state.raise_if_failed()
-
-
-# Lightweight producer for one branch, over the connections that all branches share.
-
-_T = TypeVar("_T")
-
-MAX_QUEUED_BATCHES = 16
-"""Number of queued batches in a partition at which `send` blocks."""
-
-SEND_AFTER_COMMIT = "send after the commit began: finish every send before the function returns"
-STILL_SENDING = (
-    "a send was still running when its transaction ended: wait for every task and thread that "
-    "sends before the function returns"
-)
-
-TRANSACTION_HEADER = "syncpoint-transaction"
-"""Header with the transaction id, added for tracing to each record not sent in a batch."""
 
 
 class BranchProducer:

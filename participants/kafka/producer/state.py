@@ -1,4 +1,8 @@
-"""State shared by all sends of one branch: producer id, deadline and first failure."""
+"""State shared by all sends of one branch: queues, producer id, deadline and first failure.
+
+Each partition has a queue of batches, with the futures that wait for their acknowledgment. The
+error codes are those of Kafka's protocol guide.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,12 @@ from ..client.responses import required_acl
 from ..twophase.completion import WrittenRange
 from .records import Batch, KafkaRecord, ProducerOptions
 
-# Per-partition queues of batches, with the futures that wait for their acknowledgment.
-#
-# Each batch has a sequence number, the count of the branch's earlier records in that partition
-# (KIP-98), so a resent batch is never written twice. One batch per partition is in flight at a
-# time.
+INITIAL_BACKOFF = 0.02
+MAX_BACKOFF = 0.5
+
+
+AcquireId = Callable[[float], Awaitable[tuple[str, ProducerIdAndEpoch] | None]]
+"""Takes a timeout and returns a pooled id with its producer, or None if pooling is unavailable."""
 
 UNKNOWN_OFFSET = -1
 
@@ -81,7 +86,12 @@ class PendingBatch:
 
 
 class PartitionQueue:
-    """The pending batches of one branch for one partition."""
+    """The pending batches of one branch for one partition.
+
+    Each batch has a sequence number, the count of the branch's earlier records in that partition
+    (KIP-98), so a resent batch is never written twice. One batch per partition is in flight at a
+    time.
+    """
 
     def __init__(self, topic: str, partition: int) -> None:
         self.topic_partition = TopicPartition(topic, partition)
@@ -150,16 +160,6 @@ class PartitionQueue:
             self._first_offset,
             self._sequence,
         )
-
-
-# State shared by all sends of one branch: producer id, deadline and first failure.
-
-INITIAL_BACKOFF = 0.02
-MAX_BACKOFF = 0.5
-
-
-AcquireId = Callable[[float], Awaitable[tuple[str, ProducerIdAndEpoch] | None]]
-"""Takes a timeout and returns a pooled id with its producer, or None if pooling is unavailable."""
 
 
 class ProducerState:
@@ -258,9 +258,7 @@ class ProducerState:
             raise TransactionAborted(str(self.failure), retryable=self.failure.retryable)
 
 
-# Classify the errors that brokers return while a branch is open.
-#
-# An error is either retriable or fails the branch. The codes are those of Kafka's protocol guide.
+# Broker errors while a branch is open. Each is either retriable or fails the branch.
 
 UNKNOWN_PARTITION_ERRORS = frozenset(
     {KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION, KafkaErrorCode.LEADER_NOT_AVAILABLE}

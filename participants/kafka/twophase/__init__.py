@@ -1,1 +1,1 @@
-"""Two-phase commit on Kafka transactions: votes, completion and transactional ids."""
+"""Two-phase commit on Kafka transactions: tokens, completion and transactional ids."""

@@ -1,4 +1,8 @@
-"""A validated connection string that never displays its password."""
+"""A validated connection string that never displays its password.
+
+For an engine on asyncpg or psycopg2, `EngineParameters` and `to_libpq` find the libpq parameters
+with which it would connect.
+"""
 
 from __future__ import annotations
 
@@ -87,15 +91,7 @@ class PostgresDSN:
         return f"<Location {self}>"
 
 
-# Find the libpq parameters with which an engine on asyncpg or psycopg2 would connect.
-#
-# `connect_args` and the changes of `do_connect` listeners, such as short-lived passwords, are
-# visible only to a later listener. So a connection is started in a copy of the pool, and stopped
-# there.
-#
-# This includes asyncpg's `ssl`, `server_settings`, `timeout` and a callable `password`. An
-# `SSLContext` contributes only its verification mode and authorities. An engine with an
-# `async_creator` needs the full URL too.
+# An engine's connection parameters.
 
 _is_probing = ContextVar("syncpoint_is_probing", default=False)
 
@@ -116,7 +112,16 @@ def _stop_probe(dialect: Any, record: Any, positional: list[Any], keywords: dict
 
 
 class EngineParameters:
-    """The connection parameters of an engine, or of an AsyncEngine's inner one."""
+    """The connection parameters of an engine, or of an AsyncEngine's inner one.
+
+    `connect_args` and the changes of `do_connect` listeners, such as short-lived passwords, are
+    visible only to a later listener. So a connection is started in a copy of the pool, and stopped
+    there.
+
+    This includes asyncpg's `ssl`, `server_settings`, `timeout` and a callable `password`. An
+    `SSLContext` contributes only its verification mode and authorities. An engine with an
+    `async_creator` needs the full URL too.
+    """
 
     def __init__(self, name: str, engine: Engine) -> None:
         self._name = name

@@ -1,6 +1,6 @@
 """The reports of `syncpoint check` and `syncpoint schema` on a PostgreSQL database.
 
-`snapshot` reads the server's configuration, and `evaluate_server` judges it without I/O.
+`read_snapshot` reads the server's configuration, and `evaluate_server` judges it without I/O.
 """
 
 from __future__ import annotations
@@ -41,10 +41,7 @@ from ..twophase.slots import RESERVE_FRACTION
 from ..twophase.unprepared import ENABLE_PREPARE, RECOMMENDED_SLOTS
 from .read_only_session import QueryFailed, ReadOnlySession, open_read_only, text_array
 
-# Read a snapshot of a PostgreSQL server's configuration for `syncpoint check`.
-#
-# It is read in one read-only transaction. More sessions are opened only behind a pooler, to test
-# whether it shares backends and how many it provides.
+# The server's configuration.
 
 REQUIRED_FUNCTIONS = (
     "pg_control_system",
@@ -197,6 +194,9 @@ async def read_snapshot(factory: ConnectionFactory, maximum: int) -> PostgresSna
     """Read the snapshot. Behind a pooler, briefly occupy up to `maximum` connections.
 
     Raises `QueryFailed`, and the errors of `ConnectionFactory.connect_raw`.
+
+    It is read in one read-only transaction. More sessions are opened only behind a pooler, to test
+    whether it shares backends and how many it provides.
     """
     async with open_read_only(factory) as reader:
         (identity,) = await reader.fetch(_IDENTITY, dict[str, Any])
@@ -248,7 +248,7 @@ async def _probe_pooler_capacity(factory: ConnectionFactory, maximum: int) -> in
     return maximum
 
 
-# The reports of `syncpoint check` and `syncpoint schema` on a PostgreSQL database.
+# Reports.
 
 INSPECTION_TIMEOUT = 20.0
 _FIXES = {

@@ -34,7 +34,7 @@ from .base import (
 )
 
 _T = TypeVar("_T")
-_TRACKER = "connection.terms.handed_out"
+_TRACKER = "connection.context.handed_out"
 CURSOR_METHODS = (
     *("execute", "executemany", "stream", "copy", "results", "set_result"),
     *("fetchone", "fetchmany", "fetchall", "scroll"),
@@ -151,7 +151,7 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
         branch = self.deferred_begin
         if branch is None:
             raise self._unusable_error()
-        if asyncio.get_running_loop() is not self.terms.loop:  # before anything is sent
+        if asyncio.get_running_loop() is not self.context.loop:  # before anything is sent
             del self.pgconn  # BEGIN is still deferred
             raise psycopg.InterfaceError(FOREIGN_LOOP)
         first, channel = FirstExchange(self.pgconn), self._session.channel
@@ -256,7 +256,7 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
         """
         if self.pgconn.transaction_status != TransactionStatus.ACTIVE or self._lost:
             return
-        remaining = self.terms.seconds_left
+        remaining = self.context.seconds_left
         if remaining <= 0:
             self.abandon(DEADLINE_PASSED)
             return
@@ -271,7 +271,7 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
 
 
 _TRACKED_METHODS = track_methods(
-    ManagedAsyncConnection, ("execute", "pipeline", "transaction"), "terms.handed_out"
+    ManagedAsyncConnection, ("execute", "pipeline", "transaction"), "context.handed_out"
 )
 for _verb, _method in (_TRACKED_METHODS | ASYNC_REJECTIONS).items():
     setattr(ManagedAsyncConnection, _verb, _method)

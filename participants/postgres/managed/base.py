@@ -159,7 +159,7 @@ class BaseManagedConnection(BaseConnection[Row]):
     if not TYPE_CHECKING:
         pgconn = PGconnBeforeBegin()
 
-    def __init__(self, session: ServerConnection, terms: BranchContext) -> None:
+    def __init__(self, session: ServerConnection, context: BranchContext) -> None:
         super().__init__(session.pgconn)
         self._session = session
         self._session_adapters = session.raw.adapters if session.is_customized else psycopg.adapters
@@ -168,7 +168,7 @@ class BaseManagedConnection(BaseConnection[Row]):
         if session.is_customized:
             copy_factories(session.raw, self)
         session.statement_cache.share_with(session.raw, self)
-        self.terms = terms
+        self.context = context
         self.failure = ""
         """The last statement error, used to explain a no vote."""
         self.failure_is_retryable = False
@@ -256,13 +256,13 @@ class BaseManagedConnection(BaseConnection[Row]):
     @property
     def is_usable(self) -> bool:
         """True if a statement would be accepted now."""
-        return self._is_usable_at(self.terms.loop.time())
+        return self._is_usable_at(self.context.loop.time())
 
     def _is_usable_at(self, now: float) -> bool:
         return (
             not self._end_reason  # also set if the connection was abandoned
             and self.pgconn.status == ConnStatus.OK
-            and self.terms.deadline > now
+            and self.context.deadline > now
             and self._process == os.getpid()
         )
 
@@ -333,9 +333,9 @@ class BaseManagedConnection(BaseConnection[Row]):
             else:
                 self._session.close_socket()
             self._on_end()
-        self.terms.log("connection-lost", "the connection to %s is closed: %s", reason=reason)
+        self.context.log("connection-lost", "the connection to %s is closed: %s", reason=reason)
         if request is not None:
-            _send_in_background(request, self.terms)
+            _send_in_background(request, self.context)
 
     def __del__(self, *_: object) -> None:
         """Do nothing: the session outlives this object, so psycopg must not warn about it."""
@@ -369,7 +369,7 @@ class BaseManagedConnection(BaseConnection[Row]):
         arguments = psycopg_compat.exchange_arguments(gen)
         cursor, query, parameters, is_copy = psycopg_compat.describe_exchange(arguments)
         with self._guard:
-            now = self._exchange_started_at = self.terms.loop.time()
+            now = self._exchange_started_at = self.context.loop.time()
             usable = self._is_usable_at(now)
             is_rejected = usable and not self._admit(query, parameters)
             if usable and not is_rejected:
@@ -383,8 +383,8 @@ class BaseManagedConnection(BaseConnection[Row]):
             gen.close()
             self._check_usable()
             raise TransactionAborted(self.rollback_reason)
-        if self.terms.admission is not None:
-            self.terms.admission.busy(now)
+        if self.context.admission is not None:
+            self.context.admission.busy(now)
         return arguments
 
     def _admit(self, query: object, parameters: object) -> bool:
@@ -404,8 +404,8 @@ class BaseManagedConnection(BaseConnection[Row]):
             self.has_raw_end, self._is_end_known = True, end == "ROLLBACK"
             effect = "ended its work" if end == "ROLLBACK" else "that text was not run"
             self.mark_rollback_only(
-                f"a COMMIT or ROLLBACK was sent as text to {self.terms.participant}, and {effect}: "
-                f"{RAW_COMMIT_FIX}"
+                f"a COMMIT or ROLLBACK was sent as text to {self.context.participant}, and "
+                f"{effect}: {RAW_COMMIT_FIX}"
             )
         return end != "COMMIT"
 
@@ -413,11 +413,17 @@ class BaseManagedConnection(BaseConnection[Row]):
         """Vote no and warn: the branch was ended in a way that `_admit` cannot see, as by libpq."""
         if not self._is_end_known:
             self.has_raw_end = self._is_end_known = True
-            name = self.terms.participant
+            name = self.context.participant
             reason = raw_commit_reason(name)
             self.mark_rollback_only(reason)
             log_branch(
-                logger, logging.WARNING, name, self.terms.xid, "raw-commit", "%s: %s", reason=reason
+                logger,
+                logging.WARNING,
+                name,
+                self.context.xid,
+                "raw-commit",
+                "%s: %s",
+                reason=reason,
             )
 
     def begin_blocking(self) -> None:
@@ -427,13 +433,13 @@ class BaseManagedConnection(BaseConnection[Row]):
             return
         self._check_usable()
         first = FirstExchange(self._session.pgconn)
-        exchange = first.run(branch.take_begin_commands(self.terms.loop.time()), None)
-        timeout = min(branch.begin_timeout, self.terms.seconds_left)
+        exchange = first.run(branch.take_begin_commands(self.context.loop.time()), None)
+        timeout = min(branch.begin_timeout, self.context.seconds_left)
         self._begin_exchange(exchange)
         try:
             run_blocking(exchange, self.pgconn.socket, timeout)
         except (BeginUnconfirmed, ExchangeTimeout):
-            self.failure = f"{self.terms.participant} did not confirm BEGIN"
+            self.failure = f"{self.context.participant} did not confirm BEGIN"
             self.failure_is_retryable = True
             raise psycopg.OperationalError(self.failure) from None
         finally:
@@ -501,8 +507,8 @@ class BaseManagedConnection(BaseConnection[Row]):
             self.abandon("its first statement was interrupted")
 
     def _end_exchange(self) -> None:
-        if self.terms.admission is not None:
-            self.terms.admission.idle()
+        if self.context.admission is not None:
+            self.context.admission.idle()
         with self._guard:
             self._waiting -= 1
             if self._end_reason and not self._waiting:
@@ -516,7 +522,7 @@ class BaseManagedConnection(BaseConnection[Row]):
             raise self._unusable_error() from error
         if self.failure and error.sqlstate == IN_FAILED_TRANSACTION:
             return  # it only refers to the earlier error
-        self.terms.log(
+        self.context.log(
             "statement-failed", "a statement on %s failed: %s", error=describe_error_type(error)
         )
         self._session.statement_cache.forget_texts()
@@ -536,18 +542,18 @@ class BaseManagedConnection(BaseConnection[Row]):
                 "this connection belongs to the process that forked this one: open a coordinator "
                 "here, and begin a transaction of its own"
             )
-        if not self._end_reason and self.terms.seconds_left <= 0:
+        if not self._end_reason and self.context.seconds_left <= 0:
             self.abandon(DEADLINE_PASSED)
         if self._end_reason:
             raise self._unusable_error()
         # The connection broke: raise the error type that psycopg would.
         self.failure = self.failure or "the connection was lost"
         self.failure_is_retryable = True
-        raise psycopg.OperationalError(f"the connection to {self.terms.participant} is lost")
+        raise psycopg.OperationalError(f"the connection to {self.context.participant} is lost")
 
     def _unusable_error(self) -> TransactionError:
         return TransactionError(
-            f"this connection to {self.terms.participant} cannot be used any more: "
+            f"this connection to {self.context.participant} cannot be used any more: "
             f"{self._end_reason}. "
             "Ask for a new one, with `participant.connection()`, inside a running transaction"
         )
@@ -626,21 +632,21 @@ def _start_cancel_request(managed: BaseManagedConnection[Any]) -> PGcancelConn |
         request = managed.pgconn.cancel_conn()
         request.start()
     except (psycopg.Error, AttributeError) as error:
-        managed.terms.log("not-cancelled", NOT_CANCELLED, error=str(error))
+        managed.context.log("not-cancelled", NOT_CANCELLED, error=str(error))
         return None
     return request
 
 
-def _send_in_background(request: PGcancelConn, terms: BranchContext) -> None:
+def _send_in_background(request: PGcancelConn, context: BranchContext) -> None:
     """Complete a cancel request on the event loop, within `CANCEL_TIMEOUT`. Thread-safe."""
-    loop = terms.loop
+    loop = context.loop
 
     async def send() -> None:
         try:
             async with asyncio.timeout(CANCEL_TIMEOUT):
                 await send_cancel_request(request)
         except (psycopg.Error, TimeoutError) as error:
-            terms.log("not-cancelled", NOT_CANCELLED, error=str(error) or "timeout expired")
+            context.log("not-cancelled", NOT_CANCELLED, error=str(error) or "timeout expired")
 
     def begin() -> None:
         task = loop.create_task(send())

@@ -245,7 +245,7 @@ class ExternalConnection:
         """Return overrides for the methods that the framework calls on its own."""
 
         def condemn(action: str) -> None:
-            reason = f"{managed.terms.participant} was {action} by {self._owner}"
+            reason = f"{managed.context.participant} was {action} by {self._owner}"
             managed.mark_rollback_only(
                 f"{reason}: {managed.failure}" if managed.failure else reason
             )
@@ -279,7 +279,7 @@ class ExternalConnection:
             if not was_returned and sys.exc_info()[0] is None:
                 reject_method("close")
             managed.mark_rollback_only(
-                f"{managed.terms.participant} was closed too early. {BLOCK_ORDER_HINT}"
+                f"{managed.context.participant} was closed too early. {BLOCK_ORDER_HINT}"
             )
             self.restore()
 

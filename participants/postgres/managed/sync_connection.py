@@ -47,8 +47,8 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
     transaction's end or deadline. The deadline also interrupts a running statement.
     """
 
-    def __init__(self, session: ServerConnection, terms: BranchContext) -> None:
-        super().__init__(session, terms)
+    def __init__(self, session: ServerConnection, context: BranchContext) -> None:
+        super().__init__(session, context)
         self.lock = threading.Lock()  # psycopg's does not yield if gevent patched after its import
         self._begin_lock = threading.Lock()  # a reader of `pgconn` sends BEGIN without `lock`
         # Duplicate the descriptor: libpq may close its own in the other thread just before the
@@ -107,7 +107,7 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
                 self._interrupt(exchange)
                 raise
             if not first.has_begun:
-                run_on_loop(self.terms.loop, branch.begin_on_new_session())
+                run_on_loop(self.context.loop, branch.begin_on_new_session())
             elif statement is not None:
                 return None
         finally:
@@ -182,7 +182,7 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
         """Cancel an interrupted thread's statement, or abandon the connection if that fails."""
         if self.pgconn.transaction_status != TransactionStatus.ACTIVE or self._lost:
             return
-        timeout = min(self.terms.seconds_left, CANCEL_TIMEOUT)
+        timeout = min(self.context.seconds_left, CANCEL_TIMEOUT)
         if timeout <= 0:
             self.abandon(DEADLINE_PASSED)
             return

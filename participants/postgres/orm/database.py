@@ -49,7 +49,7 @@ from ..connection.psycopg_compat import convert_connection
 from ..managed.external import ExternalConnection, check_candidate, enlist_error
 from ..resource_manager import Enlistment, PostgresResourceManager
 from ..sql.responses import abort_if_unavailable
-from .inspection import PostgresInspector
+from . import inspection
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine
@@ -57,11 +57,28 @@ if TYPE_CHECKING:
     from ...orm.sessions import SQLAlchemyIntegration
     from ..participant import PostgreSQL
 
-# The adapter for an asyncpg connection that SQLAlchemy owns.
+logger = logging.getLogger("syncpoint.postgres")
+
+_TAKES_NO_SNAPSHOT = re.compile(
+    r"(?:\s|--[^\n]*+|/\*.*?\*/)*+(?:SET|SHOW|LOCK)\b[^;]*+;?\s*", re.IGNORECASE | re.DOTALL
+)
+"""The guard takes the snapshot, so it must follow SET TRANSACTION and LOCK TABLE."""
+_CHANGES_ROWS = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
+_PROBLEMS = {
+    ConnectionState.CLOSED: ("it is closed or broken", "Open a new one"),
+    ConnectionState.BUSY: ("a statement is running on it", "Wait for it to finish"),
+    ConnectionState.IN_TRANSACTION: (
+        "it is a session with an open transaction, whose work would be left out",
+        "Commit it, or enlist it before its first statement",
+    ),
+}
+
+_sessions: WeakKeyDictionary[GlobalTransaction, list[DriverSession]] = WeakKeyDictionary()
+"""The sessions of each transaction in all participants, which are restored together."""
 
 
 class AdaptedAsyncpgDriver(AsyncpgDriver):
-    """Adapter that begins and ends through SQLAlchemy's DBAPI layer, which tracks both."""
+    """Adapter for SQLAlchemy's asyncpg connections, whose DBAPI layer tracks begin and end."""
 
     def __init__(self, dbapi_connection: Any) -> None:
         super().__init__(dbapi_connection.driver_connection)
@@ -99,29 +116,7 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
         await greenlet_spawn(self._dbapi_connection.rollback)
 
 
-# Begin a transaction's branch on a connection of the application, its ORM or its engine.
-
-logger = logging.getLogger("syncpoint.postgres")
-
-_TAKES_NO_SNAPSHOT = re.compile(
-    r"(?:\s|--[^\n]*+|/\*.*?\*/)*+(?:SET|SHOW|LOCK)\b[^;]*+;?\s*", re.IGNORECASE | re.DOTALL
-)
-"""The guard takes the snapshot, so it must follow SET TRANSACTION and LOCK TABLE."""
-_CHANGES_ROWS = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
-_PROBLEMS = {
-    ConnectionState.CLOSED: ("it is closed or broken", "Open a new one"),
-    ConnectionState.BUSY: ("a statement is running on it", "Wait for it to finish"),
-    ConnectionState.IN_TRANSACTION: (
-        "it is a session with an open transaction, whose work would be left out",
-        "Commit it, or enlist it before its first statement",
-    ),
-}
-
-_sessions: WeakKeyDictionary[GlobalTransaction, list[DriverSession]] = WeakKeyDictionary()
-"""The sessions of each transaction in all participants, which are restored together."""
-
-
-class PostgresDatabase(PostgresInspector):
+class PostgresDatabase:
     """The `SQLDatabase` of a `PostgreSQL` participant, and the source of its connections.
 
     Its plain methods run in the thread of a synchronous transaction, or in SQLAlchemy's greenlet.
@@ -129,6 +124,12 @@ class PostgresDatabase(PostgresInspector):
 
     dialects: ClassVar[Collection[str]] = ("postgresql",)
     aborts_on_rollback = False
+    identity = location = ""
+    """The participant's identity and the `str` of its `PostgresDSN`, set when it opens."""
+
+    end_read_transaction = staticmethod(inspection.end_read_transaction)
+    is_in_transaction = staticmethod(inspection.is_in_transaction)
+    has_written = staticmethod(inspection.has_written)
 
     def __init__(
         self, participant: PostgreSQL, factory: ConnectionFactory, *, auto_enlist: bool
@@ -146,6 +147,12 @@ class PostgresDatabase(PostgresInspector):
             from ...orm.sessions import get_modes
 
             factory.modes = get_modes(cast("Engine", self._engine))
+
+    def is_target_of(self, connection: Any) -> bool | None:
+        return inspection.has_identity(connection, self.identity)
+
+    def is_named_by(self, url: Any) -> bool:
+        return inspection.has_location(url, self.location)
 
     def _load_sqlalchemy(self, engine: Any = None, **options: bool) -> SQLAlchemyIntegration:
         with self._lock:

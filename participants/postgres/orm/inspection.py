@@ -1,5 +1,7 @@
 """Examine an application's DBAPI connection: its database, its writes and its open transaction.
 
+It may be of psycopg, psycopg2 or asyncpg.
+
 Under READ COMMITTED each statement has its own snapshot, so committing a transaction that has only
 read changes nothing for later statements, except that its local settings end. Those are set again
 in the branch. A transaction that has established anything else is rejected and left as it is.
@@ -94,62 +96,57 @@ _EFFECTS = {
 }
 
 
-class PostgresInspector:
-    """The methods of `SQLDatabase` that examine a connection of psycopg, psycopg2 or asyncpg."""
+def end_read_transaction(
+    connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True
+) -> Sequence[Statement]:
+    """Commit the server's transaction if it has only read, and return its settings.
 
-    identity = location = ""
-    """The participant's identity and the `str` of its `PostgresDSN`, set when it opens."""
+    They include session-level ones that select rows, because a retry or a pooler may use
+    another backend.
+    """
+    if _get_status(connection) == TransactionStatus.IDLE:
+        return []
+    built_in = _check_server_state(connection)
+    custom = _check_statements(connection, history) | _find_policy_settings(connection)
+    before = _read_settings(connection, [*sorted(custom), *built_in])
+    connection.commit()
+    if not before:
+        return []
+    after = _read_settings(connection, list(before))
+    connection.commit()
+    ended = [name for name, value in before.items() if after.get(name) != value]
+    kept = {*ended, *custom, "search_path", "role"}
+    settings = [setting for setting in before.items() if setting[0] in kept]
+    if ended and not keeps_settings:
+        for setting in settings:
+            _query(connection, _SET_LOCAL, *setting)
+        fix = "Set that after enlist(), or enlist a Session, which keeps its settings"
+        raise open_transaction_error(f"has set {', '.join(ended)}", fix)
+    return [(_adapt(connection, _SET_LOCAL), setting) for setting in settings]
 
-    @staticmethod
-    def end_read_transaction(
-        connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True
-    ) -> Sequence[Statement]:
-        """Commit the server's transaction if it has only read, and return its settings.
 
-        They include session-level ones that select rows, because a retry or a pooler may use
-        another backend.
-        """
-        if _get_status(connection) == TransactionStatus.IDLE:
-            return []
-        built_in = _check_server_state(connection)
-        custom = _check_statements(connection, history) | _find_policy_settings(connection)
-        before = _read_settings(connection, [*sorted(custom), *built_in])
-        connection.commit()
-        if not before:
-            return []
-        after = _read_settings(connection, list(before))
-        connection.commit()
-        ended = [name for name, value in before.items() if after.get(name) != value]
-        kept = {*ended, *custom, "search_path", "role"}
-        settings = [setting for setting in before.items() if setting[0] in kept]
-        if ended and not keeps_settings:
-            for setting in settings:
-                _query(connection, _SET_LOCAL, *setting)
-            fix = "Set that after enlist(), or enlist a Session, which keeps its settings"
-            raise open_transaction_error(f"has set {', '.join(ended)}", fix)
-        return [(_adapt(connection, _SET_LOCAL), setting) for setting in settings]
+def is_in_transaction(connection: Any) -> bool:
+    return _get_status(connection) in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
-    @staticmethod
-    def is_in_transaction(connection: Any) -> bool:
-        return _get_status(connection) in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
-    def is_target_of(self, connection: Any) -> bool | None:
-        """Compare identities, because one database has many URLs: aliases, sockets and poolers."""
-        if not any(row[0] for row in _query(connection, _MAY_IDENTIFY)):
-            return None
-        return bool(_query(connection, _IDENTIFY)[0][0] == self.identity)
+def has_identity(connection: Any, identity: str) -> bool | None:
+    """Compare identities, because one database has many URLs: aliases, sockets and poolers."""
+    if not any(row[0] for row in _query(connection, _MAY_IDENTIFY)):
+        return None
+    return bool(_query(connection, _IDENTIFY)[0][0] == identity)
 
-    def is_named_by(self, url: Any) -> bool:
-        parameters = {"host": url.host, "port": url.port, "dbname": url.database, **url.query}
-        with suppress(ConfigurationError):
-            return str(PostgresDSN.from_parameters("", parameters)) == self.location
-        return False
 
-    @staticmethod
-    def has_written(connection: Any) -> bool | None:
-        if _get_status(connection) != TransactionStatus.INTRANS:
-            return None
-        return bool(_query(connection, _HAS_WRITTEN)[0][0])
+def has_location(url: Any, location: str) -> bool:
+    parameters = {"host": url.host, "port": url.port, "dbname": url.database, **url.query}
+    with suppress(ConfigurationError):
+        return str(PostgresDSN.from_parameters("", parameters)) == location
+    return False
+
+
+def has_written(connection: Any) -> bool | None:
+    if _get_status(connection) != TransactionStatus.INTRANS:
+        return None
+    return bool(_query(connection, _HAS_WRITTEN)[0][0])
 
 
 def _get_asyncpg(connection: Any) -> Any:

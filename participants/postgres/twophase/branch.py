@@ -71,11 +71,11 @@ class PostgresBranch:
     def __init__(
         self,
         owner: SessionOwner,
-        terms: BranchContext,
+        context: BranchContext,
         connection_class: type[AnyManagedConnection],
         checker: PrecommitChecker,
     ) -> None:
-        self.xid = terms.xid
+        self.xid = context.xid
         self.lock = Mutex()
         self.is_read_only = False
         self.in_doubt: InDoubtPrepare | None = None
@@ -84,10 +84,10 @@ class PostgresBranch:
         """A pooler connection reserved for completing the prepared branch, if one is needed. It
         must be returned to `owner` afterwards.
         """
-        self._libpq = LibpqConnection(owner, terms, connection_class)
+        self._libpq = LibpqConnection(owner, context, connection_class)
         self._connection: BranchConnection = self._libpq
-        self._name = terms.participant
-        self._terms = terms
+        self._name = context.participant
+        self._context = context
         self._checker = checker
         self._is_called = False
         self._log_table = ""
@@ -135,7 +135,7 @@ class PostgresBranch:
         self._is_called = options.is_called
         self._connection = connection = DriverConnection(session, transaction, completer)
         try:
-            await connection.begin(self.lock, self._terms, options)
+            await connection.begin(self.lock, self._context, options)
         finally:
             if session.found_dead:
                 self._connection = self._libpq
@@ -206,7 +206,7 @@ class PostgresBranch:
             if isinstance(checked, Vote):
                 return checked
             try:
-                await slots.acquire(self.xid.branch, self._terms.wait_deadline)
+                await slots.acquire(self.xid.branch, self._context.wait_deadline)
             except TimeoutError as error:
                 reason = f"{self._name}: {error}"
                 raise votes.BranchRejected(reason, str(error), retryable=True) from None
@@ -616,7 +616,7 @@ class PostgresBranch:
     @property
     def _commit_timeout(self) -> float:
         """Seconds to wait for COMMIT or PREPARE. The deadline itself is enforced elsewhere."""
-        return max(self._terms.deadline - self._terms.loop.time() + 1.0, RESPONSE_TIMEOUT)
+        return max(self._context.deadline - self._context.loop.time() + 1.0, RESPONSE_TIMEOUT)
 
     async def _run_precommit_check(
         self,
@@ -630,7 +630,7 @@ class PostgresBranch:
         try:
             return await self._checker.check(
                 session,
-                self._terms,
+                self._context,
                 b"" if keeps_role else self._leave_role(session),
                 is_called=self._is_called,
                 timeout=self._commit_timeout,

@@ -115,14 +115,14 @@ class LibpqConnection:
     def __init__(
         self,
         owner: SessionOwner,
-        terms: BranchContext,
+        context: BranchContext,
         connection_class: type[AnyManagedConnection],
     ) -> None:
         self.owner = owner
         self.session: ServerConnection | None = None
         self.managed: AnyManagedConnection | None = None
-        self._name = terms.participant
-        self._terms = terms
+        self._name = context.participant
+        self._context = context
         self._connection_class = connection_class
         self._options = _DEFAULT_OPTIONS
         self._began_with_default_modes = False
@@ -157,7 +157,7 @@ class LibpqConnection:
                 self._check_not_ended()
                 timeout = self.begin_timeout
                 if pooler_deadline is not None:
-                    timeout = max(pooler_deadline - self._terms.loop.time(), 0.0)
+                    timeout = max(pooler_deadline - self._context.loop.time(), 0.0)
                 reply = await self._send_begin(session, timeout)
                 if session.is_pooled and session.is_unresponsive:
                     raise TimeoutError("the pooler had no connection")
@@ -190,7 +190,7 @@ class LibpqConnection:
         assert session is not None and managed is not None
         try:
             try:
-                async with asyncio.timeout_at(self._terms.deadline):
+                async with asyncio.timeout_at(self._context.deadline):
                     session = await self._replace(session)
                     self._check_not_ended()
                     reply = await self._send_begin(session, self.begin_timeout)
@@ -211,7 +211,7 @@ class LibpqConnection:
             reply = await session.deallocate(seconds)
             if not reply.succeeded:
                 return reply
-        return await session.execute(self._begin_sql(session, self._terms.loop.time()), seconds)
+        return await session.execute(self._begin_sql(session, self._context.loop.time()), seconds)
 
     def _check_begun(self, session: ServerConnection, reply: PostgresReply) -> None:
         if not reply.succeeded:
@@ -224,7 +224,7 @@ class LibpqConnection:
         session.needs_reset = session.reset_plan is not None
 
     def _create_connection(self, session: ServerConnection) -> AnyManagedConnection:
-        self.managed = self._connection_class(session, self._terms)
+        self.managed = self._connection_class(session, self._context)
         if isinstance(self.managed, ManagedSyncConnection):
             session.channel.detach()  # the user's thread polls the socket from now on
         return self.managed
@@ -245,8 +245,8 @@ class LibpqConnection:
     def _begin_sql(self, session: ServerConnection, now: float) -> bytes:
         begin = begin_statement(session.raw) if session.is_customized else "BEGIN"
         self._began_with_default_modes = begin == "BEGIN"
-        limit_ms = _idle_limit_ms(self._terms.deadline - now)
-        return self._options.statement(begin, self._terms.xid, session.server_info, limit_ms)
+        limit_ms = _idle_limit_ms(self._context.deadline - now)
+        return self._options.statement(begin, self._context.xid, session.server_info, limit_ms)
 
     @property
     def is_unused(self) -> bool:
@@ -382,13 +382,13 @@ class DriverConnection:
         self._transaction = transaction
         self._completer = completer
 
-    async def begin(self, lock: Mutex, terms: BranchContext, options: BeginOptions) -> None:
+    async def begin(self, lock: Mutex, context: BranchContext, options: BeginOptions) -> None:
         """Implement `PostgresBranch.begin_on_driver`; `lock` is the branch's."""
         session = self._session
         async with lock:
             self._check_not_ended()
-            self.session, limit_ms = session, _idle_limit_ms(terms.seconds_left)
-            text = options.statement(session.acquire(), terms.xid, session.server_info, limit_ms)
+            self.session, limit_ms = session, _idle_limit_ms(context.seconds_left)
+            text = options.statement(session.acquire(), context.xid, session.server_info, limit_ms)
             reply = await session.execute(session.with_guard(text))
         if not reply.succeeded:
             reason = f"{self._name} did not begin: {reply}"

@@ -207,7 +207,7 @@ class PrecommitChecker:
     async def check(
         self,
         session: AnySession,
-        terms: BranchContext,
+        context: BranchContext,
         login_role: bytes,
         *,
         is_called: bool,
@@ -225,11 +225,11 @@ class PrecommitChecker:
         """
         if first:
             await self._execute(session, first, timeout)
-        seconds = max(terms.seconds_left, 1.0)
+        seconds = max(context.seconds_left, 1.0)
         state = await self._read_state(
             session, seconds, is_called=is_called, expects_prepare=expects_prepare
         )
-        if state.marker != str(terms.xid):
+        if state.marker != str(context.xid):
             raise BranchRejected(raw_commit_reason(self._name), RAW_COMMIT)
         if login_role and not state.login_role:
             await self._execute(session, login_role, timeout)

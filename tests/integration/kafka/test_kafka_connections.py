@@ -12,8 +12,7 @@ import pytest
 from syncpoint import Coordinator, TransactionAborted
 from syncpoint.coordinator.runtime.posix import enable_keepalive
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.client import aiokafka_compat, requests
-from syncpoint.participants.kafka.client import pool as channel
+from syncpoint.participants.kafka.client import aiokafka_compat, pool, requests
 from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.client.pool import (
     BrokerConnection,
@@ -151,7 +150,7 @@ async def test_idle_connection_dropped_by_network_is_replaced(
             (first,) = connections._open[address]
             assert has_keepalive(first)
             proxy.forget_links()
-            monkeypatch.setattr(channel, "MAX_IDLE_SECONDS", 0.0)
+            monkeypatch.setattr(pool, "MAX_IDLE_SECONDS", 0.0)
             await connections.request(address, METADATA, location.request_timeout)
         finally:
             await connections.close()

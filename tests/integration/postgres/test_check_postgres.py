@@ -22,8 +22,7 @@ from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres import embedded
 from syncpoint.participants.postgres.connection.factory import UrlConnectionFactory
-from syncpoint.participants.postgres.diagnostics import check as inspection
-from syncpoint.participants.postgres.diagnostics import check as snapshot
+from syncpoint.participants.postgres.diagnostics import check
 from syncpoint.participants.postgres.diagnostics.check import check_database
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.sql import statements
@@ -222,7 +221,7 @@ async def test_check_reports_revoked_privileges_with_grants(private_database: st
         and findings["role"].level is OK
         and "branches" in findings
     )
-    for function in snapshot.RESTORE_DETECTION_FUNCTIONS:
+    for function in check.RESTORE_DETECTION_FUNCTIONS:
         query(private_database, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
     findings = await run_check(url)
     assert findings["role"].level is NOTE and "an older copy" in findings["role"].message
@@ -235,7 +234,7 @@ def test_required_functions_match_statements() -> None:
     called = set(re.findall(r"\b(pg_\w+)\(", Path(statements.__file__).read_text()))
     called |= set(re.findall(r"\b(pg_\w+)\(", statements.INCARNATION))
     behind_views = {"pg_prepared_xact", "pg_stat_get_activity"}
-    assert set(snapshot.REQUIRED_FUNCTIONS) == called | behind_views
+    assert set(check.REQUIRED_FUNCTIONS) == called | behind_views
 
 
 async def test_check_counts_branches_by_owner(fresh: str) -> None:
@@ -367,8 +366,8 @@ async def test_check_notes_clock_skew(
     fresh: str, off: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Moves this machine's clock, since the server's cannot be moved alone."""
-    now = snapshot.time.time
-    monkeypatch.setattr(snapshot.time, "time", lambda: now() + off)
+    now = check.time.time
+    monkeypatch.setattr(check.time, "time", lambda: now() + off)
     clock = (await run_check(fresh))["clock"]
     assert clock.level is NOTE and "NTP" in clock.fix
     assert ("behind" if off > 0 else "ahead of") in clock.message and "60." in clock.message
@@ -396,7 +395,7 @@ async def test_check_reports_unreachable_or_rejecting_server(
 async def test_check_reports_unresponsive_server(
     fresh: str, postgres_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inspection, "INSPECTION_TIMEOUT", 0.3)
+    monkeypatch.setattr(check, "INSPECTION_TIMEOUT", 0.3)
     async with Proxy(postgres_server.port) as proxy:
         proxy.black_hole()
         findings = await run_check(proxy.url(fresh))
@@ -497,8 +496,8 @@ async def test_check_uses_engine_connections(fresh: str) -> None:
         assert "7 s by what sets its connections up" in findings["statement_timeout"].message
         assert "listeners of the engine" in findings["statement_timeout"].fix
         assert await participant.waiting([]) == []
-        check = await participant.barriers.check()
-        assert check is not None and check.level is MUST
+        barriers = await participant.barriers.check()
+        assert barriers is not None and barriers.level is MUST
 
 
 async def test_check_reports_failing_connection_factory(fresh: str) -> None:

@@ -220,7 +220,7 @@ async def test_first_statement_through_libpq_is_in_branch(database, is_blocking)
 async def test_libpq_is_not_available_without_begin_after_deadline(database):
     async def body(connection):
         release()
-        until_blocking(lambda: connection.terms.seconds_left < 0)  # blocks the deadline's timer
+        until_blocking(lambda: connection.context.seconds_left < 0)  # blocks the deadline's timer
         connection.pgconn.exec_(TAKE.encode())
 
     client = Client(database, is_blocking=False)

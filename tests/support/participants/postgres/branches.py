@@ -64,7 +64,7 @@ def set_deadline(participant: PostgreSQL, branch: Branch, seconds: float) -> flo
     """Move the deadline of an open branch to `seconds` from now, and return it."""
     assert participant._manager is not None
     deadline = asyncio.get_running_loop().time() + seconds
-    force_setattr(participant._manager.branches[branch.id]._terms, "deadline", deadline)
+    force_setattr(participant._manager.branches[branch.id]._context, "deadline", deadline)
     return deadline
 
 

@@ -17,7 +17,6 @@ from aiokafka.protocol.transaction import (
 )
 
 from syncpoint.participants.kafka.client import requests
-from syncpoint.participants.kafka.client import requests as messages
 from syncpoint.participants.kafka.client.codec import frame_request
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 
@@ -28,30 +27,30 @@ NUMBER = 4711
 @pytest.mark.parametrize(
     ("request_", "same"),
     [
-        (messages.init_producer_id("sp:ü", 2**31 - 1), InitProducerIdRequest_v0("sp:ü", 2**31 - 1)),
+        (requests.init_producer_id("sp:ü", 2**31 - 1), InitProducerIdRequest_v0("sp:ü", 2**31 - 1)),
         (
-            messages.add_partitions(*PRODUCER, {"a": [0, 7], "bc": range(3)}),
+            requests.add_partitions(*PRODUCER, {"a": [0, 7], "bc": range(3)}),
             AddPartitionsToTxnRequest_v0(*PRODUCER, [("a", [0, 7]), ("bc", [0, 1, 2])]),
         ),
-        (messages.add_partitions(*PRODUCER, {}), AddPartitionsToTxnRequest_v0(*PRODUCER, [])),
-        (messages.end_transaction(*PRODUCER, commit=True), EndTxnRequest_v0(*PRODUCER, True)),
-        (messages.end_transaction(*PRODUCER, commit=False), EndTxnRequest_v0(*PRODUCER, False)),
+        (requests.add_partitions(*PRODUCER, {}), AddPartitionsToTxnRequest_v0(*PRODUCER, [])),
+        (requests.end_transaction(*PRODUCER, commit=True), EndTxnRequest_v0(*PRODUCER, True)),
+        (requests.end_transaction(*PRODUCER, commit=False), EndTxnRequest_v0(*PRODUCER, False)),
         (
-            messages.produce("sp:x", {"a": [(0, b"one"), (2, b"")], "b": [(1, b"two" * 99)]}, 5000),
+            requests.produce("sp:x", {"a": [(0, b"one"), (2, b"")], "b": [(1, b"two" * 99)]}, 5000),
             ProduceRequest_v7(
                 "sp:x", -1, 5000, [("a", [(0, b"one"), (2, b"")]), ("b", [(1, b"two" * 99)])]
             ),
         ),
         (
-            messages.add_offsets(*PRODUCER, "readers"),
+            requests.add_offsets(*PRODUCER, "readers"),
             AddOffsetsToTxnRequest_v0(*PRODUCER, "readers"),
         ),
-        (messages.find_coordinator("ü", is_group=True), FindCoordinatorRequest_v1("ü", 0)),
-        (messages.find_coordinator("sp", is_group=False), FindCoordinatorRequest_v1("sp", 1)),
-        (messages.metadata(["a", "ü"], create=True), MetadataRequest_v5(["a", "ü"], True)),
+        (requests.find_coordinator("ü", is_group=True), FindCoordinatorRequest_v1("ü", 0)),
+        (requests.find_coordinator("sp", is_group=False), FindCoordinatorRequest_v1("sp", 1)),
+        (requests.metadata(["a", "ü"], create=True), MetadataRequest_v5(["a", "ü"], True)),
         (requests.all_topics_metadata(), MetadataRequest_v5(None, False)),
         (
-            messages.list_offsets({"a": [0, 7]}, messages.EARLIEST, committed=True),
+            requests.list_offsets({"a": [0, 7]}, requests.EARLIEST, committed=True),
             OffsetRequest_v2(-1, 1, [("a", [(0, -2), (7, -2)])]),
         ),
     ],
@@ -67,7 +66,7 @@ def test_requests_match_aiokafka(request_: KafkaRequest, same: Any) -> None:
 
 def test_flexible_version_request_matches_aiokafka() -> None:
     """Its header has tagged fields."""
-    request = messages.describe_transactions(["sp:x"])
+    request = requests.describe_transactions(["sp:x"])
     body = b"\x02\x05sp:x\x00"
     expected = b"\x00\x41\x00\x00" + NUMBER.to_bytes(4) + b"\x00\x09syncpoint\x00" + body
     assert (
@@ -90,21 +89,21 @@ PRODUCED = [("a", [(0, 0, 2**40, -1, 5), (2, 46, -1, 17, 0)]), ("ü", [(1, 0, 0,
 @pytest.mark.parametrize(
     ("request_", "same", "fields"),
     [
-        (messages.init_producer_id("", 0), InitProducerIdRequest_v0, (9, 0, 2**62, 3)),
-        (messages.init_producer_id("", 0), InitProducerIdRequest_v0, (0, 51, -1, -1)),
-        (messages.add_partitions(*PRODUCER, {}), AddPartitionsToTxnRequest_v0, (9, ADDED)),
-        (messages.add_partitions(*PRODUCER, {}), AddPartitionsToTxnRequest_v0, (9, [])),
-        (messages.end_transaction(*PRODUCER, commit=True), EndTxnRequest_v0, (9, 47)),
-        (messages.produce("", {}, 0), ProduceRequest_v7, (PRODUCED, 9)),
-        (messages.add_offsets(*PRODUCER, ""), AddOffsetsToTxnRequest_v0, (9, 16)),
+        (requests.init_producer_id("", 0), InitProducerIdRequest_v0, (9, 0, 2**62, 3)),
+        (requests.init_producer_id("", 0), InitProducerIdRequest_v0, (0, 51, -1, -1)),
+        (requests.add_partitions(*PRODUCER, {}), AddPartitionsToTxnRequest_v0, (9, ADDED)),
+        (requests.add_partitions(*PRODUCER, {}), AddPartitionsToTxnRequest_v0, (9, [])),
+        (requests.end_transaction(*PRODUCER, commit=True), EndTxnRequest_v0, (9, 47)),
+        (requests.produce("", {}, 0), ProduceRequest_v7, (PRODUCED, 9)),
+        (requests.add_offsets(*PRODUCER, ""), AddOffsetsToTxnRequest_v0, (9, 16)),
         (
-            messages.find_coordinator("", is_group=True),
+            requests.find_coordinator("", is_group=True),
             FindCoordinatorRequest_v1,
             (9, 15, None, -1, "ü", 2**31 - 1),
         ),
         (requests.all_topics_metadata(), MetadataRequest_v5, METADATA),
         (
-            messages.list_offsets({}, messages.LATEST),
+            requests.list_offsets({}, requests.LATEST),
             OffsetRequest_v2,
             (9, [("a", [(0, 0, -1, 2**40), (7, 3, 5, -1)])]),
         ),
