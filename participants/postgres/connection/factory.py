@@ -130,7 +130,7 @@ class DriverEngineConnectionFactory(UrlConnectionFactory):
     def __init__(
         self, name: str, engine: Engine | AsyncEngine, configure: Configure | None
     ) -> None:
-        from .dsn import EngineParameters
+        from .engine_parameters import EngineParameters  # needs SQLAlchemy
 
         synchronous: Any = getattr(engine, "sync_engine", engine)
         self._parameters = EngineParameters(name, synchronous)

@@ -32,7 +32,6 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ...orm import is_from_package
 from ...orm.interface import ORMBranch, open_transaction_error, run_coroutine
-from ..connection.asyncpg_driver import AsyncpgDriver
 from ..connection.driver import ConnectionState
 from ..connection.driver_session import (
     DECLARE_GUARD,
@@ -75,45 +74,6 @@ _PROBLEMS = {
 
 _sessions: WeakKeyDictionary[GlobalTransaction, list[DriverSession]] = WeakKeyDictionary()
 """The sessions of each transaction in all participants, which are restored together."""
-
-
-class AdaptedAsyncpgDriver(AsyncpgDriver):
-    """Adapter for SQLAlchemy's asyncpg connections, whose DBAPI layer tracks begin and end."""
-
-    def __init__(self, dbapi_connection: Any) -> None:
-        super().__init__(dbapi_connection.driver_connection)
-        self._dbapi_connection = dbapi_connection
-
-    async def begin(self) -> None:
-        await self.run_queued("SELECT 1")  # that layer begins only for a statement
-
-    async def begin_direct(self) -> None:
-        """Begin with an empty batch, for which asyncpg sends nothing once it has prepared it.
-
-        asyncpg names that prepared statement itself, so the name could collide behind a pooler.
-        """
-        await greenlet_spawn(self._run_empty_batch)
-        if self.state is ConnectionState.IDLE:  # DBAPI allows that layer to skip an empty batch
-            await self.begin()
-
-    def _run_empty_batch(self) -> None:
-        with closing(self._dbapi_connection.cursor()) as cursor:
-            cursor.executemany("SELECT 1", [])
-
-    async def run_queued(self, statement: str) -> int:
-        """Use that layer's lock. `run` avoids the layer, which caches every statement."""
-        return await greenlet_spawn(self._run_on_cursor, statement)
-
-    def _run_on_cursor(self, statement: str) -> int:
-        cursor = self._dbapi_connection.cursor()
-        try:
-            cursor.execute(statement)
-            return int(cursor.rowcount)
-        finally:
-            cursor.close()
-
-    async def end(self) -> None:
-        await greenlet_spawn(self._dbapi_connection.rollback)
 
 
 class PostgresDatabase:
@@ -177,7 +137,6 @@ class PostgresDatabase:
         """Run a method in SQLAlchemy's greenlet. An engine's checkout may wait in a pooler."""
         if self._sqlalchemy is None:  # importing SQLAlchemy takes a second or two
             await asyncio.to_thread(self._load_sqlalchemy)
-        from sqlalchemy.util import greenlet_spawn
 
         manager = self._get_manager()
         waits_for_locks = lock is not None or transaction.guarding
@@ -230,7 +189,6 @@ class PostgresDatabase:
         self, transaction: GlobalTransaction, lock: LockHandle | None
     ) -> None:
         """Check out from a synchronous engine in a thread, or from another on the event loop."""
-        from sqlalchemy.util import greenlet_spawn
 
         sqlalchemy, manager = self._load_sqlalchemy(), self._get_manager()
         spawn: Any = greenlet_spawn if transaction.blocking else run_in_thread
@@ -355,6 +313,8 @@ class PostgresDatabase:
                 "asyncpg and psycopg2 are supported"
             )
         if driver.is_async:
+            from .asyncpg_adapter import AdaptedAsyncpgDriver  # needs SQLAlchemy and asyncpg
+
             driver = AdaptedAsyncpgDriver(connection)
         enlist = self._enlist_driver(transaction, DriverSession(driver, defers_guard=True), lock)
         return _DriverBranch(transaction, run_coroutine(transaction, enlist), connection)
