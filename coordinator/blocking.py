@@ -18,63 +18,28 @@ import os
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from .engine.engine import TransactionEngine
 from .engine.recovery import SweepResult
 from .errors import ConfigurationError, CoordinatorClosed, TransactionError
-from .locks.lock import BlockingLock, LockCoordinator
+from .locks.lock import BlockingLock
 from .model import Status
 from .runtime.greenlets import CooperativeLock, is_gevent_active
 from .runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked, LoopThread, run_on_loop
 from .transaction.context import ensure_no_running_loop, wrong_context_manager
-from .transaction.decorator import get_function_name
+from .transaction.decorator import F, get_function_name
 from .transaction.labels import Labels, LabelsOption, get_block_name
-from .transaction.scope import BlockingTransactionScope, TransactionOptions
+from .transaction.scope import BlockingTransactionScope
 from .transaction.transaction import GlobalTransaction
 
+if TYPE_CHECKING:
+    from .coordinator import Coordinator
+
 _T = TypeVar("_T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 _ABANDONED_REQUEST_TIMEOUT = 0.25
 """Seconds that the requests of a failed `open` get to end before their loop stops."""
-
-
-class AsyncCoordinator(LockCoordinator, Protocol):
-    """The part of `Coordinator` that its synchronous API wraps."""
-
-    @property
-    def loop(self) -> asyncio.AbstractEventLoop | None: ...
-
-    @property
-    def service(self) -> str: ...
-
-    def transactional(self) -> Callable[[F], F]: ...
-
-    def options(
-        self,
-        timeout: float | None,
-        key: str | None,
-        propagation: str,
-        name: str = "",
-        labels: Labels | None = None,
-    ) -> TransactionOptions: ...
-
-    def set_label(self, name: str, value: object) -> None: ...
-
-    def lock_times(self, ttl: float, wait: float | None) -> tuple[float, float | None]: ...
-
-    async def open(self) -> None: ...
-
-    async def close(self) -> None: ...
-
-    async def status(self, transaction: str) -> Status: ...
-
-    async def abort(self, transaction: str) -> Status: ...
-
-    async def recover(
-        self, progress: Callable[[int, int], None] | None = None, *, dry_run: bool = False
-    ) -> SweepResult: ...
 
 
 class BlockingCoordinator:
@@ -84,7 +49,7 @@ class BlockingCoordinator:
     block that loop.
     """
 
-    def __init__(self, coordinator: AsyncCoordinator) -> None:
+    def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._lock = CooperativeLock()
         self._loop_thread: LoopThread | None = None
@@ -166,7 +131,7 @@ class BlockingCoordinator:
                     "the coordinator was opened before a fork: the child process must open its "
                     "own, with coordinator.blocking.open()"
                 )
-            if self._coordinator.loop is None:
+            if self._coordinator.loop is None:  # another thread may have opened it meanwhile
                 self._open_in_thread()
             loop_thread = self._loop_thread
         assert loop_thread is not None
@@ -233,12 +198,7 @@ class BlockingCoordinator:
     def run(self, coroutine: Coroutine[Any, Any, _T], seconds: float = BLOCKED_LOOP_TIMEOUT) -> _T:
         """Run a coroutine on the coordinator's event loop, opening the coordinator if necessary.
 
-        Args:
-            coroutine: The coroutine to run.
-            seconds: How long the loop may be unresponsive before the call fails.
-
-        Returns:
-            The coroutine's result.
+        The call fails if the loop is unresponsive for `seconds`.
         """
         try:
             loop = self._get_loop()
@@ -266,19 +226,6 @@ class BlockingCoordinator:
 
         Behaves like `Coordinator.transaction`, except that a thread cannot be cancelled: at the
         deadline the block's connections are closed instead.
-
-        Args:
-            timeout: Seconds allowed for the block and its commit. Default: `Settings.timeout`.
-            key: An idempotency key.
-            propagation: `required`, `requires_new` or `mandatory`.
-            name: The name that operators see. Default: the function that contains the block.
-            labels: Up to 10 names and values by which operators can recognize and find it.
-
-        Returns:
-            A context manager that yields the `GlobalTransaction`.
-
-        Raises:
-            ConfigurationError: An argument is invalid.
         """
         options = self._coordinator.options(timeout, key, propagation, get_block_name(name), labels)
         return BlockingTransactionScope(self, options)
@@ -304,18 +251,7 @@ class BlockingCoordinator:
     ) -> Callable[[F], F]: ...
 
     def transactional(self, function: Any = None, /, **how: Any) -> Any:
-        """Like `Coordinator.transactional`, but accept only synchronous functions.
-
-        Args:
-            function: The function, when the decorator is used without parentheses.
-            **how: The options of `Coordinator.transactional`.
-
-        Returns:
-            The decorated function, or a decorator if `function` is omitted.
-
-        Raises:
-            ConfigurationError: The function is a coroutine function, or an option is invalid.
-        """
+        """Like `Coordinator.transactional`, but a coroutine function is a `ConfigurationError`."""
         decorate = self._coordinator.transactional(**how)
 
         def checked(target: F) -> F:
@@ -329,83 +265,27 @@ class BlockingCoordinator:
         return checked if function is None else checked(function)
 
     def set_label(self, name: str, value: object) -> None:
-        """Add or replace a label of the transaction that the caller runs in.
-
-        Args:
-            name: Up to 64 letters, digits and any of `_ . -`.
-            value: Text, a number, a UUID or a date, cut to 200 characters. None is ignored.
-
-        Raises:
-            TransactionError: The caller is not in a transaction.
-            ConfigurationError: The label is invalid, or would be the eleventh.
-        """
+        """Add or replace a label of the current transaction. See `Coordinator.set_label`."""
         self._coordinator.set_label(name, value)
 
     def lock(self, *names: str, ttl: float = 30.0, wait: float | None = None) -> BlockingLock:
-        """Create a lock block: `with coordinator.blocking.lock("stock/17") as lock:`.
-
-        See `Coordinator.lock` for the guarantees.
-
-        Args:
-            *names: The names of the locks to acquire together.
-            ttl: Seconds after which the lock expires unless it is renewed.
-            wait: Seconds to wait for the lock. By default, do not wait.
-
-        Returns:
-            A context manager that acquires and releases the lock.
-
-        Raises:
-            ConfigurationError: An argument is invalid.
-        """
+        """Create a lock block: `with coordinator.blocking.lock(name):`. See `Coordinator.lock`."""
         ensure_no_running_loop("coordinator.blocking.lock()")
         times = self._coordinator.lock_times(ttl, wait)
         return BlockingLock(self._coordinator, names, *times)
 
     def status(self, transaction: str) -> Status:
-        """Look up the status of a transaction. See `Coordinator.status`.
-
-        Args:
-            transaction: The transaction id.
-
-        Returns:
-            The status according to the decision log.
-
-        Raises:
-            ValueError: `transaction` is not a transaction id.
-            LogUnavailable: The decision log did not respond.
-        """
+        """Look up the status of a transaction. See `Coordinator.status`."""
         return self._call("status()", lambda: self._coordinator.status(transaction))
 
     def abort(self, transaction: str) -> Status:
-        """Abort a transaction unless it is already decided. See `Coordinator.abort`.
-
-        Args:
-            transaction: The transaction id.
-
-        Returns:
-            The resulting status, which may be `COMMITTED`.
-
-        Raises:
-            ValueError: `transaction` is not a transaction id.
-            LogUnavailable: The abort may or may not be recorded. Retrying is safe.
-        """
+        """Abort a transaction unless it is already decided. See `Coordinator.abort`."""
         return self._call("abort()", lambda: self._coordinator.abort(transaction))
 
     def recover(
         self, progress: Callable[[int, int], None] | None = None, *, dry_run: bool = False
     ) -> SweepResult:
-        """Run one recovery sweep now. See `Coordinator.recover`.
-
-        Args:
-            progress: Called with the number of processed transactions and the total.
-            dry_run: Only observe, and change nothing.
-
-        Returns:
-            The result of the sweep.
-
-        Raises:
-            LogUnavailable: The decision log did not respond.
-        """
+        """Run one recovery sweep now. See `Coordinator.recover`."""
         return self._call("recover()", lambda: self._coordinator.recover(progress, dry_run=dry_run))
 
     def _call(self, method: str, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:

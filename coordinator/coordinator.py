@@ -352,6 +352,7 @@ class Coordinator:
         completes the rest.
         """
         self._reset_after_fork()
+        # Extensions close first, because running saga steps still need the engine.
         for companion in self.companions if self._engine is not None else ():
             await companion.closing()
         engine, self._engine = self._engine, None
@@ -571,21 +572,7 @@ class Coordinator:
         name: str = "",
         labels: Labels | None = None,
     ) -> TransactionOptions:
-        """Validate the arguments of `transaction` and return them as `TransactionOptions`.
-
-        Args:
-            timeout: Seconds allowed for the transaction, or None for `Settings.timeout`.
-            key: An idempotency key, or None.
-            propagation: `required`, `requires_new` or `mandatory`.
-            name: The name that operators see.
-            labels: The labels, or None.
-
-        Returns:
-            The validated options.
-
-        Raises:
-            ConfigurationError: An argument is invalid.
-        """
+        """Validate the arguments of `transaction`. Raises `ConfigurationError`."""
         kind = Propagation.parse(propagation)
         if kind in (Propagation.SUPPORTS, Propagation.NOT_SUPPORTED, Propagation.NEVER):
             raise ConfigurationError(
@@ -637,28 +624,12 @@ class Coordinator:
         return AsyncLock(self, names, *self.lock_times(ttl, wait))
 
     def lock_times(self, ttl: float, wait: float | None) -> tuple[float, float | None]:
-        """Validate and return the `ttl` and `wait` arguments of `lock`.
-
-        Args:
-            ttl: Seconds after which the lock expires unless it is renewed.
-            wait: Seconds to wait for the lock, or None.
-
-        Returns:
-            The validated `ttl` and `wait`.
-
-        Raises:
-            ConfigurationError: A value is out of range.
-        """
+        """Validate and return the `ttl` and `wait` of `lock`. Raises `ConfigurationError`."""
         check_seconds("ttl", ttl, self.settings.key_retention / 2)
         return ttl, None if wait is None else check_seconds("wait", wait, float("inf"), minimum=0)
 
     def refuse_lock(self) -> None:
-        """Check that a lock may be acquired here.
-
-        Raises:
-            TransactionError: A transaction is running, so the lock would be released before its
-                commit.
-        """
+        """Raise `TransactionError` in a transaction, whose commit would come after the release."""
         if self._engine is not None:
             ensure_no_transaction_for_lock(self._engine)
 
@@ -715,7 +686,7 @@ class Coordinator:
         Raises:
             LogUnavailable: The decision log did not respond.
         """
-        self.engine()
+        self.engine()  # rejects a closed coordinator, a forked child and another event loop
         if self._recovery is None:
             raise CoordinatorClosed("the coordinator is not open")
         return await self._recovery.sweep(progress, dry_run=dry_run)

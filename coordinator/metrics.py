@@ -37,8 +37,7 @@ REGISTRY.register(Metrics(coordinator)) ```
 
 This requires the `serve` extra. A scrape only reads counters and the latest sweep result, so it
 does no I/O and may run in any thread. Give each worker process its own metrics port, because
-prometheus-client's multiprocess mode does not support collectors. Without Prometheus, read
-`coordinator.measures`.
+prometheus-client's multiprocess mode does not support collectors.
 
 After `Metrics` is created, a background task updates the saga gauges every second or two, and less
 often if that would take over a tenth of the time. It reads only the journals that have changed.

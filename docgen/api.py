@@ -20,13 +20,14 @@ _RECORDED_FUNCTION = {
 
 INTERNAL = {
     "Settings": set(FORMER_SETTING_NAMES.values()),
-    "Coordinator": {"engine", "options", "lock_times", "refuse_lock"},
+    "Coordinator": {"engine", "options", "lock_times", "refuse_lock", "companions", "measures"},
     "GlobalTransaction": {
         *("let_id_out", "log_id", "has_ended", "is_doomed", "is_left", "belongs_to", "doom"),
         *("refuse_unless_of", "attach", "start_saga", "run", "admit", "enlist", "commit", "outer"),
         *("conclude", "expire_at_the_deadline", "expired", "note_outcome", "token", "waits_end"),
         *("was_joined", "look_for_waits", "waits", "why_late", "name_lock", "guarding"),
         *("locked_names", "doom_by_lock", "keys_kept_since_ms", "abort_former_holder"),
+        *("has_external_connection", "has_branches"),
     },
     "Lock": {"held", "lose", "is_for", "log_id", "ttl_ms"},
     "LockHandle": {"coordinator", "guards_all", "held", "lose", "ttl_ms"},
@@ -34,13 +35,14 @@ INTERNAL = {
     "BlockingCoordinator": {"engine"},
     "StepFunction": _RECORDED_FUNCTION | {"options", "policy", "compensator", "bind_compensation"},
     "SagaFunction": _RECORDED_FUNCTION | {"timeout", "undeclared_errors"},
-    "SagaClock": {"ring_at"},
+    "SagaClock": {"dated", "pause", "ring_at"},
     "Batch": {"append_record", "give_away", "build"},
     "Sagas": {"opened", "closing", "died", "engine", "start", "wait", "blocking", "check"}
     | {"functions", "running", "services", "go_by"},
     "Consumer": {"assigned", "revoked"},
     "Kafka": {"cluster", "outbox"},
-    "PostgreSQL": {"barriers", "fences", "pool_size", "commit_carrying_at_once", "schemas"},
+    "PostgreSQL": {"barriers", "fences", "pool_size", "commit_carrying_at_once", "schemas"}
+    | {"pool_limits"},
     "Services": {"transaction_for", "begin"},
     "Participant": {"functions", "links"},
     "Transport": {"handle_async_request", "aclose"},
@@ -81,7 +83,10 @@ LEADING = {
 
 
 class PublicAPI(griffe.Extension):
-    """Orders a module's names, removes internal members, and makes aliases and fields visible."""
+    """Orders a module's names, removes internal members, and makes fields visible.
+
+    Only objects with a docstring are rendered, which leaves out the aliases for earlier releases.
+    """
 
     def on_module(self, *, mod: griffe.Module, **_: Any) -> None:
         if mod.exports and (API_PAGES / f"{mod.path}.md").exists():
@@ -99,11 +104,7 @@ class PublicAPI(griffe.Extension):
                 owner.del_member(name)
 
     def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
-        if attr.docstring is not None:  # Only objects with a docstring are rendered.
-            return
-        if attr.parent.is_module and isinstance(attr.value, griffe.ExprName):
-            attr.docstring = griffe.Docstring(f"An alias of `{attr.value}`.", parent=attr)
-        elif any(
+        if attr.docstring is None and any(
             str(base).rpartition(".")[2] in RECORD_BASES
             for base in getattr(attr.parent, "bases", ())
         ):

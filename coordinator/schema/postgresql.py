@@ -1,4 +1,7 @@
-"""Print and create tables in a PostgreSQL database."""
+"""The optional interface by which a participant declares its tables, and `PostgresSchema`.
+
+That implementation prints and creates the tables in a PostgreSQL database.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,16 @@ from ..stores.postgresql.url import PostgresURL
 from ..urls.postgresql import parse_address
 from ..urls.sources import read_url
 
-# The optional interface by which a participant declares the tables that it needs.
+_ADDRESS_OPTIONS = ("host", "hostaddr", "port")
+_LOGIN_OPTIONS = ("user", "password", "passfile", "sslcert", "sslkey", "sslpassword", "options")
+_SEARCH_PATH_OPTION = re.compile(r"(?:^|\s)(?:-c\s*|--)search[_-]path=((?:\\.|\S)+)")
+_USER_SCHEMA = re.compile(r'(?<![^\s,])"?\$user"?(?![^\s,])')
+_FIXES = {
+    "42501": ddl.ADMIN_FIX,
+    "42704": "create the role first, or correct its name",
+    ddl.INVALID_SCHEMA_NAME: f"create a schema of the role's search_path, or {ddl.ADMIN_FIX}",
+    "25006": "connect to the primary",
+}
 
 
 class SchemaTarget(msgspec.Struct, frozen=True):
@@ -90,20 +102,6 @@ class SchemaProvider(Protocol):
 
     def schemas(self) -> Sequence[DatabaseSchema]:
         """Return the tables by database, without connecting. The participant may be closed."""
-
-
-# Print and create tables in a PostgreSQL database.
-
-_ADDRESS_OPTIONS = ("host", "hostaddr", "port")
-_LOGIN_OPTIONS = ("user", "password", "passfile", "sslcert", "sslkey", "sslpassword", "options")
-_SEARCH_PATH_OPTION = re.compile(r"(?:^|\s)(?:-c\s*|--)search[_-]path=((?:\\.|\S)+)")
-_USER_SCHEMA = re.compile(r'(?<![^\s,])"?\$user"?(?![^\s,])')
-_FIXES = {
-    "42501": ddl.ADMIN_FIX,
-    "42704": "create the role first, or correct its name",
-    ddl.INVALID_SCHEMA_NAME: f"create a schema of the role's search_path, or {ddl.ADMIN_FIX}",
-    "25006": "connect to the primary",
-}
 
 
 class ApplicationSession(msgspec.Struct, frozen=True):

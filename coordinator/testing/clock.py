@@ -93,26 +93,11 @@ class SagaClock(WorkerClock):
         return self._now_ms
 
     def dated(self, run: RunId) -> RunId:
-        """Adjust the timestamp in a new run id to this clock.
-
-        Args:
-            run: A run id generated from the real time.
-
-        Returns:
-            The adjusted run id.
-        """
+        """Move the timestamp of a new run id to the fake time."""
         return RunId(id_floor(self._now_ms)[:_TIMESTAMP_LENGTH] + run[_TIMESTAMP_LENGTH:])
 
     def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _FakeTimer:
-        """Schedule a callback on the fake clock.
-
-        Args:
-            due_ms: The due time in Unix milliseconds.
-            ring: The callback.
-
-        Returns:
-            A timer that can be cancelled.
-        """
+        """Schedule a callback on the fake clock, in Unix milliseconds."""
         self._timer_count += 1
         timer = _FakeTimer(ring)
         heappush(self._timers, (due_ms, self._timer_count, timer))
@@ -121,11 +106,7 @@ class SagaClock(WorkerClock):
         return timer
 
     async def pause(self, seconds: float) -> None:
-        """Wait out the backoff before a step is retried.
-
-        Args:
-            seconds: The delay.
-        """
+        """Wait out the backoff before a step is retried."""
         task, elapsed = asyncio.current_task(), asyncio.get_running_loop().create_future()
         assert task is not None
 

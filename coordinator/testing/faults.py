@@ -251,6 +251,7 @@ def _assert_triggered(fault: Fault) -> None:
 
 # Saga journals store the class name, so the class keeps its released name.
 ResponseLost = AnswerLost
+"""The `ConnectionError` that an injected fault raises from a participant."""
 
 # Aliases for the names of earlier releases.
 lose_answer = lose_response

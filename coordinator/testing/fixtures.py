@@ -105,7 +105,7 @@ def syncpoint_coordinator() -> Iterator[MakeCoordinator]:
     coordinators: list[Coordinator] = []
     limits = ExitStack()
 
-    def make(*participants: Participant, settings: Settings = testing.QUICK) -> Coordinator:
+    def make(*participants: Participant, settings: Settings = testing.FAST_SETTINGS) -> Coordinator:
         coordinators.append(testing.coordinator(*participants, settings=settings))
         limits.enter_context(
             testing.retry_limit(coordinators[-1], max_attempts=_test_options["max_attempts"])

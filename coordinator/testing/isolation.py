@@ -15,10 +15,10 @@ from typing import Any
 
 from syncpoint.saga.sagas import Sagas
 
-from .. import log as logs
 from ..coordinator import Coordinator
 from ..engine.engine import TransactionEngine
 from ..errors import ConfigurationError, TransactionError
+from ..log import _named_memory_logs
 from ..runtime import asyncio_compat
 from ..runtime.loop_thread import LoopThread, run_on_loop
 from ..stores.postgresql.url import TEST_SCHEMA_PREFIX, PostgresURL, parse_log_address
@@ -167,7 +167,7 @@ class _TemporaryLog:
 
     def delete(self, *, is_used: bool) -> None:
         if not self._is_schema:
-            logs._named_memory_logs.pop(self._name, None)
+            _named_memory_logs.pop(self._name, None)
         elif is_used:
             import psycopg
 

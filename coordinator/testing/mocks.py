@@ -1,4 +1,8 @@
-"""`mock_step` and `mock_compensation`: replace the code of a step, and keep its options."""
+"""Helpers for testing the code of sagas without running their real steps.
+
+`mock_step` and `mock_compensation` replace the code of a step, and keep its options. `check_replay`
+and `assert_replays` check that the current code can continue the sagas that are running.
+"""
 
 from __future__ import annotations
 
@@ -150,9 +154,6 @@ def _complete(target: UserFunction, result: Any) -> Any:
         codec = context.result
         context.barrier_result = NULL_RESULT if codec is None else codec.encode(result)
     return result
-
-
-# Check in a test that the current code can continue the sagas that are running.
 
 
 async def check_replay(

@@ -17,16 +17,15 @@ from ..transaction.hooks import JoinExit
 from ..transaction.idempotency import ensure_no_key_when_joining
 from ..transaction.transaction import GlobalTransaction
 
-# Idempotency keys of the calls that join the transaction of `rolled_back`.
-#
-# Such a call never commits, so its key is kept in memory for as long as that transaction lasts.
-
 _joined: ContextVar[JoinedKeys | None] = ContextVar("syncpoint_test_joined", default=None)
 """Set within a joined call, where a key is rejected as it is in production."""
 
 
 class JoinedKeys:
-    """A `JoinObserver` that treats each outermost joined call as a transaction of its own."""
+    """A `JoinObserver` that treats each outermost joined call as a transaction of its own.
+
+    Such a call never commits, so its key is kept in memory for as long as the transaction lasts.
+    """
 
     def __init__(self, transaction: GlobalTransaction) -> None:
         self._transaction = transaction
@@ -82,9 +81,6 @@ def _already_decided(key: str, transaction: TransactionId, stored: bytes) -> Alr
         attachment=attachment,
         asked=fingerprint,
     )
-
-
-# `rolled_back`: run a whole test in a transaction that is never committed.
 
 
 class _EndOfTest(Exception):

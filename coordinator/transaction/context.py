@@ -1,7 +1,8 @@
-"""The current transaction of the calling task or thread.
+"""The current transaction of the calling task or thread, and how a call relates to it.
 
 It is stored in a context variable, so `asyncio.gather`, `TaskGroup` and `asyncio.to_thread`
-propagate it.
+propagate it. `Propagation` decides whether a call joins it, and `report_unenlisted_write` handles
+work that bypasses it.
 """
 
 from __future__ import annotations
@@ -24,6 +25,13 @@ from ..runtime import asyncio_compat, frames
 from ..runtime.log_setup import log_transaction
 from . import unawaited
 from .transaction import GlobalTransaction
+
+logger = logging.getLogger("syncpoint.transactional")
+
+MAX_REPORTED_CALL_SITES = 1000
+
+_reported: set[tuple[str, str]] = set()
+"""The pairs of participant and call site that have already been logged."""
 
 _current: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_transaction", default=None)
 _decorated: WeakSet[CodeType] = WeakSet()
@@ -198,13 +206,8 @@ def ensure_not_in_saga_function(loop: asyncio.AbstractEventLoop | None) -> None:
         )
 
 
-# Propagation: how a transactional function relates to its caller's transaction.
-#
-# The six modes are those of Jakarta Transactions (`@Transactional.TxType`).
-
-
 class Propagation(StrEnum):
-    """The behavior of a call inside and outside an existing transaction."""
+    """The behavior of a call inside and outside a transaction, as in Jakarta's `TxType`."""
 
     REQUIRED = "required"
     """Join the current transaction, or start one."""
@@ -283,20 +286,6 @@ def get_joinable_transaction(engine: TransactionEngine) -> GlobalTransaction:
     return outer
 
 
-# Detect writes that bypass the current transaction because their session was not enlisted.
-#
-# Such a write commits on its own or is lost, regardless of the transaction's outcome. The usual
-# cause is a missing `enlist`. A participant that can see these writes calls
-# `active_transaction_for` and then `report_unenlisted_write`.
-
-logger = logging.getLogger("syncpoint.transactional")
-
-MAX_REPORTED_CALL_SITES = 1000
-
-_reported: set[tuple[str, str]] = set()
-"""The pairs of participant and call site that have already been logged."""
-
-
 def active_transaction_for(participant: Participant) -> GlobalTransaction | None:
     """Return the running transaction that the participant's writes should belong to, if any.
 
@@ -317,6 +306,10 @@ def report_unenlisted_write(
     transaction: GlobalTransaction, participant: Participant, call_site: str
 ) -> None:
     """Log an unenlisted write, once per participant and call site.
+
+    Such a write commits on its own or is lost, regardless of the transaction's outcome. The usual
+    cause is a missing `enlist`. A participant that can see these writes gets the transaction from
+    `active_transaction_for`.
 
     Raises:
         TransactionError: `unenlisted_work` is `refuse`. The transaction is marked rollback-only.

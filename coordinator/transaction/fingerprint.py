@@ -1,7 +1,8 @@
 """Fingerprint calls, to check that a reused idempotency key belongs to the same request.
 
 Only arguments that are plain values, or are composed of them, are compared. Sessions, clients,
-request objects and arguments injected by a framework are ignored.
+request objects and arguments injected by a framework are ignored. Values are first converted to a
+canonical form that is the same in every process, and that sagas use too.
 """
 
 from __future__ import annotations
@@ -33,16 +34,15 @@ from ..errors import AlreadyDecided, ConfigurationError, IdempotencyKeyConflict,
 from ..model import id_time_ms
 from .fingerprint_codec import KEY_PLACEHOLDER, CallFingerprint, from_json, to_digest, to_json
 
-# Convert values to a canonical form for hashing and comparison across processes.
-#
-# Fields at their default value are omitted, so adding a field with a default does not change the
-# form of earlier calls. The order of fields, keys and set members is ignored too.
-
 encode = msgspec.json.Encoder(order="deterministic", enc_hook=repr).encode
 
 
 class Canonicalizer:
-    """Converts recordable values to a canonical form. Digests in saga journals depend on it."""
+    """Converts recordable values to a canonical form. Digests in saga journals depend on it.
+
+    Fields at their default value are omitted, so adding a field with a default does not change the
+    form of earlier calls. The order of fields, keys and set members is ignored too.
+    """
 
     plain_types = frozenset({str, int, float, bool, type(None), bytes})
     """The types whose values are already canonical."""
@@ -154,7 +154,7 @@ def _layout_from_fields(
     )
 
 
-# Fingerprint calls, to check that a reused idempotency key belongs to the same request.
+# The fingerprint of a call.
 
 MAX_TEXT_LENGTH = 40
 MAX_ARGUMENT_LENGTH = 120

@@ -11,6 +11,8 @@ attempt is rejected below the horizon, its claim is read: without one it cannot 
 
 A function with a key cannot join a transaction, because a claim belongs to the whole transaction
 and would silently decide the caller's outcome.
+
+`ResultCodec` encodes the result that is recorded under a key for repeated calls.
 """
 
 from __future__ import annotations
@@ -322,11 +324,7 @@ def _seconds_left(attempt: KeyAttempt | None, now_ms: int) -> float:
     return max(attempt.timeout_ms - age_ms, 0) / 1000
 
 
-# Encoding of a transactional function's result, recorded under its key for repeated calls.
-#
-# The return annotation determines the encoding. A result that a repeated call could not decode
-# aborts the first call. Trailing whitespace after the JSON identifies the function, so that no
-# other function mistakes the result for its own.
+# Recorded results.
 
 MAX_RESULT_BYTES = 64 * 1024
 _DECORATOR_MODULES = (
@@ -338,7 +336,12 @@ _DECORATOR_MODULES = (
 
 
 class ResultCodec:
-    """Encodes and decodes the results of one function. `name` identifies it in messages."""
+    """Encodes and decodes the results of one function. `name` identifies it in messages.
+
+    The return annotation determines the encoding. A result that a repeated call could not decode
+    aborts the first call. Trailing whitespace after the JSON identifies the function, so that no
+    other function mistakes the result for its own.
+    """
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function

@@ -127,11 +127,6 @@ class CalleeTransaction(GlobalTransaction):
         return self._driver.remote_branches
 
     @property
-    def has_enlistments(self) -> bool:
-        """True if any participant is enlisted here."""
-        return bool(self._driver.core.branches)
-
-    @property
     def abort_cause(self) -> TransactionAborted | None:
         """The reason why it will abort regardless of the handler's response, if any."""
         return self._abort_cause
@@ -219,8 +214,8 @@ class CalleeTransaction(GlobalTransaction):
         if not self._context.proposed.done():
             await asyncio.wait({self.look_for_waits()})
             self.abandon(self._deadline_message)
-            reason = mask_passwords(self.why_late if self.expired else core.reason)
-            return CalleeVotes(refusal=reason or self.why_late, retryable=core.retryable)
+            reason = mask_passwords(self._timeout_message if self.expired else core.reason)
+            return CalleeVotes(refusal=reason or self._timeout_message, retryable=core.retryable)
         named = self._context.proposed.result().branches
         driver.abandon()
         prepared = {branch.id for branch in named}
@@ -255,9 +250,8 @@ def enlist_votes(
         )
     for branch in branches:
         vote = Vote(VoteKind.PREPARED, branch.token)
-        driver.remote_branches[branch.id] = cast(
-            "Participant", service
-        )  # it is never asked to prepare
+        # The cast is safe, because a branch that has voted is never asked to prepare.
+        driver.remote_branches[branch.id] = cast("Participant", service)
         driver.post(Enlisted(Branch(branch.xid, branch.participant), vote))
 
 

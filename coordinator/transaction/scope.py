@@ -160,6 +160,7 @@ class TransactionScope:
             join_exit, self._join_exit = self._join_exit, None
             _exit_joined(transaction, error, join_exit)
             return
+        # The callbacks run before the context is reset, so that their work is in the transaction.
         hook_error: BaseException | None = None
         if transaction.hooks.before_commit and error is None and not transaction.is_doomed:
             try:
@@ -284,7 +285,7 @@ class BlockingTransactionScope:
         except TransactionError:
             raise
         except BaseException as interrupted:  # Ctrl-C, gevent.Timeout or a killed greenlet
-            transaction.loop.call_soon_threadsafe(transaction.let_id_out)
+            transaction.loop.call_soon_threadsafe(transaction._publish_id)
             transaction.note_outcome(interrupted)
             raise
         finally:
@@ -303,7 +304,7 @@ def _outcome_unknown_error(
     transaction: GlobalTransaction, stalled: EventLoopBlocked
 ) -> OutcomeUnknown:
     """Publish the id, and return the error for a thread that can no longer await the outcome."""
-    transaction.loop.call_soon_threadsafe(transaction.let_id_out)
+    transaction.loop.call_soon_threadsafe(transaction._publish_id)
     core = transaction._driver.core
     recorded = core.phase is not Phase.ONE_PHASE
     return OutcomeUnknown(str(stalled), transaction_id=core.id, recorded=recorded)

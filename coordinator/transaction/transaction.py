@@ -56,7 +56,7 @@ from ..model import (
 )
 from ..participant import Participant, WaitReporter
 from ..runtime import asyncio_compat
-from ..runtime import frames as places
+from ..runtime.frames import describe_frame, is_user_frame
 from ..runtime.log_setup import describe_error_type
 from ..runtime.loop_thread import get_blocking_location, run_on_loop
 from ..runtime.scheduling import Mutex
@@ -68,73 +68,17 @@ if TYPE_CHECKING:
     from ..engine.driver import TransactionDriver
     from ..engine.engine import TransactionEngine
 
-# Diagnose why a transaction timed out, for the error message that its caller receives.
-#
-# Nothing is tracked before the deadline. After it, each participant gets a short time to report
-# what the transaction is waiting for.
-#
-# The message omits the values of parameters. If a call blocked the event loop, it names that line.
-
-DIAGNOSIS_TIMEOUT = 0.5
-"""The longest that the diagnosis may delay the caller's timeout error, in seconds."""
-
-BLOCKED_LOOP_SECONDS = 0.1
-"""An event loop that reaches a deadline this late counts as having been blocked."""
-
-
-async def collect_waits(
-    participants: Iterable[Participant], transaction: TransactionId
-) -> Sequence[str]:
-    """Return one sentence for each thing that the transaction is waiting for."""
-    reporters = [p for p in participants if isinstance(p, WaitReporter)]
-    queries = [reporter.waits_of(transaction, DIAGNOSIS_TIMEOUT) for reporter in reporters]
-    results = await asyncio.gather(*queries, return_exceptions=True)
-    return [wait for result in results if not isinstance(result, BaseException) for wait in result]
-
-
-def describe_blocked_loop(deadline: float) -> Sequence[str]:
-    """Return a sentence if the running event loop was blocked at `deadline`, or else nothing."""
-    loop = asyncio.get_running_loop()
-    late_by = loop.time() - deadline
-    if late_by < BLOCKED_LOOP_SECONDS:
-        return ()
-    location = get_blocking_location(loop, deadline)
-    where = f" in {location}" if location else ""
-    return (
-        f"the event loop was blocked{where}, for at least {late_by:.1f} s. Call what blocks it "
-        "with `await asyncio.to_thread(...)`",
-    )
-
-
-def describe_traceback(error: BaseException) -> Sequence[str]:
-    """Describe where in the user's code `error` was raised."""
-    return _describe_user_frame(
-        [(frame, line) for frame, line in traceback.walk_tb(error.__traceback__)][::-1]
-    )
-
-
-def describe_thread(thread: int) -> Sequence[str]:
-    """Describe where in the user's code a thread is running now."""
-    frame = sys._current_frames().get(thread)
-    return () if frame is None else _describe_user_frame(traceback.walk_stack(frame))
-
-
-def _describe_user_frame(frames: Iterable[tuple[FrameType, int]]) -> Sequence[str]:
-    """Describe the first of the frames, given innermost first, that is in the user's code."""
-    for frame, line in frames:
-        if places.is_user_frame(frame):
-            return (f"its time ran out in {places.describe_frame(frame, line)}",)
-    return ()
-
-
-# `GlobalTransaction`: the handle that user code holds and that participants enlist in.
-
 _T = TypeVar("_T")
 
 GRACE_SECONDS = 1.0
 """How long a caller waits past its deadline for an outcome that is already in progress."""
 VICTIM_GRACE_SECONDS = 0.25
 """How long the cancelled body of a deadlock's victim may keep its locks."""
+DIAGNOSIS_TIMEOUT = 0.5
+"""The longest that the diagnosis may delay the caller's timeout error, in seconds."""
+
+BLOCKED_LOOP_SECONDS = 0.1
+"""An event loop that reaches a deadline this late counts as having been blocked."""
 
 
 class GlobalTransaction:
@@ -218,9 +162,9 @@ class GlobalTransaction:
         """
         if self._driver.core.private:
             if self.blocking and asyncio_compat.running_loop() is not self.loop:
-                self.run(self._publish())
+                self.run(self._publish_on_loop())
             else:
-                self.let_id_out()
+                self._publish_id()
         return self._driver.core.id
 
     @property
@@ -228,10 +172,10 @@ class GlobalTransaction:
         """The id, for log records only. Unlike `id`, it does not force a recorded commit."""
         return self._driver.core.id
 
-    async def _publish(self) -> None:
-        self.let_id_out()
+    async def _publish_on_loop(self) -> None:
+        self._publish_id()
 
-    def let_id_out(self) -> None:
+    def _publish_id(self) -> None:
         """Publish the id, so that the outcome can be queried. Call on the event loop."""
         core = self._driver.core
         if not core.private:
@@ -267,25 +211,16 @@ class GlobalTransaction:
         return self._driver.core.phase is Phase.ENDED
 
     def belongs_to(self, engine: TransactionEngine) -> bool:
-        """Return True if `engine` runs this transaction.
-
-        Args:
-            engine: The engine of an open coordinator.
-        """
+        """Return True if `engine` runs this transaction."""
         return self._engine is engine
 
     def __repr__(self) -> str:
         return repr(self._driver.core)
 
     def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
-        """Check that a method's API, synchronous or asynchronous, matches the transaction's.
+        """Raise `TransactionError` if the transaction was started through the other API.
 
-        Args:
-            verb: The name of the method, for the error message.
-            blocking: True if the method is synchronous.
-
-        Raises:
-            TransactionError: The transaction was started through the other API.
+        `verb` names the method that was called, and `blocking` is True if that is synchronous.
         """
         if blocking and not self.blocking:
             raise TransactionError(
@@ -324,11 +259,7 @@ class GlobalTransaction:
         self.hooks.after_end.insert(0 if first else len(self.hooks.after_end), call)
 
     def attach(self, attachment: bytes) -> None:
-        """Record data with the commit, retained for as long as the transaction's key.
-
-        Args:
-            attachment: The data. Replaces any earlier attachment.
-        """
+        """Record data with the commit, for as long as the key is kept. Replaces earlier data."""
         self._attachment = attachment
 
     @property
@@ -354,28 +285,15 @@ class GlobalTransaction:
         """Start a saga if and only if the transaction commits.
 
         If the saga id is taken elsewhere before the commit, the transaction aborts and is
-        retryable.
-
-        Args:
-            start: The saga's start record.
-
-        Returns:
-            The first start record with that saga id in this transaction.
-
-        Raises:
-            TransactionError: The commit has already started.
+        retryable. Returns the first start record with that id in this transaction, and raises
+        `TransactionError` if the commit has already started.
         """
         if self.is_over:
             raise TransactionError(f"transaction {self.id_in_logs} is over: it can start no saga")
         return self._sagas.setdefault(start.saga, start)
 
     def name_lock(self, lock: LockHandle, compared_by: str = "") -> None:
-        """Make the commit depend on holding a lock.
-
-        Args:
-            lock: The held lock.
-            compared_by: The name of a participant that also checks the fencing token, if any.
-        """
+        """Make the commit depend on a held lock, whose token `compared_by` checks, if given."""
         participants = self._locks.setdefault(lock, set())
         if compared_by:
             participants.add(compared_by)
@@ -388,11 +306,7 @@ class GlobalTransaction:
         return {name for lock in self._locks for name in lock.names}
 
     def doom_by_lock(self, lost: LockLost) -> None:
-        """Mark the transaction rollback-only after a lock was lost. The abort is retryable.
-
-        Args:
-            lost: The cause.
-        """
+        """Mark the transaction rollback-only after a lock was lost. The abort is retryable."""
         cause = TransactionAborted(str(lost), transaction_id=self._driver.core.id, retryable=True)
         cause.__cause__ = lost
         self.doom(cause)
@@ -405,12 +319,9 @@ class GlobalTransaction:
         return min(oldest, id_time_ms(engine.horizon))
 
     async def abort_former_holder(self, xid: Xid) -> None:
-        """Propose abort for a prepared transaction of a lock's former holder.
+        """Propose abort for the transaction of `xid`, a prepared branch of a lock's former holder.
 
         Recovery then completes its branches according to the decision that the log holds.
-
-        Args:
-            xid: A prepared branch of the former holder's transaction.
         """
         if xid.log == self.log_id:
             reason = AbortReason(AbortCause.CONFLICT, message="its lock has a new holder")
@@ -459,14 +370,7 @@ class GlobalTransaction:
     def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine on the transaction's event loop, from a thread without one.
 
-        Args:
-            coroutine: The coroutine to run.
-
-        Returns:
-            The coroutine's result.
-
-        Raises:
-            TransactionError: This is a forked child, in which that loop does not run.
+        Raises `TransactionError` in a forked child, in which that loop does not run.
         """
         if self._pid != os.getpid():
             coroutine.close()
@@ -477,14 +381,9 @@ class GlobalTransaction:
         return run_on_loop(self.loop, coroutine, remaining + GRACE_SECONDS)
 
     async def admit(self) -> None:
-        """Acquire a concurrency slot, unless the transaction already has one.
+        """Acquire a concurrency slot, unless the transaction has one; see `Transaction.admit`.
 
-        Participants call this before taking their first connection. A nested transaction shares the
-        slot of the outer one.
-
-        Raises:
-            TransactionAborted: No slot became free before the deadline. The error is retryable and
-                names the holders.
+        A nested transaction shares the slot of the outer one. A timeout names the holders.
         """
         if self.token is None and self.outer is not None:
             self.token = self.outer.token
@@ -524,22 +423,7 @@ class GlobalTransaction:
     async def enlist(
         self, participant: Participant, *, one_phase: bool = False, last_resource: bool = False
     ) -> Xid:
-        """Add a branch for a participant. Called by participants.
-
-        Args:
-            participant: The participant.
-            one_phase: True if the branch can commit without preparing.
-            last_resource: True if the branch cannot prepare.
-
-        Returns:
-            The identifier of the new branch.
-
-        Raises:
-            TransactionError: The commit or the rollback has already started.
-            TransactionAborted: The transaction is rollback-only.
-            ConfigurationError: The participant does not belong to this coordinator, or is a second
-                last resource.
-        """
+        """Add a branch; see `Transaction.enlist`. A second last resource is rejected."""
         engine, driver, name = self._engine, self._driver, participant.name
         self._check_enlistment(participant, name, last_resource)
         branch = BranchId(next(engine.branch_prefixes) + driver.name.branch_suffix)
@@ -591,11 +475,7 @@ class GlobalTransaction:
         self.doom(TransactionAborted(reason, transaction_id=self._driver.core.id))
 
     def doom(self, cause: TransactionAborted) -> None:
-        """Mark the transaction rollback-only.
-
-        Args:
-            cause: The error to raise at the end of the body. The first cause wins.
-        """
+        """Mark the transaction rollback-only; see `Transaction.doom`."""
         self._abort_cause = self._abort_cause or cause
 
     # Completion, called by the scope that started the transaction.
@@ -650,11 +530,7 @@ class GlobalTransaction:
             self.loop.call_later(VICTIM_GRACE_SECONDS, roll_back)
 
     def look_for_waits(self) -> asyncio.Task[None]:
-        """Start diagnosing what the timed-out transaction is waiting for.
-
-        Returns:
-            A short-lived task that stores its result in `waits`.
-        """
+        """Start a short task that stores in `waits` what the timed-out transaction waits for."""
         if self._diagnosis_task is None:
             self.waits = describe_blocked_loop(self.deadline)
             thread_location = describe_thread(self._thread_id) if self._thread_id else ()
@@ -667,15 +543,9 @@ class GlobalTransaction:
         self.waits = [*waits, *self.waits] or thread_location
 
     async def conclude(self, error: BaseException | None) -> None:
-        """Commit, or roll back if the body raised.
+        """Commit as in `commit`, or roll back if the body raised `error` or the deadline passed.
 
-        Args:
-            error: The body's exception, or None. The caller must re-raise it.
-
-        Raises:
-            TransactionAborted: The deadline passed, or the commit failed.
-            OutcomeUnknown: The outcome of the commit could not be determined.
-            HeuristicOutcome: A branch contradicts the decision.
+        The caller must re-raise `error`. A passed deadline raises `TransactionAborted`.
         """
         self.is_left = True
         self._driver.timer.clear(self)
@@ -701,9 +571,9 @@ class GlobalTransaction:
                     self.waits = [str(error)]
                 elif error is not None:
                     self.waits = self.waits or describe_traceback(error)
-                self._driver.note_abort(AbortCause.DEADLINE, self.why_late)
+                self._driver.note_abort(AbortCause.DEADLINE, self._timeout_message)
                 raise TransactionAborted(
-                    self.why_late, transaction_id=self._driver.core.id, retryable=True
+                    self._timeout_message, transaction_id=self._driver.core.id, retryable=True
                 ) from error
             if error is None:
                 await self.commit()
@@ -787,7 +657,7 @@ class GlobalTransaction:
             return b""
 
     def _abort_late(self) -> None:
-        self._driver.note_abort(AbortCause.DEADLINE, self.why_late)
+        self._driver.note_abort(AbortCause.DEADLINE, self._timeout_message)
         self._abort(INFO, self._deadline_message, retryable=True)
 
     def _abort(self, level: int, reason: str, *, retryable: bool = False) -> None:
@@ -801,7 +671,7 @@ class GlobalTransaction:
         if raised is not None:
             driver.note_exception(raised, is_rollback_only=raised is self._abort_cause)
         if raised is None:  # only the deadline
-            driver.note_abort(AbortCause.DEADLINE, self.why_late)
+            driver.note_abort(AbortCause.DEADLINE, self._timeout_message)
             driver.event_logger.abort_requested(INFO, reason)
         elif driver.debug_logger is not None:
             prefix = (
@@ -821,15 +691,11 @@ class GlobalTransaction:
         try:
             await self._driver.wait_decided(GRACE_SECONDS)
         finally:
-            self.let_id_out()
+            self._publish_id()
             self.note_outcome(cancelled)
 
     def note_outcome(self, error: BaseException) -> None:
-        """Add a note with the transaction's id and outcome to `error`.
-
-        Args:
-            error: The exception that leaves the transaction block.
-        """
+        """Add a note with the transaction's id and outcome to the block's exception."""
         error.add_note(f"transaction {self._driver.core.id}: {self._driver.outcome}")
 
     @property
@@ -838,7 +704,7 @@ class GlobalTransaction:
         return f"the deadline of {self.timeout:g} s passed"
 
     @property
-    def why_late(self) -> str:
+    def _timeout_message(self) -> str:
         """The timeout message, including what the transaction was waiting for, if known."""
         return ": ".join(filter(None, (self._deadline_message, "; ".join(self.waits))))
 
@@ -854,7 +720,7 @@ class GlobalTransaction:
         core = self._driver.core
         if core.outcome is Outcome.COMMITTED:
             return
-        cause = self.why_late if core.reason == self._deadline_message else core.reason
+        cause = self._timeout_message if core.reason == self._deadline_message else core.reason
         if core.outcome is Outcome.ABORTED:
             if self._deadlock is not None:
                 raise self._deadlock
@@ -867,3 +733,53 @@ class GlobalTransaction:
             detail = "".join(f": {wait}" for wait in self.waits[:1])
             reason = f"{pending} did not answer the commit within {self.timeout:g} s{detail}"
         raise OutcomeUnknown(reason, transaction_id=self.id, recorded=recorded)
+
+    # Aliases for the names of earlier releases.
+    let_id_out = _publish_id
+    why_late = _timeout_message
+
+
+# The diagnosis of a timeout. Nothing is tracked for it before the deadline.
+
+
+async def collect_waits(
+    participants: Iterable[Participant], transaction: TransactionId
+) -> Sequence[str]:
+    """Return one sentence for each thing that the transaction waits for, without parameters."""
+    reporters = [p for p in participants if isinstance(p, WaitReporter)]
+    queries = [reporter.waits_of(transaction, DIAGNOSIS_TIMEOUT) for reporter in reporters]
+    results = await asyncio.gather(*queries, return_exceptions=True)
+    return [wait for result in results if not isinstance(result, BaseException) for wait in result]
+
+
+def describe_blocked_loop(deadline: float) -> Sequence[str]:
+    """Return a sentence if the running event loop was blocked at `deadline`, or else nothing."""
+    loop = asyncio.get_running_loop()
+    late_by = loop.time() - deadline
+    if late_by < BLOCKED_LOOP_SECONDS:
+        return ()
+    location = get_blocking_location(loop, deadline)
+    where = f" in {location}" if location else ""
+    return (
+        f"the event loop was blocked{where}, for at least {late_by:.1f} s. Call what blocks it "
+        "with `await asyncio.to_thread(...)`",
+    )
+
+
+def describe_traceback(error: BaseException) -> Sequence[str]:
+    """Describe where in the user's code `error` was raised."""
+    return _describe_user_frame(reversed(list(traceback.walk_tb(error.__traceback__))))
+
+
+def describe_thread(thread: int) -> Sequence[str]:
+    """Describe where in the user's code a thread is running now."""
+    frame = sys._current_frames().get(thread)
+    return () if frame is None else _describe_user_frame(traceback.walk_stack(frame))
+
+
+def _describe_user_frame(frames: Iterable[tuple[FrameType, int]]) -> Sequence[str]:
+    """Describe the first of the frames, given innermost first, that is in the user's code."""
+    for frame, line in frames:
+        if is_user_frame(frame):
+            return (f"its time ran out in {describe_frame(frame, line)}",)
+    return ()

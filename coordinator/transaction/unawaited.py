@@ -3,7 +3,8 @@
 When a coroutine is discarded without being awaited, Python only emits a warning, which is easy to
 miss. This module wraps the function that emits it, which sees the coroutines of every library and
 adds no cost to those that are awaited. `AwaitTracker` finds coroutines that are still referenced at
-commit time. The warning function is wrapped only while a coordinator is open.
+commit time, and each `EnlistmentHandle` that was not awaited. The warning function is wrapped only
+while a coordinator is open.
 """
 
 from __future__ import annotations
@@ -220,11 +221,10 @@ GC_HOOK = ProcessHook(
 )
 
 
-# The return value of methods such as `PostgreSQL.connection()` and `PostgreSQL.session()`.
-
-
 class EnlistmentHandle(Generic[_T]):
     """Awaitable and async context manager for the current transaction's connection or session.
+
+    Methods such as `PostgreSQL.connection()` and `PostgreSQL.session()` return it.
 
     Args:
         method: The method that the user called, for error messages.
@@ -239,9 +239,8 @@ class EnlistmentHandle(Generic[_T]):
     ) -> None:
         self._method = method
         self._unawaited = [method]
-        handed_out.track_other(
-            partial("".join, self._unawaited)
-        )  # holds no transaction: avoids a cycle
+        # The callback holds no transaction, which avoids a reference cycle.
+        handed_out.track_other(partial("".join, self._unawaited))
         self._acquire: Callable[[], Coroutine[Any, Any, _T]] = acquire
 
     def __await__(self) -> Generator[Any, Any, _T]:

@@ -1,4 +1,8 @@
-"""Convert the objects in which applications keep URLs to text, without importing their packages."""
+"""Read a URL from the forms in which applications keep it.
+
+Text may refer to the environment with `${NAME}` and `${NAME:-default}`. The objects of SQLAlchemy
+and pydantic are converted without importing those packages.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +13,6 @@ from urllib.parse import quote, urlencode
 
 from ..errors import ConfigurationError
 from ..passwords import names_password
-
-# Substitute `${NAME}` and `${NAME:-default}` from the environment.
-#
-# Substituted text is not expanded again, and `%24` in a URL is a literal `$`.
 
 # A default may contain two more levels of references.
 _DEFAULT = r"(?:[^{}]|\{(?:[^{}]|\{[^{}]*+\})*+\})*+"
@@ -41,6 +41,8 @@ def expand_variables(
     text: str, environ: Mapping[str, str], subject: str, *, literal_passwords: bool = False
 ) -> str:
     """Substitute the references in `text`. A default applies if its variable is unset or empty.
+
+    Substituted text is not expanded again, and `%24` in a URL is a literal `$`.
 
     Args:
         text: A setting, a URL or a connection string.
@@ -101,9 +103,6 @@ def _may_be_in_password(before: str, after: str) -> bool:
 def _escape(password: str) -> str:
     """Percent-encode a password for a URL, and keep the escapes that it already has."""
     return quote(_STRAY_PERCENT.sub("%25", password), safe="%", errors="surrogateescape")
-
-
-# Convert the objects in which applications keep URLs to text, without importing their packages.
 
 
 class SQLAlchemyURL(Protocol):

@@ -1,7 +1,11 @@
-"""Convert a value to exact JSON (see `stored`). No validator or serializer runs."""
+"""Convert a value to exact JSON (see `stored`), and rebuild it from that.
+
+No validator, serializer or constructor of a record runs, except as `records` describes.
+"""
 
 from __future__ import annotations
 
+import pkgutil
 from collections import defaultdict, deque
 from contextlib import suppress
 from datetime import date, datetime
@@ -122,7 +126,7 @@ class ValueWriter:
                 value.encode()  # rejects lone surrogates
             return {stored.VALUE: value}
         if records.is_scalar(cls):
-            return records.write(value)
+            return records.write_scalar(value)
         if cls in COLLECTIONS:
             return self._collection(value, hint, path)
         if cls in MAPPINGS:
@@ -148,7 +152,7 @@ class ValueWriter:
         is_restorable = False
         if is_custom_type or records.is_builtin_subclass(cls):
             with suppress(TypeError, ValueError, AttributeError):
-                content, state = records.content(value), records.attributes(value)
+                content, state = records.builtin_content(value), records.instance_attributes(value)
                 is_restorable = bool(records.build_object(cls, content, state) == value)
         if not is_restorable or isinstance(value, defaultdict):
             raise CodecError(f"it holds a {cls.__name__}: {plain.RECORDABLE_TYPES_HINT}", path)
@@ -314,9 +318,6 @@ def _lost_class(cls: type, hint: TypeHint) -> str:
     return f"a {cls.__name__} would come back as a {other}: annotate {cls.__name__}"
 
 
-# Rebuild a value from exact JSON (see `stored`). No validator or constructor of a record runs.
-
-
 class ValueReader:
     """Rebuilds values. With `ignore_unknown`, fields that a class does not define are dropped."""
 
@@ -359,7 +360,7 @@ class ValueReader:
         if not self._allows_imports:
             raise CodecError(f"`{name}` is imported only for an ImportString field", path)
         try:
-            return records.resolve(name)
+            return pkgutil.resolve_name(name)
         except (ImportError, AttributeError, ValueError) as error:
             raise UnknownClass(f"this process cannot import {name}", path) from error
 
@@ -375,7 +376,7 @@ class ValueReader:
         if cls in (str, int, bool):
             return _require(node[stored.VALUE], cls)
         if records.is_scalar(cls):
-            return records.read(cls, node)
+            return records.read_scalar(cls, node)
         if cls in COLLECTIONS:
             items = [
                 self.read(item, hint.item(cls, index), f"{path}[{index}]")
@@ -442,7 +443,7 @@ class ValueReader:
                 values[name] = records.default_value(cls, name, values)
             if values[name] is records.MISSING:
                 raise CodecError(f"Object missing required field `{name}`", path)
-        instance = records.build(cls, {**values, **self._state(node, path)})
+        instance = records.build_record(cls, {**values, **self._state(node, path)})
         if records.is_model(cls):
             attributes = {
                 name: self.read(item, annotations.get(name, Any), f"{path}.{name}")

@@ -103,7 +103,7 @@ def is_identical(value: Any, copy: Any) -> bool:
         if value.tzinfo is copy.tzinfo:
             return bool(value == copy and value.fold == copy.fold)
         try:
-            return records.write(value) == records.write(copy)
+            return records.write_scalar(value) == records.write_scalar(copy)
         except ValueError:
             return False
     names = records.field_names(cls)

@@ -1,8 +1,8 @@
-"""Read the fields of dataclass-like objects, and rebuild them without running validators.
+"""What the value codec knows about classes: how to name them, take them apart and rebuild them.
 
-Covers dataclasses, msgspec structs, attrs classes, named tuples and pydantic models. pydantic is
-optional, so its classes are recognized by their attributes. No constructor runs, except that of a
-msgspec struct.
+A *record* is a dataclass, msgspec struct, attrs class, named tuple or pydantic model. pydantic is
+optional, so its classes are recognized by their attributes. No validator runs, and no constructor
+of a record except that of a msgspec struct.
 """
 
 from __future__ import annotations
@@ -34,6 +34,27 @@ import msgspec
 from .stored import VALUE
 
 MISSING: Any = object()
+
+
+class CodecError(ValueError):
+    """A value cannot be encoded or decoded. The message ends with the path of the field.
+
+    Callers convert it to a `TransactionError` that names the value.
+    """
+
+    def __init__(self, reason: str, path: str = "$") -> None:
+        super().__init__(reason if path == "$" else f"{reason} - at `{path}`")
+
+
+class UnknownToThisCode(CodecError):
+    """A stored value has a field or class that this version of the user's code does not define."""
+
+
+class UnknownClass(UnknownToThisCode):
+    """A stored value names a class that this process has not loaded."""
+
+
+# Records.
 
 
 def is_model(cls: Any) -> bool:
@@ -138,7 +159,7 @@ def default_value(cls: Any, name: str, earlier: dict[str, Any]) -> Any:
     return MISSING if field.default is absent else copy.copy(field.default)
 
 
-def build(cls: Any, attributes: dict[str, Any]) -> Any:
+def build_record(cls: Any, attributes: dict[str, Any]) -> Any:
     """Create an instance with exactly these attributes."""
     if issubclass(cls, tuple):
         return tuple.__new__(cls, attributes.values())
@@ -213,9 +234,8 @@ def validation_is_inert(cls: type) -> bool:
     return True
 
 
-# Take apart and rebuild objects without declared fields, without running their constructors.
-#
-# These are subclasses of built-in types, and custom types in pydantic models that compare by value.
+# Objects without declared fields: subclasses of built-in types, and custom types in pydantic models
+# that compare by value. Their constructors do not run either.
 
 _DATE = ("year", "month", "day")
 _TIME = ("hour", "minute", "second", "microsecond", "tzinfo")
@@ -245,13 +265,13 @@ def compares_by_value(cls: type) -> bool:
     return cls.__eq__ is not _BY_IDENTITY
 
 
-def content(value: Any) -> Any:
+def builtin_content(value: Any) -> Any:
     """Return the value as an instance of its built-in base class, or None if it has none."""
     base = builtin_base(type(value))
     return None if base is None else _instantiate(base, base, value)
 
 
-def attributes(value: object) -> dict[str, Any]:
+def instance_attributes(value: object) -> dict[str, Any]:
     """Return the instance attributes, including those in slots."""
     state: Any = object.__getstate__(value)
     in_dict, in_slots = state if isinstance(state, tuple) else (state, {})
@@ -259,7 +279,7 @@ def attributes(value: object) -> dict[str, Any]:
 
 
 def build_object(cls: Any, base_value: Any, state: dict[str, Any]) -> Any:
-    """Reverse `content` and `attributes`. Raises `TypeError` for a class with native state."""
+    """Reverse `builtin_content` and `instance_attributes`. Native state raises `TypeError`."""
     base = builtin_base(cls)
     instance = object.__new__(cls) if base is None else _instantiate(base, cls, base_value)
     for name, item in state.items():
@@ -283,7 +303,7 @@ def _instantiate(base: Any, cls: type, source: Any) -> Any:
     return instance
 
 
-# Name and import the modules, classes and functions in pydantic `ImportString` fields.
+# The modules, classes and functions in pydantic `ImportString` fields.
 
 
 def import_fields(cls: Any) -> frozenset[str]:
@@ -308,22 +328,17 @@ def _has_import_string(annotation: Any) -> bool:
 
 
 def import_path(value: Any) -> str | None:
-    """Return the path under which `resolve` finds exactly this value, or None."""
+    """Return the path under which `pkgutil.resolve_name` finds exactly this value, or None."""
     if isinstance(value, ModuleType):
         return value.__name__
     with suppress(AttributeError, ImportError, ValueError):
         path = f"{value.__module__}:{value.__qualname__}"
-        if resolve(path) == value:
+        if pkgutil.resolve_name(path) == value:
             return path
     return None
 
 
-def resolve(path: str) -> Any:
-    """Import a path. Raises `ImportError`, `AttributeError` or `ValueError`."""
-    return pkgutil.resolve_name(path)
-
-
-# Convert scalar values to JSON and back: numbers, times, UUIDs, paths, addresses, URLs.
+# Scalars: numbers, times, UUIDs, paths, addresses, URLs.
 
 MSGSPEC_SCALARS = (bytes, bytearray, Decimal, UUID, date, timedelta)
 _TEXT_CLASSES = (
@@ -339,7 +354,7 @@ _ZONE, _ZONE_NAME, _FOLD, _FLAGS = "$zone", "$zone_name", "$fold", "$flags"
 
 
 def is_scalar(cls: type) -> bool:
-    """Return whether this module converts instances of exactly `cls`."""
+    """Return whether `write_scalar` converts instances of exactly `cls`."""
     return cls in MSGSPEC_SCALARS or cls in _OTHER_CLASSES or _is_stored_as_text(cls)
 
 
@@ -349,7 +364,7 @@ def _is_stored_as_text(cls: type) -> bool:
     return is_url or issubclass(cls, _TEXT_CLASSES)
 
 
-def write(value: Any) -> dict[str, Any]:
+def write_scalar(value: Any) -> dict[str, Any]:
     """Return the JSON of a scalar under `VALUE`, and more keys if that alone would lose meaning.
 
     Raises:
@@ -375,8 +390,8 @@ def write(value: Any) -> dict[str, Any]:
     return {VALUE: _zone_key(value) if cls is ZoneInfo else str(value)}
 
 
-def read(cls: Any, node: dict[str, Any]) -> Any:
-    """Reverse `write`. Raises `ValueError` or `TypeError` if `node` does not hold a `cls`."""
+def read_scalar(cls: Any, node: dict[str, Any]) -> Any:
+    """Reverse `write_scalar`. Raises `ValueError` or `TypeError` if `node` holds no `cls`."""
     content = node[VALUE]
     if cls in (datetime, time):
         return _read_time(cls, node)
@@ -429,27 +444,7 @@ def _zone_key(zone: ZoneInfo) -> str:
     return zone.key
 
 
-# Errors of the value codec. Callers convert them to a `TransactionError` that names the value.
-
-
-class CodecError(ValueError):
-    """A value cannot be encoded or decoded. The message ends with the path of the field."""
-
-    def __init__(self, reason: str, path: str = "$") -> None:
-        super().__init__(reason if path == "$" else f"{reason} - at `{path}`")
-
-
-class UnknownToThisCode(CodecError):
-    """A stored value has a field or class that this version of the user's code does not define."""
-
-
-class UnknownClass(UnknownToThisCode):
-    """A stored value names a class that this process has not loaded."""
-
-
-# Name a class in a type tag, and find it again among the classes that the process has loaded.
-#
-# No module is imported on behalf of a type tag.
+# Type tags.
 
 COLLECTIONS = (list, tuple, set, frozenset, deque)
 MAPPINGS = (dict, OrderedDict, defaultdict, Counter)
@@ -520,6 +515,7 @@ def find_class(tag: Any, expected: Iterable[type] = ()) -> Any:
     """Return the class with this tag, preferring `expected` classes and their subclasses.
 
     A class is still found after it has moved to another module, if its name is unambiguous.
+    No module is imported on behalf of a tag.
 
     Raises:
         LookupError: This process has not loaded such a class.

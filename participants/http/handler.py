@@ -206,7 +206,7 @@ class CallHandler:
 
     async def _end(self, call: str, status: int, error: BaseException | None) -> str:
         transaction_id, transaction = self._running[call]
-        if error is None and status >= 400 and transaction.has_enlistments:
+        if error is None and status >= 400 and transaction.has_branches:
             error = TransactionAborted(f"the service answered {status} after it had begun to work")
         unknown = await transaction.hooks.check_outside_work()
         error = unknown or transaction.abort_cause or error

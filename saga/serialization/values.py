@@ -304,12 +304,12 @@ class _DigestCanonicalizer(Canonicalizer):
         if isinstance(value, Enum):
             return value
         if isinstance(value, date | time | timedelta | Decimal) and not is_scalar(type(value)):
-            return records.content(value)
+            return records.builtin_content(value)
         if isinstance(value, FunctionType):  # its repr has an address
             return f"{value.__module__}:{value.__qualname__}"
         cls = type(value)
         shows_address = cls.__repr__ is object.__repr__ and cls is not msgspec.Raw
-        return self.canonicalize(records.attributes(value)) if shows_address else value
+        return self.canonicalize(records.instance_attributes(value)) if shows_address else value
 
 
 _canonicalizer = _DigestCanonicalizer()

@@ -118,7 +118,10 @@ def test_every_public_name_is_documented(site: dict[str, str], name: str) -> Non
     ]
     html = site[f"/reference/api/{name}/"]
     exports = getattr(module, "__all__", visible)
-    assert exports and [key for key in exports if f'id="{name}.{key}"' not in html] == []
+    guide = (DOCS / "operations/upgrading.md").read_text("utf-8")
+    renamed = "".join(re.findall(rf"^- `{re.escape(name)}`: .*(?:\n  .*)*", guide, re.M))
+    former = set(re.findall(r"`(\w+)` →", renamed))
+    assert exports and {key for key in exports if f'id="{name}.{key}"' not in html} == former
 
 
 @pytest.mark.parametrize(
