@@ -75,7 +75,6 @@ async def read_key(store: LogStore, claim: Claim) -> KeyState:
 async def name_attempt(
     store: LogStore, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
 ) -> KeyState:
-    """Set the attempt of a key, if the key is not held and `expected` is current."""
     name, id, layout = _checked_claim_name(claim), pack_id(attempt.transaction), store.layout
     key = layout.attempts.key(name)
     changes: list[Put | Delete] = [
@@ -97,7 +96,6 @@ async def name_attempt(
 
 
 async def attempts(store: LogStore, space: str, after: str, limit: int) -> dict[str, KeyAttempt]:
-    """Return up to `limit` attempts in a key space whose keys follow `after`, in key order."""
     key_range = store.layout.attempts
     start, end = key_range.key(f"{space}\0{after}\0".encode()), key_range.key(f"{space}\1".encode())
     (page,) = await store.read(Get(start if after else start[:-1], end, limit))
@@ -107,7 +105,6 @@ async def attempts(store: LogStore, space: str, after: str, limit: int) -> dict[
 
 
 async def find_key(store: LogStore, transaction: TransactionId) -> str:
-    """Return the idempotency key whose current attempt is `transaction`, or an empty string."""
     prefix = store.layout.attempts_by_age.key(pack_id(transaction) + KEY_SPACE.encode())
     (page,) = await store.read(Get(prefix + b"\0", prefix + b"\1", 1, keys_only=True))
     return page.pairs[0].key[len(prefix) + 1 :].decode(errors="replace") if page.pairs else ""

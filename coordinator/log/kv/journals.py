@@ -126,7 +126,6 @@ def build_resolution(
 async def start(
     store: LogStore, start: SagaStart, first: bytes | None, ended_ms: int | None
 ) -> SagaRun:
-    """Record a start unless the saga id is taken, and return the run that has the id."""
     free, changes = build_starts([start], b"", store.layout)
     id = pack_id(start.run)
     if first is not None:
@@ -152,7 +151,6 @@ async def start(
 
 
 async def find(store: LogStore, saga: str) -> SagaRun | None:
-    """Return the run with this saga id, if any."""
     while True:
         (saga_pair,) = await store.read_keys(store.layout.sagas.key(saga.encode()))
         if saga_pair is None:
@@ -164,7 +162,6 @@ async def find(store: LogStore, saga: str) -> SagaRun | None:
 async def append(
     store: LogStore, run: RunId, number: int, entry: bytes, ended_ms: int | None
 ) -> bytes | None:
-    """Write an entry unless it exists. Return the stored entry, or None if there is no run."""
     layout, id = store.layout, pack_id(run)
     key = entry_key(id, number, layout)
     compares = [is_present(layout.active_runs.key(id)), is_absent(key)]
@@ -195,7 +192,6 @@ def build_end_puts(run: bytes, ended_ms: int, layout: Keyspace) -> tuple[Put, Pu
 
 
 async def entries(store: LogStore, run: RunId, first: int, limit: int) -> Sequence[bytes]:
-    """Return up to `limit` entries from number `first`; none if the run does not exist."""
     id, key_range = pack_id(run), store.layout.entries
     if limit < 1:
         return ()
@@ -211,7 +207,6 @@ async def entries(store: LogStore, run: RunId, first: int, limit: int) -> Sequen
 
 
 async def runs_with_entry(store: LogStore, runs: Mapping[RunId, int]) -> Sequence[RunId]:
-    """Return the runs whose journals contain the entry with the given number."""
     keys = {run: entry_key(pack_id(run), number, store.layout) for run, number in runs.items()}
     names, batch_size, grown_runs = [*keys], store.limits.operations, list[RunId]()
     for first in range(0, len(names), batch_size):
@@ -227,7 +222,6 @@ def entry_key(run: bytes, number: int, layout: Keyspace) -> bytes:
 
 
 async def page(store: LogStore, after: RunId | None, limit: int, *, unended_only: bool) -> SagaPage:
-    """Return up to `limit` runs after `after`, in run id order."""
     key_range = store.layout.active_runs if unended_only else store.layout.runs
     start = key_range.start if after is None else key_range.key(successor(pack_id(after)))
     runs: list[SagaRun] = []
@@ -247,7 +241,6 @@ async def page(store: LogStore, after: RunId | None, limit: int, *, unended_only
 
 
 async def oldest(store: LogStore) -> RunId | None:
-    """Return the oldest run, including runs that wait for a last resource's outcome."""
     runs = store.layout.runs
     (result,) = await store.read(Get(*runs, limit=1, keys_only=True))
     names = [runs.name(pair.key) for pair in result.pairs]  # other keys sort after all ids

@@ -259,6 +259,7 @@ class KeyValueLog(ABC):
         if client is None or store is None or proposals is None or self._pid != os.getpid():
             return
         async with AsyncExitStack() as cleanup:
+            # These run last, so that accepted writes can still use the client.
             cleanup.push_async_callback(client.close)
             cleanup.push_async_callback(self._guard.stop)
             try:

@@ -48,7 +48,6 @@ _T = TypeVar("_T", bound=RegisteredResource | Incident | OperatorDecision)
 async def register(
     store: LogStore, log: LogMaintenance, name: str, identity: str, now_ms: int
 ) -> RegisteredResource:
-    """Register a resource so that the horizon waits for it. Existing state is kept."""
     key = _key(store.layout.resources, name)
     while True:
         pair, horizon = await store.read_keys(key, store.layout.horizon)
@@ -98,14 +97,12 @@ async def resources(store: LogStore) -> Sequence[RegisteredResource]:
 
 
 async def set_metadata(store: LogStore, name: str, value: str) -> None:
-    """Store a participant's metadata."""
     step = KVTransaction(then=(Put(_key(store.layout.metadata, name), value.encode()),))
     with suppress(LogFull):  # it can be stored later
         await store.write(step)
 
 
 async def read_metadata(store: LogStore) -> dict[str, str]:
-    """Return all participant metadata by name."""
     key_range = store.layout.metadata
     (page,) = await store.read(Get(*key_range))
     return {
@@ -115,7 +112,6 @@ async def read_metadata(store: LogStore) -> dict[str, str]:
 
 
 async def exchange(store: LogStore, name: str, value: str, expected: str | None) -> str:
-    """Replace a metadata value if it equals `expected`, and return the value after the call."""
     key = _key(store.layout.metadata, name)
     is_expected = (
         is_absent(key)
@@ -144,7 +140,6 @@ async def report(store: LogStore, incident: Incident) -> None:
 
 
 async def incidents(store: LogStore) -> Sequence[Incident]:
-    """Return all unacknowledged incidents, oldest first."""
     stored = await _read_all(store, store.layout.incidents, Incident)
     return sorted(stored, key=lambda incident: incident.noticed_ms)
 
@@ -167,7 +162,6 @@ async def acknowledge(store: LogStore, gid: str) -> bool:
 
 
 async def record_operator_decision(store: LogStore, decision: OperatorDecision) -> OperatorDecision:
-    """Record an operator decision unless its subject has one, and return the stored one."""
     key = _key(store.layout.operator_decisions, decision.subject)
     step = KVTransaction((is_absent(key),), (Put(key, _encode(decision)),), (Get(key),))
     (outcome,) = await store.write(step)
@@ -180,7 +174,6 @@ async def record_operator_decision(store: LogStore, decision: OperatorDecision) 
 
 
 async def operator_decisions(store: LogStore) -> Sequence[OperatorDecision]:
-    """Return all operator decisions, oldest first."""
     stored = await _read_all(store, store.layout.operator_decisions, OperatorDecision)
     return sorted(stored, key=lambda decision: decision.given_ms)
 

@@ -68,7 +68,6 @@ async def read(store: LogStore, transaction: TransactionId) -> ReadResult:
 async def scan(
     store: LogStore, after: TransactionId | None, limit: int, *, unfinished_only: bool
 ) -> RecordPage:
-    """Return up to `limit` records after an id, in id order."""
     layout = store.layout
     key_range = layout.pending if unfinished_only else layout.records
     start = b"" if after is None else successor(pack_id(after))
@@ -126,7 +125,6 @@ def _try_decode(
 async def record_answer(
     store: LogStore, transaction: TransactionId, answer: Verdict
 ) -> Verdict | None:
-    """Record a last resource's outcome unless it has one, and return the stored outcome."""
     if answer is Verdict.DELEGATED:
         raise ProtocolError("a last resource answers commit or abort")
     id, layout = pack_id(transaction), store.layout
@@ -173,7 +171,6 @@ def _update_pending(pending: KeyValue, remaining: bytes) -> Put | Delete:
 
 
 async def finish(store: LogStore, marks: Sequence[CompletionMark]) -> None:
-    """Mark branches as complete. Branches that the record does not list are ignored."""
     ended: dict[bytes, set[bytes]] = {}
     for mark in marks:
         ended.setdefault(pack_id(mark.transaction), set()).add(pack_branches([mark.branch]))

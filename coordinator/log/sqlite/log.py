@@ -161,7 +161,6 @@ class SQLiteLog:
 
     @property
     def full(self) -> str:
-        """See `Log.full`."""
         return "" if self._batcher is None else self._batcher.writer.full
 
     @property
