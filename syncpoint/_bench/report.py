@@ -28,7 +28,7 @@ from syncpoint._bench.log import benchmark
 from syncpoint._bench.log.processes import PROCESSES
 from syncpoint._bench.sagas.benchmark import BARRIER, OLD, PLAIN, SAGA_CASES, TRANSACTIONAL
 from syncpoint._bench.stats import BenchResult
-from syncpoint._operations.cli.output import MAX_WIDTH, print_json, stdout_console
+from syncpoint._console import MAX_WIDTH, print_json, stdout_console
 
 # The benchmark's performance targets, evaluated on the results of a run.
 

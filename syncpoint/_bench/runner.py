@@ -34,8 +34,8 @@ from syncpoint._bench.sagas.benchmark import SagaBenchmark, select_saga_cases
 from syncpoint._bench.stats import BenchPart, BenchResult, LogFactory
 from syncpoint._bench.transfers.benchmark import TransferBenchmark
 from syncpoint._bench.workload import BenchDatabases
+from syncpoint._console import notify, progress_bar, stderr_console
 from syncpoint._demo.environment import run_two_servers, server_version
-from syncpoint._operations.cli.output import notify, progress_bar, stderr_console
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.mysql import FLAVORS, EmbeddedMySQL
 from syncpoint.coordinator.errors import ConfigurationError, one_line

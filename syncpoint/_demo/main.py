@@ -16,6 +16,7 @@ from pathlib import Path
 import psycopg
 from aiokafka.errors import KafkaError
 
+from syncpoint._console import progress_bar, stdout_console
 from syncpoint._demo.crashes import (
     CONCURRENCY,
     CrashResult,
@@ -34,7 +35,6 @@ from syncpoint._demo.environment import (
 from syncpoint._demo.kill import CrashPointMissed
 from syncpoint._demo.output import DemoReporter, UnexpectedResult, build_comparison_table, pluralize
 from syncpoint._demo.saga_scenario import run_saga_scenario
-from syncpoint._operations.cli.output import progress_bar, stdout_console
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.participants.kafka.embedded.java import VERSION
 

@@ -19,7 +19,7 @@ from syncpoint._bench.stats import (
     throughput_ratio,
 )
 from syncpoint._bench.workload import BenchDatabases, Measurement, create_database, measure
-from syncpoint._operations.cli.output import notify
+from syncpoint._console import notify
 
 SAGAS = "sagas"
 BY_HAND, JOURNAL = "saga-by-hand", "saga-by-hand-journal"

@@ -38,7 +38,7 @@ from syncpoint._bench.stats import (
 from syncpoint._bench.transfers.narayana import NARAYANA, NarayanaBaseline
 from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
 from syncpoint._bench.workload import BenchCase, BenchDatabases, Measurement, measure
-from syncpoint._operations.cli.output import notify
+from syncpoint._console import notify
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 
 

@@ -18,10 +18,10 @@ from pathlib import Path
 import msgspec
 from rich.text import Text
 
+from syncpoint._console import stdout_console
 from syncpoint._demo.environment import DemoEnvironment, start_environment
 from syncpoint._demo.main import run_scenario
 from syncpoint._demo.output import INDENT, DemoReporter, build_comparison_table
-from syncpoint._operations.cli.output import stdout_console
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.errors import ConfigurationError

@@ -18,6 +18,7 @@ from typing import Annotated, Any, Literal, NoReturn
 
 import typer
 
+from syncpoint._console import notify, set_message_format
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
@@ -38,7 +39,6 @@ from .locks import locks_app
 from .log import log_app
 from .options import Application, ConfigFile, Json, Reason, add_logging_options, requires_extra
 from .outbox import outbox_app
-from .output import notify, set_message_format
 from .sagas import sagas_app
 from .schema import barrier_app, schema
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from syncpoint._console import notify
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError
 from syncpoint.coordinator.log.base import Log
@@ -29,7 +30,6 @@ from .loader import (
     try_read_shared_access,
     try_with_log,
 )
-from .output import notify
 
 # Identify the caller of a command by a token, and check the token's role.
 #

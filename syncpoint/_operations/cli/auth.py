@@ -61,8 +61,9 @@ def create(
     Send it as `Authorization: Bearer TOKEN`, or enter it on the login page. It takes effect
     immediately, even in a running daemon, and with `shared_secret` in all replicas.
     """
+    from syncpoint._console import print_json
+
     from .commands.tokens import TokenAdmin
-    from .output import print_json
 
     token, text = TokenAdmin(config, application).create(name, role, days)
     if json:
@@ -81,8 +82,9 @@ def list_tokens(
     config: ConfigFile = None, application: Application = None, json: Json = False
 ) -> int:
     """Show the valid and expired tokens, without their secrets."""
+    from syncpoint._console import print_json, stdout_console
+
     from .commands.tokens import TokenAdmin
-    from .output import print_json, stdout_console
 
     tokens = TokenAdmin(config, application).list_all()
     if json:
@@ -110,10 +112,10 @@ def revoke(
     application: Application = None,
 ) -> int:
     """Revoke tokens. They are rejected from now on, and their sessions end."""
+    from syncpoint._console import stdout_console
     from syncpoint.coordinator.passwords import TOKEN_PATTERN
 
     from .commands.tokens import TokenAdmin
-    from .output import stdout_console
 
     if whole_token := TOKEN_PATTERN.fullmatch(name.strip()):
         name = whole_token[1]
@@ -146,7 +148,7 @@ def verify(
 
     Exits 0 when the hash chain is intact, 4 when it is not.
     """
-    from .output import print_json, stdout_console
+    from syncpoint._console import print_json, stdout_console
 
     verification = _load_audit_log(config, application).verify(last or "")
     code = EXIT_DAMAGED if verification.problems else 0
@@ -171,7 +173,7 @@ def list_audit(
     json: Json = False,
 ) -> int:
     """Show the newest lines of the audit log, the newest first."""
-    from .output import print_json, stdout_console
+    from syncpoint._console import print_json, stdout_console
 
     page = _load_audit_log(config, application).read(limit=limit)
     if json:
@@ -216,6 +218,6 @@ def _load_audit_log(config: ConfigFile, application: Application) -> ClusterAudi
 
 
 def _print_note(text: str) -> None:
-    from .output import stderr_console
+    from syncpoint._console import stderr_console
 
     stderr_console().print(text, soft_wrap=True)

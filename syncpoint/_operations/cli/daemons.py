@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from syncpoint._console import notify
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.posix import require_posix
 
 from .identity import terminal_principal
 from .options import Application, ConfigFile, requires_extra
-from .output import notify
 
 if TYPE_CHECKING:
     from syncpoint.coordinator.coordinator import Coordinator

@@ -50,6 +50,7 @@ def create(
 
     For a log in several databases, this fixes the membership to the databases in its URL.
     """
+    from syncpoint._console import stdout_console
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.paxos import PaxosLog
     from syncpoint.coordinator.log.postgresql import PostgreSQLLog
@@ -58,7 +59,6 @@ def create(
     from syncpoint.coordinator.stores.postgresql.sql import create_tables_sql
 
     from .loader import load_coordinator
-    from .output import stdout_console
 
     log_url = load_coordinator(config, application).log_url
     log, _ = open_log(log_url)
@@ -124,12 +124,11 @@ def copy(
     its identity, so they finish the transactions that started earlier. The old log rejects all use
     afterwards. If a copy is interrupted, run the same command again.
     """
+    from syncpoint._console import progress_bar, stderr_console, stdout_console
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.kv.log import KeyValueLog
     from syncpoint.coordinator.log.sqlite import SQLiteLog
     from syncpoint.coordinator.log.sqlite.migrate import check_target
-
-    from .output import progress_bar, stderr_console, stdout_console
 
     old, members = open_log(source)
     new, _ = open_log(target)
@@ -209,13 +208,13 @@ def restored(
     It also repairs a log whose horizon a wrong clock has moved into the future, if the log's
     servers confirm this machine's time or you give --clock-was-ahead, which works for a file too.
     """
+    from syncpoint._console import stdout_console
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.kv.log import KeyValueLog
     from syncpoint.coordinator.log.sqlite import SQLiteLog
     from syncpoint.coordinator.log.sqlite.migrate import lower_horizon
 
     from .loader import load_coordinator
-    from .output import stdout_console
 
     log, members = open_log(load_coordinator(config, application).log_url)
     if clock_was_ahead and isinstance(log, SQLiteLog):
@@ -261,7 +260,7 @@ async def _mark_restored(log: KeyValueLog) -> bool:
 
 
 def _report_lowering(location: object, was_ahead: bool) -> int:
-    from .output import stdout_console
+    from syncpoint._console import stdout_console
 
     message = f"Nothing in the decision log {location} lies in the future: it was not changed."
     if was_ahead:
@@ -292,9 +291,8 @@ def backup(
     FILE is created atomically, synced to disk and readable only by its owner. Use this command
     for backups: a plain copy of its file misses decisions.
     """
+    from syncpoint._console import print_json, stdout_console
     from syncpoint.coordinator.log.sqlite.backup import back_up
-
-    from .output import print_json, stdout_console
 
     path, _ = _locate_log_file(config, application)
     with _page_progress("copying the log") as progress:
@@ -333,9 +331,8 @@ def restore(
     to compare the databases and decide. Unfinished commits in the backup are completed again, which
     is safe.
     """
+    from syncpoint._console import print_json, stdout_console
     from syncpoint.coordinator.log.sqlite import backup as restoring
-
-    from .output import print_json, stdout_console
 
     path, members = _locate_log_file(config, application)
     live_members = asyncio.run(members.alive())
@@ -409,7 +406,7 @@ def _locate_log_file(config: Path | None, application: str | None) -> tuple[Path
 
 @contextmanager
 def _page_progress(what: str) -> Iterator[PageCopyProgress]:
-    from .output import progress_bar, stderr_console
+    from syncpoint._console import progress_bar, stderr_console
 
     bar = progress_bar(stderr_console())
     with bar:

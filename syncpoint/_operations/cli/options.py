@@ -13,12 +13,11 @@ from typing import Annotated, Any
 
 import typer
 
+from syncpoint._console import set_message_format
 from syncpoint.coordinator.errors import ConfigurationError, install_command
 from syncpoint.coordinator.runtime.log_setup import LogFormat as Format
 from syncpoint.coordinator.runtime.log_setup import LogLevel, configure_logging, is_debug_enabled
 from syncpoint.coordinator.runtime.posix import require_posix
-
-from .output import set_message_format
 
 ConfigFile = Annotated[
     Path | None,

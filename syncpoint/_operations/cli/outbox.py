@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from syncpoint._console import notify
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.sanitize import escape_text
 
 from .options import Application, ConfigFile, Json
-from .output import notify
 from .schema import print_table_sql
 
 if TYPE_CHECKING:
@@ -51,10 +51,10 @@ def create(
 
     One table serves every Kafka participant of a database.
     """
+    from syncpoint._console import stdout_console
     from syncpoint.participants.kafka import outbox as outbox_table
 
     from .loader import load_coordinator
-    from .output import stdout_console
 
     _, outbox = _find_outbox(load_coordinator(config, application), name)
     if only_print:
@@ -80,8 +80,9 @@ def status(
 
     Changes nothing; safe to run at any time.
     """
+    from syncpoint._console import print_json, stdout_console
+
     from .loader import load_coordinator
-    from .output import print_json, stdout_console
 
     _, outbox = _find_outbox(load_coordinator(config, application), name)
     waiting = asyncio.run(outbox.backlog())
@@ -143,10 +144,10 @@ def _find_outbox(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
 
 async def _run_relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> int:
     """Publish until a signal or, with `once`, until no row is pending; return the exit code."""
+    from syncpoint._console import progress_bar, stderr_console
     from syncpoint.participants.kafka import Relay
 
     from .options import until_signal
-    from .output import progress_bar, stderr_console
 
     published = 0
     bar = progress_bar(stderr_console())
@@ -167,7 +168,7 @@ async def _run_relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> 
 
 
 def _report_relay_result(blocked: Mapping[int, str], published: int) -> int:
-    from .output import stdout_console
+    from syncpoint._console import stdout_console
 
     stdout_console().print(f"Published {_format_row_count(published)}.")
     for row, reason in sorted(blocked.items()):

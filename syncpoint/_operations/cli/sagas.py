@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from syncpoint._console import notify
 from syncpoint.coordinator.errors import ConfigurationError
 
 from ..server.access.tokens import Role
 from .auditing import audited, set_outcome
 from .options import Application, ConfigFile, Json, Reason
-from .output import notify
 
 if TYPE_CHECKING:
     from syncpoint.saga.core.interventions import InterventionResult
@@ -298,8 +298,9 @@ def report_intervention(
     saga: str, result: InterventionResult | None, *, dry_run: bool = False, as_json: bool
 ) -> int:
     """Print the result of an intervention or its dry run, and return the exit code."""
+    from syncpoint._console import print_json, stdout_console
+
     from .commands.sagas import report_not_found
-    from .output import print_json, stdout_console
 
     if result is None:
         report_not_found(saga, as_json=as_json)

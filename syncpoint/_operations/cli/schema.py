@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
+from syncpoint._console import notify
 from syncpoint.coordinator.errors import ConfigurationError
 
 from .options import Application, ConfigFile
-from .output import notify
 
 if TYPE_CHECKING:
     from syncpoint.coordinator.coordinator import Coordinator
@@ -57,10 +57,10 @@ def schema(
     needs no CREATE privilege. Printing connects to nothing. The SQL is safe to run again, also
     while services are running. For MySQL, a role is an account: `app` or `app@host`.
     """
+    from syncpoint._console import stdout_console
     from syncpoint.coordinator.schema import selection
 
     from .loader import load_coordinator
-    from .output import stdout_console
 
     if admin_urls and not apply:
         raise ConfigurationError("--admin-url has no effect on printing: add --apply")
@@ -144,7 +144,7 @@ def create_table(
     only_print: bool,
 ) -> int:
     """Create the table that the module `table` defines, or print its SQL; return the exit code."""
-    from .output import stdout_console
+    from syncpoint._console import stdout_console
 
     if only_print:
         return print_table_sql(table.DEFINITION)

@@ -14,9 +14,9 @@ import tempfile
 import time
 from pathlib import Path
 
+from syncpoint._console import stdout_console
 from syncpoint._demo.environment import run_two_servers
 from syncpoint._demo.output import DemoReporter, build_comparison_table
-from syncpoint._operations.cli.output import stdout_console
 from tests.faults.shop.environment import open_shop_environment
 from tests.faults.shop.trial import Result, Trial
 

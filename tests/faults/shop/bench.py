@@ -16,9 +16,9 @@ from pathlib import Path
 
 import httpx
 
+from syncpoint._console import stdout_console
 from syncpoint._demo.environment import run_two_servers
 from syncpoint._demo.output import DemoReporter, build_comparison_table
-from syncpoint._operations.cli.output import stdout_console
 from tests.faults.shop.environment import ShopEnvironment, open_shop_environment
 
 CUSTOMERS = (1, 8, 32)

@@ -12,7 +12,7 @@ import pytest
 from rich.console import Group
 
 from syncpoint import TransactionId
-from syncpoint._operations.cli.output import print_json, stdout_console
+from syncpoint._console import print_json, stdout_console
 from syncpoint.coordinator.errors import StepFailed, TransactionAborted
 from syncpoint.coordinator.runtime import log_setup
 from syncpoint.coordinator.runtime.log_setup import log_event, log_transaction

@@ -11,6 +11,7 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
+from syncpoint._console import print_json, stdout_console
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.participant import Checkable, Level
@@ -18,7 +19,6 @@ from syncpoint.coordinator.sanitize import escape_text
 
 from ...admin.check import CheckReport, CheckResult, run_checks
 from ...server.access.check import check_serve_config
-from ..output import print_json, stdout_console
 
 EXIT_HEALTHY = 0
 EXIT_MUST_CHANGE = 2

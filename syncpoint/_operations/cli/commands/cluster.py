@@ -14,6 +14,7 @@ import msgspec
 from rich import box
 from rich.table import Table
 
+from syncpoint._console import notify, print_json, stdout_console
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Log
@@ -22,7 +23,6 @@ from syncpoint.coordinator.time_format import format_age
 
 from ...admin.locks import LockView, force_release, list_held_locks
 from ..auditing import set_outcome
-from ..output import notify, print_json, stdout_console
 
 EXIT_DONE = 0
 EXIT_CHANGED = 4

@@ -14,13 +14,7 @@ from contextlib import suppress
 
 import msgspec
 
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import LogUnavailable
-
-from ...admin.collect import take_snapshot
-from ...admin.log_contents import LogContents, read_log_contents
-from ...admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState
-from ..output import (
+from syncpoint._console import (
     deduplicate_warnings,
     notify,
     print_json,
@@ -28,6 +22,12 @@ from ..output import (
     stderr_console,
     stdout_console,
 )
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.errors import LogUnavailable
+
+from ...admin.collect import take_snapshot
+from ...admin.log_contents import LogContents, read_log_contents
+from ...admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState
 
 EXIT_DRAINED = 0
 EXIT_PENDING = 3

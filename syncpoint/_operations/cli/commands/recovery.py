@@ -16,6 +16,14 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from syncpoint._console import (
+    deduplicate_warnings,
+    notify,
+    print_json,
+    progress_bar,
+    stderr_console,
+    stdout_console,
+)
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.recovery import SweepResult
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
@@ -39,14 +47,6 @@ from ...admin.resolve import (
 )
 from ..auditing import set_outcome
 from ..identity import operator_name
-from ..output import (
-    deduplicate_warnings,
-    notify,
-    print_json,
-    progress_bar,
-    stderr_console,
-    stdout_console,
-)
 from .transactions import (
     EXIT_NOT_FOUND,
     print_server_incident,

@@ -14,12 +14,9 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.tree import Tree
 
+from syncpoint._console import MAX_ROWS, notify, print_json, print_json_list, stdout_console
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import (
-    PayloadCodecError,
-    TransactionError,
-    one_line,
-)
+from syncpoint.coordinator.errors import PayloadCodecError, TransactionError, one_line
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import shell_quote
 from syncpoint.coordinator.time_format import format_age, format_clock
@@ -48,7 +45,6 @@ from ...admin.sagas import (
     name_operation,
 )
 from ...lra.journal import extract_lra_id, select_journal
-from ..output import MAX_ROWS, notify, print_json, print_json_list, stdout_console
 
 # Access to saga journals for commands. Only the log is opened, not the participants.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from syncpoint._console import notify
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.runtime.scheduling import now_ms
@@ -14,7 +15,6 @@ from ...server.access.state_dir import StateDirectory
 from ...server.access.tokens import AccessToken, Role
 from ..identity import terminal_principal
 from ..loader import load_for_serving, try_read_shared_access, try_with_log
-from ..output import notify
 
 
 class TokenAdmin:

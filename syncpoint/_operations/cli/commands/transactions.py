@@ -11,6 +11,7 @@ from rich import box
 from rich.console import Console, Group
 from rich.table import Table
 
+from syncpoint._console import MAX_ROWS, notify, print_json, print_json_list, stdout_console
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import TransactionDescription
 from syncpoint.coordinator.errors import ConfigurationError, one_line
@@ -44,7 +45,6 @@ from ...admin.snapshot import (
     iter_all_views,
 )
 from ...lra.journal import extract_lra_id
-from ..output import MAX_ROWS, notify, print_json, print_json_list, stdout_console
 from . import sagas
 
 # Output of restores and promotions, shared by `syncpoint recover` and `syncpoint list`.
