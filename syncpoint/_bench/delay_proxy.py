@@ -1,11 +1,17 @@
-"""Put a simulated network between the benchmark's clients and its databases, and measure it."""
+"""A loopback TCP proxy that simulates a network by delaying each request for one round trip.
+
+It runs in its own process, and without asyncio, whose timers round up to whole milliseconds.
+Responses are not delayed: one timer per round trip costs less CPU time than two, and clients and
+servers see the same intervals.
+
+The child runs this file by its path, in isolated mode, so it imports only the standard library.
+"""
 
 from __future__ import annotations
 
 import select
 import selectors
 import socket
-import statistics
 import subprocess
 import sys
 import time
@@ -14,18 +20,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from urllib.parse import urlsplit
-
-import psycopg
-from msgspec.structs import replace
-
-from syncpoint._bench.workload import BenchDatabases
-
-# A loopback TCP proxy that simulates a network by delaying each request for one round trip.
-#
-# It runs in its own process, and without asyncio, whose timers round up to whole milliseconds.
-# Responses are not delayed: one timer per round trip costs less CPU time than two, and clients and
-# servers see the same intervals.
 
 _HOST = "127.0.0.1"
 _BUFFER_SIZE = 65536
@@ -134,31 +128,3 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
-
-
-# Put a simulated network between the benchmark's clients and its databases, and measure it.
-
-_PROBES = 51
-
-
-@contextmanager
-def simulate_network(databases: BenchDatabases, rtt_ms: float) -> Iterator[BenchDatabases]:
-    """Yield the same databases behind a proxy that adds `rtt_ms` to every round trip."""
-    urls = [urlsplit(url) for url in databases.urls]
-    with run_delay_proxy([url.port or 0 for url in urls], rtt_ms / 1000) as ports:
-        proxied = (
-            url._replace(netloc=f"{url.netloc.rpartition(':')[0]}:{port}").geturl()
-            for url, port in zip(urls, ports, strict=True)
-        )
-        yield replace(databases, urls=tuple(proxied))
-
-
-def measure_rtt_ms(url: str) -> float:
-    """Return the median time of an empty query, in milliseconds."""
-    times = []
-    with psycopg.connect(url, autocommit=True) as connection:
-        for _ in range(_PROBES):
-            started = time.perf_counter()
-            connection.pgconn.exec_(b"")
-            times.append(time.perf_counter() - started)
-    return round(statistics.median(times) * 1000, 3)

@@ -24,7 +24,6 @@ from syncpoint._bench.cases import (
     select_kafka_cases,
     select_transfer_cases,
 )
-from syncpoint._bench.delay_proxy import measure_rtt_ms, simulate_network
 from syncpoint._bench.kafka.benchmark import KafkaBenchmark
 from syncpoint._bench.log.benchmark import GROWTH_CLIENTS, GrowthBenchmark, LogBenchmark
 from syncpoint._bench.log.processes import PROCESSES, MultiprocessBenchmark
@@ -33,7 +32,7 @@ from syncpoint._bench.report import print_results
 from syncpoint._bench.sagas.benchmark import SagaBenchmark, select_saga_cases
 from syncpoint._bench.stats import BenchPart, BenchResult, LogFactory
 from syncpoint._bench.transfers.benchmark import TransferBenchmark
-from syncpoint._bench.workload import BenchDatabases
+from syncpoint._bench.workload import BenchDatabases, measure_rtt_ms, simulate_network
 from syncpoint._console import notify, progress_bar, stderr_console
 from syncpoint._demo.environment import run_two_servers, server_version
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd

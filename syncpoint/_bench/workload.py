@@ -15,6 +15,7 @@ import random
 import statistics
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import urlsplit
@@ -24,6 +25,7 @@ import psycopg
 from msgspec.structs import replace
 from psycopg import sql
 
+from syncpoint._bench.delay_proxy import run_delay_proxy
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.incidents import timeline_key
 from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -438,3 +440,29 @@ def create_database(url: str, name: str) -> str:
         connection.execute(drop.format(identifier))
         connection.execute(sql.SQL("CREATE DATABASE {}").format(identifier))
     return urlsplit(url)._replace(path=f"/{name}").geturl()
+
+
+_PROBES = 51
+
+
+@contextmanager
+def simulate_network(databases: BenchDatabases, rtt_ms: float) -> Iterator[BenchDatabases]:
+    """Yield the same databases behind a proxy that adds `rtt_ms` to every round trip."""
+    urls = [urlsplit(url) for url in databases.urls]
+    with run_delay_proxy([url.port or 0 for url in urls], rtt_ms / 1000) as ports:
+        proxied = (
+            url._replace(netloc=f"{url.netloc.rpartition(':')[0]}:{port}").geturl()
+            for url, port in zip(urls, ports, strict=True)
+        )
+        yield replace(databases, urls=tuple(proxied))
+
+
+def measure_rtt_ms(url: str) -> float:
+    """Return the median time of an empty query, in milliseconds."""
+    times = []
+    with psycopg.connect(url, autocommit=True) as connection:
+        for _ in range(_PROBES):
+            started = time.perf_counter()
+            connection.pgconn.exec_(b"")
+            times.append(time.perf_counter() - started)
+    return round(statistics.median(times) * 1000, 3)

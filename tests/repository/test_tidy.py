@@ -28,11 +28,8 @@ LONGER_FILES = {
 """Files that may exceed the limit, with the reason. An unnecessary entry fails the test."""
 
 CYCLIC_DIRECTORY_IMPORTS = (
-    ("coordinator", "_bench"),
-    ("coordinator", "_demo"),
     ("coordinator", "participants"),
     ("coordinator", "saga"),
-    ("coordinator.server.monitor", "coordinator.server.api"),
 )
 """Imports that close a cycle between directories. Add none; one that is gone fails the test."""
 

@@ -11,7 +11,6 @@ from importlib.util import find_spec
 from msgspec.structs import replace
 
 from syncpoint._bench.cases import FLOOR, MYSQL_CASES
-from syncpoint._bench.delay_proxy import simulate_network
 from syncpoint._bench.stats import (
     BenchResult,
     BenchStep,
@@ -28,6 +27,7 @@ from syncpoint._bench.workload import (
     Measurement,
     measure_share,
     reset_databases,
+    simulate_network,
     verify_balances,
 )
 from syncpoint.coordinator.embedded.mysql import MARIADB, MYSQL, EmbeddedMySQL

@@ -63,10 +63,10 @@ from syncpoint.saga.journal.relatives import Relative, find_children, find_paren
 from syncpoint.saga.journal.store import outline_timeline
 from syncpoint.saga.worker.locks import list_saga_locks
 
-from ..lra.interventions import read_lra_timeline
 from ..lra.journal import LRAStore
 from ..lra.model import ParticipantResponded
 from ..lra.rules import MAX_BACKOFF
+from ..lra.timeline import read_lra_timeline
 from .interventions import SagaChoice, list_choices
 from .locks import list_held_locks
 

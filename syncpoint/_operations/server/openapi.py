@@ -45,7 +45,6 @@ from .api.schemas import (
     BranchResponse,
     BulkItemResult,
     BulkResult,
-    ChangeEvent,
     CheckReportResponse,
     CheckResponse,
     LockList,
@@ -59,7 +58,6 @@ from .api.schemas import (
     ParticipantSummary,
     SagaListResponse,
     SagaResponse,
-    TransactionChange,
     TransactionPage,
     TransactionResponse,
     TransactionSummary,
@@ -73,6 +71,7 @@ from .api.transactions import (
 )
 from .audit import AuditEntry, AuditPage
 from .monitor.history import TimeBucket, TimelineEvent
+from .monitor.poller import ChangeEvent, TransactionChange
 
 REF_TEMPLATE = "#/components/schemas/{name}"
 _REFERENCED_NAME = re.compile(r'(?<="#/components/schemas/)[^"]+')

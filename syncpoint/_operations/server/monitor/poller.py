@@ -36,7 +36,6 @@ from ...admin.snapshot import (
     bisect_views,
     find_view,
 )
-from ..api.schemas import ChangeEvent, TransactionChange
 from .history import TimelineRecorder, TimeSeries
 
 logger = logging.getLogger("syncpoint.server")
@@ -65,6 +64,25 @@ _OUTCOMES = {Status.COMMITTED: Outcome.COMMITTED, Status.ABORTED: Outcome.ABORTE
 
 ViewChange = tuple[TransactionView | None, TransactionView | None]
 """A transaction's previous and current view; None where it is absent."""
+
+
+class TransactionChange(msgspec.Struct, frozen=True):
+    """A new or changed transaction; state `finished` means that it has left the list."""
+
+    transaction: str
+    state: TransactionViewState
+    phase: str
+
+
+class ChangeEvent(msgspec.Struct, frozen=True):
+    """A server-sent event with up to the last 100 changes since the previous event."""
+
+    number: int
+    at_ms: int
+    counts: Mapping[TransactionViewState, int]
+    changed: int
+    changes: Sequence[TransactionChange]
+    problem: str = ""
 
 
 class PollResult(msgspec.Struct, frozen=True, dict=True):

@@ -5,8 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from syncpoint._operations.server.api.routes import redact
-from syncpoint._operations.server.api.schemas import AttentionItem, AttentionList
+from syncpoint._operations.server.api.schemas import AttentionItem, AttentionList, redact
 from tests.support.coordinator.dashboard import DashboardHarness
 from tests.support.virtual_time import virtual_clock
 
