@@ -24,7 +24,7 @@ from syncpoint._bench.cases import (
     TWO_WAY_CASES,
 )
 from syncpoint._bench.kafka.cases import KAFKA_CASES, LAST_RESOURCE, PREPARED
-from syncpoint._bench.log import benchmark
+from syncpoint._bench.log.benchmark import FORGETTING, GROWTH_CASES, KEPT
 from syncpoint._bench.log.processes import PROCESSES
 from syncpoint._bench.sagas.benchmark import BARRIER, OLD, PLAIN, SAGA_CASES, TRANSACTIONAL
 from syncpoint._bench.stats import BenchResult
@@ -101,7 +101,7 @@ def _log_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
 
 
 def _growth_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
-    old = [result for result in results if result.case in (benchmark.KEPT, benchmark.FORGETTING)]
+    old = [result for result in results if result.case in (KEPT, FORGETTING)]
     rates = [result.ratio_to_baseline for result in old if result.ratio_to_baseline is not None]
     memory = [result.memory_more_mb for result in old if result.memory_more_mb is not None]
     if rates:
@@ -247,14 +247,7 @@ def _print_tables(
     for name in (result.case for result in all_results if result.case.startswith(f"{LOG}-")):
         logs.setdefault(name, f"in {name.removeprefix(f'{LOG}-')}")
     mysql_cases = {name for names in MYSQL_CASES.values() for name in names.values()}
-    others = {
-        *logs,
-        *benchmark.GROWTH_CASES,
-        *SAGA_CASES,
-        *KAFKA_CASES,
-        *mysql_cases,
-        *TWO_WAY_CASES,
-    }
+    others = {*logs, *GROWTH_CASES, *SAGA_CASES, *KAFKA_CASES, *mysql_cases, *TWO_WAY_CASES}
     multiprocess = [result for result in all_results if result.case.startswith(PROCESSES)]
     others |= {result.case for result in multiprocess}
     transfers = [result for result in all_results if result.case not in others]
@@ -269,9 +262,9 @@ def _print_tables(
             console.print(_log_table(location, log))
     if multiprocess:
         console.print(_processes_table(multiprocess))
-    grown = [result for result in all_results if result.case in benchmark.GROWTH_CASES]
-    if grown:
-        console.print(_growth_table(grown))
+    growth_results = [result for result in all_results if result.case in GROWTH_CASES]
+    if growth_results:
+        console.print(_growth_table(growth_results))
     sagas = [result for result in all_results if result.case in SAGA_CASES]
     _print_by_clients(console, sagas, _sagas_table, _NOTE_ON_SAGAS)
     kafka = [result for result in all_results if result.case in KAFKA_CASES]

@@ -1,16 +1,20 @@
-"""Medians, spreads and ratios over the rounds of a benchmark.
+"""The rounds of a benchmark, and the medians, spreads and ratios over them.
 
-A ratio is the median of the per-round ratios. The cases of one round run close together in time, so
-changes in the machine's load cancel out.
+The order of the cases rotates each round, so that after-effects of a case and background load
+affect all cases equally. A ratio is the median of the per-round ratios. The cases of one round run
+close together in time, so changes in the machine's load cancel out.
 """
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Protocol, TypeVar
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain
 
 import msgspec
+from msgspec.structs import replace
 
 from syncpoint._bench.workload import Measurement
 
@@ -83,6 +87,20 @@ def summarize(case: str, clients: int, rounds: Rounds) -> BenchResult:
     )
 
 
+def compare(
+    result: BenchResult, measured: Mapping[str, Rounds], baseline: str | None
+) -> BenchResult:
+    """Add the ratios to the case `baseline`, if that has been measured."""
+    if baseline is None or not measured.get(baseline):
+        return result
+    return replace(
+        result,
+        baseline=baseline,
+        ratio_to_baseline=throughput_ratio(measured[result.case], measured[baseline]),
+        p50_to_baseline=p50_ratio(measured[result.case], measured[baseline]),
+    )
+
+
 def find_fastest(names: Sequence[str], measured: Mapping[str, Rounds]) -> str | None:
     """Return the measured case with the highest median throughput, or None."""
     candidates = [name for name in names if measured.get(name)]
@@ -132,33 +150,57 @@ def _median(values: Sequence[float | None], digits: int = 4) -> float | None:
     return round(statistics.median(known), digits) if known else None
 
 
-# Benchmark parts as sequences of steps, for one progress bar and for stopping at any step.
-
-_T = TypeVar("_T")
-
-
 LogFactory = Callable[[], str]
 """Returns the URL of a new decision log."""
 
 
 class BenchStep(msgspec.Struct, frozen=True):
-    """A few seconds of work, usually one measurement."""
+    """A few seconds of work, usually one measurement. A run can stop after any step."""
 
     label: str
     run: Callable[[], None]
 
 
-class BenchPart(Protocol):
-    """A group of cases that are compared with each other."""
+class BenchPart(ABC):
+    """Cases that are measured in interleaved rounds and compared with each other.
+
+    Each of `groups` lists pairs of a case name and a client count. Every round measures all groups
+    in order, and starts each group one pair later than the previous round did.
+    """
+
+    def __init__(self, rounds: int, groups: Iterable[Sequence[tuple[str, int]]]) -> None:
+        self._rounds = rounds
+        self._groups = [group for group in groups if group]
+        self._measured: dict[int, dict[str, list[Measurement]]] = {}
+        for name, clients in chain(*self._groups):
+            self._measured.setdefault(clients, {})[name] = []
 
     def steps(self) -> Iterator[BenchStep]:
-        """Yield the steps to run, in order."""
+        """Yield one step per measurement."""
+        for round_number in range(self._rounds):
+            for group in self._groups:
+                first = round_number % len(group)
+                for name, clients in (*group[first:], *group[:first]):
+                    yield BenchStep(self._label(name, clients), partial(self._run, name, clients))
 
     def results(self) -> list[BenchResult]:
         """Return the results so far."""
+        return [
+            self._compare(summarize(name, clients, rounds), self._measured[clients])
+            for name, clients in chain(*self._groups)
+            if (rounds := self._measured[clients][name])
+        ]
 
+    def _run(self, name: str, clients: int) -> None:
+        self._measured[clients][name].append(self._measure(name, clients))
 
-def rotate(items: Sequence[_T], count: int) -> list[_T]:
-    """Rotate `items` left by `count`, so that the effects of ordering fall evenly on all cases."""
-    offset = count % len(items) if items else 0
-    return [*items[offset:], *items[:offset]]
+    def _label(self, name: str, clients: int) -> str:
+        return f"{name}, {clients} clients"
+
+    @abstractmethod
+    def _measure(self, name: str, clients: int) -> Measurement:
+        """Measure one round of a case."""
+
+    def _compare(self, result: BenchResult, measured: Mapping[str, Rounds]) -> BenchResult:
+        """Add ratios to a result. `measured` has the rounds of all cases with its client count."""
+        return result

@@ -1,13 +1,10 @@
-"""Benchmark of transfers to a topic: every case and client count, in interleaved rounds.
-
-The order of the cases rotates. Each measurement uses a new topic, which is verified afterwards.
-"""
+"""Benchmark of transfers to Kafka. Each measurement uses a new topic, which is then verified."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -19,19 +16,17 @@ from msgspec.structs import replace
 from syncpoint._bench.cases import select_kafka_cases
 from syncpoint._bench.kafka.cases import BY_HAND, KAFKA_CASES, BenchTopic
 from syncpoint._bench.stats import (
+    BenchPart,
     BenchResult,
     BenchStep,
-    p50_ratio,
-    rotate,
-    summarize,
-    throughput_ratio,
+    Rounds,
+    compare,
 )
 from syncpoint._bench.workload import BenchDatabases, Measurement, measure
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.kafka.embedded import Brokers
 
-# Verify that a topic holds each record of a measurement exactly once.
-
+PARTITIONS = 6
 READ_TIMEOUT = 60.0
 
 
@@ -85,11 +80,6 @@ async def _open_consumer(servers: str, topic: str, isolation_level: str) -> Asyn
         await consumer.stop()
 
 
-# Benchmark of transfers to a topic: every case and client count, in interleaved rounds.
-
-PARTITIONS = 6
-
-
 class _RecordCounts(msgspec.Struct, frozen=True):
     """The number of records at the end of a measurement, and how many of them arrived late."""
 
@@ -97,7 +87,7 @@ class _RecordCounts(msgspec.Struct, frozen=True):
     late: int | None
 
 
-class KafkaBenchmark:
+class KafkaBenchmark(BenchPart):
     """Measures the Kafka cases on the first database, starting the brokers if necessary."""
 
     def __init__(
@@ -111,13 +101,10 @@ class KafkaBenchmark:
     ) -> None:
         self._brokers = brokers
         self._databases = databases
-        self._rounds = rounds
         self._seconds = seconds
-        self._cases = {number: select_kafka_cases(number, only) for number in clients}
-        self._record_counts: dict[tuple[int, str], list[_RecordCounts]] = {}
-        self._measured: dict[int, dict[str, list[Measurement]]] = {
-            number: {name: [] for name in names} for number, names in self._cases.items()
-        }
+        self._record_counts: dict[tuple[str, int], list[_RecordCounts]] = {}
+        groups = ([(name, n) for name in select_kafka_cases(n, only)] for n in clients)
+        super().__init__(rounds, groups)
 
     def steps(self) -> Iterator[BenchStep]:
         """Yield steps that start the brokers and warm them up, then one step per measurement.
@@ -125,37 +112,22 @@ class KafkaBenchmark:
         A newly started JVM is slow, which would otherwise penalize the first case.
         """
         yield BenchStep("starting Kafka", self._start)
-        for number, names in self._cases.items():
-            for name in names[:1]:
-                yield BenchStep("warming Kafka up", partial(self._warm_up, number, name))
-        for round_number in range(self._rounds):
-            for number, names in self._cases.items():
-                for name in rotate(names, round_number):
-                    yield BenchStep(
-                        f"{name}, {number} clients", partial(self._measure_and_store, number, name)
-                    )
-
-    def results(self) -> list[BenchResult]:
-        """Return the results so far."""
-        return [
-            self._compare(number, name, rounds)
-            for number, measured in self._measured.items()
-            for name, rounds in measured.items()
-            if rounds
-        ]
+        for group in self._groups:
+            yield BenchStep("warming Kafka up", partial(self._warm_up, *group[0]))
+        yield from super().steps()
 
     def _start(self) -> None:
         self._brokers.start()
 
-    def _warm_up(self, clients: int, name: str) -> None:
-        self._measure(clients, name)
+    def _warm_up(self, name: str, clients: int) -> None:
+        self._measure_topic(name, clients)
 
-    def _measure_and_store(self, clients: int, name: str) -> None:
-        measurement, counts = self._measure(clients, name)
-        self._measured[clients][name].append(measurement)
-        self._record_counts.setdefault((clients, name), []).append(counts)
+    def _measure(self, name: str, clients: int) -> Measurement:
+        measurement, counts = self._measure_topic(name, clients)
+        self._record_counts.setdefault((name, clients), []).append(counts)
+        return measurement
 
-    def _measure(self, clients: int, name: str) -> tuple[Measurement, _RecordCounts]:
+    def _measure_topic(self, name: str, clients: int) -> tuple[Measurement, _RecordCounts]:
         servers = self._brokers.bootstrap_servers
         topic = self._brokers.create_topic(f"bench-{secrets.token_hex(6)}", PARTITIONS)
         case = KAFKA_CASES[name](BenchTopic(servers, topic))
@@ -168,20 +140,11 @@ class KafkaBenchmark:
         check_records(servers, topic, case.sent)
         return measurement, _RecordCounts(case.sent, case.late)
 
-    def _compare(self, clients: int, name: str, rounds: list[Measurement]) -> BenchResult:
-        counts = self._record_counts[clients, name]
+    def _compare(self, result: BenchResult, measured: Mapping[str, Rounds]) -> BenchResult:
+        counts = self._record_counts[result.case, result.clients]
         late = [count.late for count in counts if count.late is not None]
-        result = replace(
-            summarize(name, clients, rounds),
+        return replace(
+            compare(result, measured, BY_HAND),
             records=sum(count.records for count in counts),
             late_records=sum(late) if late else None,
-        )
-        baseline = self._measured[clients].get(BY_HAND)
-        if not baseline:
-            return result
-        return replace(
-            result,
-            baseline=BY_HAND,
-            ratio_to_baseline=throughput_ratio(rounds, baseline),
-            p50_to_baseline=p50_ratio(rounds, baseline),
         )

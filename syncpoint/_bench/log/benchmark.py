@@ -1,8 +1,4 @@
-"""Benchmark of throughput and memory with a log that has long been in use.
-
-Three logs are measured in child processes: a new one, one full of finished transactions that are
-retained, and one full of expired ones, which recovery purges during the measurement.
-"""
+"""Benchmarks of the decision log: transfers on a log long in use, and the log by itself."""
 
 from __future__ import annotations
 
@@ -10,7 +6,6 @@ import asyncio
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
-from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -20,15 +15,14 @@ from syncpoint._bench.cases import LOG
 from syncpoint._bench.log.prefill import CHUNKS, CommitFactory, prefill_log
 from syncpoint._bench.log.processes import MeasurementRequest, measure_in_child
 from syncpoint._bench.stats import (
+    BenchPart,
     BenchResult,
     BenchStep,
     LogFactory,
+    Rounds,
+    compare,
     extra_memory,
     median_memory,
-    p50_ratio,
-    rotate,
-    summarize,
-    throughput_ratio,
 )
 from syncpoint._bench.workload import (
     BenchDatabases,
@@ -50,22 +44,27 @@ DURATION_FACTOR = 2
 
 EMPTY, KEPT, FORGETTING = GROWTH_CASES = ("growth-empty", "growth-kept", "growth-forgetting")
 
+PROPOSERS = (1, 16, 64, 256)
+
 _DAY_SECONDS = 86_400.0
 
 
-class GrowthBenchmark:
-    """Measures logs in `directory`, of which the two old ones hold `finished` transactions."""
+class GrowthBenchmark(BenchPart):
+    """Measures logs in `directory`, of which the two old ones hold `finished` transactions.
+
+    Three logs are measured in child processes: a new one, one full of finished transactions that
+    are retained, and one full of expired ones, which recovery purges during the measurement.
+    """
 
     def __init__(
         self, databases: BenchDatabases, rounds: int, seconds: float, finished: int, directory: Path
     ) -> None:
         self._databases = databases
-        self._rounds = rounds
         self._seconds = DURATION_FACTOR * seconds
         self._directory = directory
         self._finished = finished
         self._prefill = prefill_log(directory / KEPT, finished)
-        self._measured: dict[str, list[Measurement]] = {name: [] for name in GROWTH_CASES}
+        super().__init__(rounds, [[(name, GROWTH_CLIENTS) for name in GROWTH_CASES]])
 
     def steps(self) -> Iterator[BenchStep]:
         """Yield steps that fill a log, then one step per measurement."""
@@ -73,13 +72,10 @@ class GrowthBenchmark:
         for _ in range(CHUNKS):
             yield BenchStep(label, self._fill)
         yield BenchStep(label, self._copy)
-        for round_number in range(self._rounds):
-            for name in rotate(GROWTH_CASES, round_number):
-                yield BenchStep(name, partial(self._measure, name, round_number))
+        yield from super().steps()
 
-    def results(self) -> list[BenchResult]:
-        """Return the results so far."""
-        return [self._compare(name, rounds) for name, rounds in self._measured.items() if rounds]
+    def _label(self, name: str, clients: int) -> str:
+        return name
 
     def _fill(self) -> None:
         next(self._prefill)
@@ -88,73 +84,47 @@ class GrowthBenchmark:
         self._prefill.close()
         shutil.copyfile(self._directory / KEPT, self._directory / FORGETTING)
 
-    def _measure(self, name: str, round_number: int) -> None:
+    def _measure(self, name: str, clients: int) -> Measurement:
         # The old logs change by only thousands in a million and are reused; the empty one is not.
-        file = f"{name}-{round_number}" if name == EMPTY else name
+        file = f"{name}-{len(self._measured[clients][name])}" if name == EMPTY else name
         retention = Settings().retention if name == FORGETTING else _DAY_SECONDS
         log = f"sqlite:///{self._directory / file}"
-        request = MeasurementRequest(self._databases, GROWTH_CLIENTS, self._seconds, log, retention)
-        self._measured[name].append(measure_in_child(request))
+        request = MeasurementRequest(self._databases, clients, self._seconds, log, retention)
+        return measure_in_child(request)
 
-    def _compare(self, name: str, rounds: list[Measurement]) -> BenchResult:
-        result = summarize(name, GROWTH_CLIENTS, rounds)
+    def _compare(self, result: BenchResult, measured: Mapping[str, Rounds]) -> BenchResult:
+        rounds, empty = measured[result.case], measured[EMPTY]
         result = replace(result, memory_mb=median_memory(rounds))
-        empty = self._measured[EMPTY]
-        if name == EMPTY or not empty:
+        if result.case == EMPTY or not empty:
             return result
-        return replace(
-            result,
-            baseline=EMPTY,
-            ratio_to_baseline=throughput_ratio(rounds, empty),
-            p50_to_baseline=p50_ratio(rounds, empty),
-            memory_more_mb=extra_memory(rounds, empty),
-        )
+        return replace(compare(result, measured, EMPTY), memory_more_mb=extra_memory(rounds, empty))
 
 
-# Benchmark of the decision log without databases: durable decisions per second.
-#
-# Each proposer proposes two-branch commits one at a time, waiting for each result.
+class LogBenchmark(BenchPart):
+    """Measures a file log in `directory` and each of `logs`, using a new log each time.
 
-PROPOSERS = (1, 16, 64, 256)
-
-
-class LogBenchmark:
-    """Measures a file log in `directory` and each of `logs`, using a new log each time."""
+    It counts durable decisions per second, without databases. Each proposer proposes two-branch
+    commits one at a time, waiting for each result. A result's `clients` is the number of proposers.
+    """
 
     def __init__(
         self, rounds: int, seconds: float, directory: Path, logs: Mapping[str, LogFactory]
     ) -> None:
         self._directory = directory
         self._logs = {f"{LOG}-{name}": new_log for name, new_log in logs.items()}
-        self._rounds = rounds
         self._seconds = seconds
-        self._measured: dict[tuple[str, int], list[Measurement]] = {
-            (name, number): [] for name in (LOG, *self._logs) for number in PROPOSERS
-        }
+        cases = [(name, number) for name in (LOG, *self._logs) for number in PROPOSERS]
+        super().__init__(rounds, [cases])
 
-    def steps(self) -> Iterator[BenchStep]:
-        """Yield one step per measurement."""
-        for round_number in range(self._rounds):
-            for name, number in rotate(list(self._measured), round_number):
-                yield BenchStep(
-                    f"{name} alone, {number} proposers", partial(self._measure, name, number)
-                )
+    def _label(self, name: str, clients: int) -> str:
+        return f"{name} alone, {clients} proposers"
 
-    def results(self) -> list[BenchResult]:
-        """Return the results so far. Their `clients` is the number of proposers."""
-        return [
-            summarize(name, number, rounds)
-            for (name, number), rounds in self._measured.items()
-            if rounds
-        ]
-
-    def _measure(self, name: str, proposers: int) -> None:
+    def _measure(self, name: str, clients: int) -> Measurement:
         with tempfile.TemporaryDirectory(dir=self._directory) as directory:
             url = f"sqlite:///{directory}/log.db"
             if name in self._logs:
                 url = self._logs[name]()
-            measurement = asyncio.run(measure_proposals(url, proposers, self._seconds))
-        self._measured[name, proposers].append(measurement)
+            return asyncio.run(measure_proposals(url, clients, self._seconds))
 
 
 async def measure_proposals(url: str, proposers: int, seconds: float) -> Measurement:

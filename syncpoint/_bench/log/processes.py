@@ -1,4 +1,8 @@
-"""Benchmark of several coordinator processes on one log, with a fixed total of clients."""
+"""Measurements in child processes, and the benchmark of several coordinators on one log.
+
+Child processes isolate memory use and can run in parallel. A child runs this module, reads its
+request as JSON from stdin and writes its result as JSON to stdout.
+"""
 
 from __future__ import annotations
 
@@ -6,22 +10,20 @@ import asyncio
 import secrets
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
 from syncpoint._bench.stats import (
+    BenchPart,
     BenchResult,
-    BenchStep,
     LogFactory,
-    rotate,
-    summarize,
-    throughput_ratio,
+    Rounds,
+    compare,
 )
 from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
 from syncpoint._bench.workload import (
@@ -33,10 +35,10 @@ from syncpoint._bench.workload import (
 )
 from syncpoint.coordinator.errors import TransactionError
 
-# Run measurements in child processes, to isolate memory use or to run several in parallel.
-#
-# A child reads its request as JSON from stdin and writes its result as JSON to stdout.
-
+CLIENTS = 32
+"""The total over all processes."""
+PROCESS_COUNTS = (1, 2, 4)
+PROCESSES = "processes"
 READY = b"."
 
 
@@ -103,6 +105,63 @@ def _run_request(
     return msgspec.json.decode(output, type=tuple[Measurement, int])
 
 
+class MultiprocessBenchmark(BenchPart):
+    """Measures a file log and each of `logs`, whose keys become suffixes of the case names."""
+
+    def __init__(
+        self,
+        databases: BenchDatabases,
+        rounds: int,
+        seconds: float,
+        directory: Path,
+        logs: Mapping[str, LogFactory],
+    ) -> None:
+        self._databases = databases
+        self._seconds = seconds
+        self._directory = directory
+        self._logs = logs
+        self._cases = {
+            _case_name(log, number): (log, number)
+            for log in ("file", *logs)
+            for number in PROCESS_COUNTS
+        }
+        super().__init__(rounds, [[(name, CLIENTS) for name in self._cases]])
+
+    def _label(self, name: str, clients: int) -> str:
+        return name
+
+    def _measure(self, name: str, clients: int) -> Measurement:
+        log, number = self._cases[name]
+        file = f"sqlite:///{self._directory}/{PROCESSES}-{secrets.token_hex(4)}"
+        url = self._logs[log]() if log in self._logs else file
+        request = MeasurementRequest(
+            self._databases, clients // number, self._seconds, url, processes=number
+        )
+        requests = [replace(request, process=index) for index in range(number)]
+        return _combine(measure_in_children(requests))
+
+    def _compare(self, result: BenchResult, measured: Mapping[str, Rounds]) -> BenchResult:
+        log, _ = self._cases[result.case]
+        result = compare(result, measured, _case_name(log, PROCESS_COUNTS[0]))
+        return replace(result, p50_to_baseline=None)  # a combined p50 is that of the worst process
+
+
+def _case_name(log: str, number: int) -> str:
+    return f"{PROCESSES}-{number}-{log}"
+
+
+def _combine(measurements: Sequence[Measurement]) -> Measurement:
+    """Combine the processes' measurements: total throughput, mean CPU time, worst latencies."""
+    rate = sum(measurement.per_second for measurement in measurements)
+    return Measurement(
+        per_second=rate,
+        p50_ms=max(measurement.p50_ms for measurement in measurements),
+        p99_ms=max(measurement.p99_ms for measurement in measurements),
+        cpu_ms=sum(measurement.cpu_ms * measurement.per_second for measurement in measurements)
+        / rate,
+    )
+
+
 def main() -> None:
     """Run as the child process."""
     sys.stdout.buffer.write(READY)
@@ -123,78 +182,3 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
-
-
-# Benchmark of several coordinator processes on one log, with a fixed total of clients.
-
-CLIENTS = 32
-"""The total over all processes."""
-PROCESS_COUNTS = (1, 2, 4)
-PROCESSES = "processes"
-
-
-class MultiprocessBenchmark:
-    """Measures a file log and each of `logs`, whose keys become suffixes of the case names."""
-
-    def __init__(
-        self,
-        databases: BenchDatabases,
-        rounds: int,
-        seconds: float,
-        directory: Path,
-        logs: Mapping[str, LogFactory],
-    ) -> None:
-        self._databases = databases
-        self._rounds = rounds
-        self._seconds = seconds
-        self._directory = directory
-        self._logs = logs
-        self._measured: dict[tuple[str, int], list[Measurement]] = {
-            (log, number): [] for log in ("file", *logs) for number in PROCESS_COUNTS
-        }
-
-    def steps(self) -> Iterator[BenchStep]:
-        """Yield one step per measurement."""
-        for round_number in range(self._rounds):
-            for log, number in rotate(list(self._measured), round_number):
-                yield BenchStep(_case_name(log, number), partial(self._measure, log, number))
-
-    def results(self) -> list[BenchResult]:
-        """Return the results so far."""
-        return [self._compare(*key) for key, rounds in self._measured.items() if rounds]
-
-    def _measure(self, log: str, number: int) -> None:
-        file = f"sqlite:///{self._directory}/{PROCESSES}-{secrets.token_hex(4)}"
-        url = self._logs[log]() if log in self._logs else file
-        request = MeasurementRequest(
-            self._databases, CLIENTS // number, self._seconds, url, processes=number
-        )
-        requests = [replace(request, process=index) for index in range(number)]
-        self._measured[log, number].append(_combine(measure_in_children(requests)))
-
-    def _compare(self, log: str, number: int) -> BenchResult:
-        rounds, alone = self._measured[log, number], self._measured[log, PROCESS_COUNTS[0]]
-        result = summarize(_case_name(log, number), CLIENTS, rounds)
-        if not alone:
-            return result
-        return replace(
-            result,
-            baseline=_case_name(log, PROCESS_COUNTS[0]),
-            ratio_to_baseline=throughput_ratio(rounds, alone),
-        )
-
-
-def _case_name(log: str, number: int) -> str:
-    return f"{PROCESSES}-{number}-{log}"
-
-
-def _combine(measurements: Sequence[Measurement]) -> Measurement:
-    """Combine the processes' measurements: total throughput, mean CPU time, worst latencies."""
-    rate = sum(measurement.per_second for measurement in measurements)
-    return Measurement(
-        per_second=rate,
-        p50_ms=max(measurement.p50_ms for measurement in measurements),
-        p99_ms=max(measurement.p99_ms for measurement in measurements),
-        cpu_ms=sum(measurement.cpu_ms * measurement.per_second for measurement in measurements)
-        / rate,
-    )

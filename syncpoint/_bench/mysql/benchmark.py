@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
 from importlib.util import find_spec
-
-from msgspec.structs import replace
 
 from syncpoint._bench.cases import FLOOR, MYSQL_CASES
 from syncpoint._bench.stats import (
+    BenchPart,
     BenchResult,
-    BenchStep,
-    p50_ratio,
-    rotate,
-    summarize,
-    throughput_ratio,
+    Rounds,
+    compare,
 )
 from syncpoint._bench.workload import (
     ACCOUNTS,
@@ -48,7 +43,7 @@ def start_server(flavor: str, stack: ExitStack) -> EmbeddedMySQL:
     return stack.enter_context(EmbeddedMySQL(flavor, _STOCK_SIZES[flavor]))
 
 
-class MySQLBenchmark:
+class MySQLBenchmark(BenchPart):
     """Measures transfers from `server` to the second PostgreSQL database."""
 
     def __init__(
@@ -62,45 +57,21 @@ class MySQLBenchmark:
     ) -> None:
         self._postgres = BenchDatabases(databases.urls[1:], databases.processes[1:])
         self._server = server
-        self._rounds = rounds
         self._seconds = seconds
         self._rtt_ms = rtt_ms
-        self._measured: dict[int, dict[str, list[Measurement]]] = {
-            number: {kind: [] for kind in MYSQL_CASES[server.flavor]} for number in clients
-        }
+        self._kinds = {name: kind for kind, name in MYSQL_CASES[server.flavor].items()}
+        super().__init__(rounds, ([(name, number) for name in self._kinds] for number in clients))
 
-    def steps(self) -> Iterator[BenchStep]:
-        """Yield one step per measurement."""
-        names = MYSQL_CASES[self._server.flavor]
-        for round_number in range(self._rounds):
-            for number in self._measured:
-                for kind in rotate(list(names), round_number):
-                    yield BenchStep(
-                        f"{names[kind]}, {number} clients", partial(self._measure, number, kind)
-                    )
-
-    def results(self) -> list[BenchResult]:
-        """Return the results so far. The baseline is measured first, so every result has it."""
-        names = MYSQL_CASES[self._server.flavor]
-        return [
-            replace(
-                summarize(names[kind], number, rounds),
-                baseline=names[FLOOR],
-                ratio_to_baseline=throughput_ratio(rounds, measured[FLOOR]),
-                p50_to_baseline=p50_ratio(rounds, measured[FLOOR]),
-            )
-            for number, measured in self._measured.items()
-            for kind, rounds in measured.items()
-            if rounds
-        ]
-
-    def _measure(self, clients: int, kind: str) -> None:
+    def _measure(self, name: str, clients: int) -> Measurement:
         from syncpoint._bench.mysql.cases import CASES
 
-        measurement = measure_transfers(
-            CASES[kind](), self._server, self._postgres, clients, self._seconds, self._rtt_ms
+        case = CASES[self._kinds[name]]()
+        return measure_transfers(
+            case, self._server, self._postgres, clients, self._seconds, self._rtt_ms
         )
-        self._measured[clients][kind].append(measurement)
+
+    def _compare(self, result: BenchResult, measured: Mapping[str, Rounds]) -> BenchResult:
+        return compare(result, measured, MYSQL_CASES[self._server.flavor][FLOOR])
 
 
 def measure_transfers(

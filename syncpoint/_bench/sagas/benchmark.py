@@ -1,9 +1,8 @@
-"""Benchmark of sagas: every case and client count, in interleaved rounds of rotating order."""
+"""Benchmark of sagas, against hand-written baselines and DBOS."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Collection, Mapping, Sequence
 from importlib.util import find_spec
 
 from msgspec.structs import replace
@@ -11,11 +10,10 @@ from msgspec.structs import replace
 from syncpoint._bench.sagas import cases, dbos_cases
 from syncpoint._bench.sagas.cases import STEPS, SagaCase
 from syncpoint._bench.stats import (
+    BenchPart,
     BenchResult,
-    BenchStep,
-    p50_ratio,
-    rotate,
-    summarize,
+    Rounds,
+    compare,
     throughput_ratio,
 )
 from syncpoint._bench.workload import BenchDatabases, Measurement, create_database, measure
@@ -58,7 +56,7 @@ def select_saga_cases(only: Collection[str]) -> list[str]:
     return [name for name in SAGA_CASES if name in only or SAGAS in only]
 
 
-class SagaBenchmark:
+class SagaBenchmark(BenchPart):
     """Measures the saga cases on three databases of the first server."""
 
     def __init__(
@@ -72,50 +70,18 @@ class SagaBenchmark:
         url = databases.urls[0]
         urls = tuple(create_database(url, f"saga{number}") for number in range(STEPS))
         self._databases = BenchDatabases(urls, databases.processes[:1])
-        self._rounds = rounds
         self._seconds = seconds
-        self._names = select_saga_cases(only)
-        if find_spec("dbos") is None and any("dbos" in name for name in self._names):
+        names = select_saga_cases(only)
+        if find_spec("dbos") is None and any("dbos" in name for name in names):
             notify("DBOS is not measured: pip install dbos")
-            self._names = [name for name in self._names if "dbos" not in name]
-        self._measured: dict[int, dict[str, list[Measurement]]] = {
-            number: {name: [] for name in self._names} for number in clients
-        }
+            names = [name for name in names if "dbos" not in name]
+        super().__init__(rounds, ([(name, number) for name in names] for number in clients))
 
-    def steps(self) -> Iterator[BenchStep]:
-        """Yield one step per measurement."""
-        for round_number in range(self._rounds):
-            for clients in self._measured:
-                for name in rotate(self._names, round_number):
-                    yield BenchStep(
-                        f"{name}, {clients} clients", partial(self._measure, clients, name)
-                    )
+    def _measure(self, name: str, clients: int) -> Measurement:
+        return measure(SAGA_CASES[name](), self._databases, clients, self._seconds)
 
-    def results(self) -> list[BenchResult]:
-        """Return the results so far."""
-        return [
-            _compare(name, clients, measured)
-            for clients, measured in self._measured.items()
-            for name, rounds in measured.items()
-            if rounds
-        ]
-
-    def _measure(self, clients: int, name: str) -> None:
-        measurement = measure(SAGA_CASES[name](), self._databases, clients, self._seconds)
-        self._measured[clients][name].append(measurement)
-
-
-def _compare(name: str, clients: int, measured: dict[str, list[Measurement]]) -> BenchResult:
-    rounds, result = measured[name], summarize(name, clients, measured[name])
-    journal_rounds = measured.get(JOURNAL)
-    if journal_rounds:
-        result = replace(result, ratio_to_journal=throughput_ratio(rounds, journal_rounds))
-    baseline = BASELINES.get(name, DBOS)
-    if not measured.get(baseline):
-        return result
-    return replace(
-        result,
-        baseline=baseline,
-        ratio_to_baseline=throughput_ratio(rounds, measured[baseline]),
-        p50_to_baseline=p50_ratio(rounds, measured[baseline]),
-    )
+    def _compare(self, result: BenchResult, measured: Mapping[str, Rounds]) -> BenchResult:
+        if journal_rounds := measured.get(JOURNAL):
+            ratio = throughput_ratio(measured[result.case], journal_rounds)
+            result = replace(result, ratio_to_journal=ratio)
+        return compare(result, measured, BASELINES.get(result.case, DBOS))

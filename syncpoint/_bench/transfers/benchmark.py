@@ -1,12 +1,8 @@
-"""Benchmark of transfers: every case and client count, in interleaved rounds.
-
-The order of the cases rotates each round, so that after-effects of a case and background load
-affect all cases equally.
-"""
+"""Benchmark of transfers between two PostgreSQL servers."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
 
@@ -26,13 +22,12 @@ from syncpoint._bench.cases import (
     select_transfer_cases,
 )
 from syncpoint._bench.stats import (
+    BenchPart,
     BenchResult,
-    BenchStep,
     LogFactory,
+    Rounds,
+    compare,
     find_fastest,
-    p50_ratio,
-    rotate,
-    summarize,
     throughput_ratio,
 )
 from syncpoint._bench.transfers.narayana import NARAYANA, NarayanaBaseline
@@ -42,7 +37,7 @@ from syncpoint._console import notify
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 
 
-class TransferBenchmark:
+class TransferBenchmark(BenchPart):
     """Measures the cases that `only` selects, plus `syncpoint-NAME` for each of `logs`."""
 
     def __init__(
@@ -59,7 +54,6 @@ class TransferBenchmark:
         self._only = set(only)
         self._hot_row = hot_row
         self._databases = databases
-        self._rounds = rounds
         self._seconds = seconds
         self._logs = {f"syncpoint-{name}": new_log for name, new_log in logs.items()}
         self._cases = {
@@ -67,26 +61,8 @@ class TransferBenchmark:
         }
         self._drop_cases_without_packages()
         self._narayana = self._find_narayana()
-        self._measured: dict[int, dict[str, list[Measurement]]] = {
-            number: {name: [] for name in names} for number, names in self._cases.items()
-        }
-
-    def steps(self) -> Iterator[BenchStep]:
-        """Yield one step per measurement."""
-        for round_number in range(self._rounds):
-            for number, names in self._cases.items():
-                for name in rotate(names, round_number):
-                    yield BenchStep(
-                        f"{name}, {number} clients", partial(self._measure, number, name)
-                    )
-
-    def results(self) -> list[BenchResult]:
-        """Return the results so far."""
-        return [
-            replace(result, hot_row=self._hot_row)
-            for number in self._cases
-            for result in _compare(number, self._measured[number])
-        ]
+        groups = ([(name, number) for name in names] for number, names in self._cases.items())
+        super().__init__(rounds, groups)
 
     def _selected(self) -> set[str]:
         return {name for names in self._cases.values() for name in names}
@@ -115,40 +91,29 @@ class TransferBenchmark:
         for names in self._cases.values():
             names.remove(name)
 
-    def _measure(self, clients: int, name: str) -> None:
+    def _measure(self, name: str, clients: int) -> Measurement:
         if name == NARAYANA:
             assert self._narayana is not None
             run = self._narayana.measure
         else:
             run = partial(measure, self._create_case(name))
-        measurement = run(self._databases, clients, self._seconds, hot_row=self._hot_row)
-        self._measured[clients][name].append(measurement)
+        return run(self._databases, clients, self._seconds, hot_row=self._hot_row)
 
     def _create_case(self, name: str) -> BenchCase:
         if name in self._logs:
             return SyncpointCase(log=self._logs[name]())
         return (SEQUENTIAL_CASES | PARALLEL_CASES | TWO_WAY_CASES)[name]()
 
-
-def _compare(clients: int, measured: dict[str, list[Measurement]]) -> Iterator[BenchResult]:
-    unbounded, peer, floor = (measured.get(name) for name in (UNBOUNDED, NARAYANA, FLOOR))
-    for name, rounds in measured.items():
-        if not rounds:
-            continue
-        result = summarize(name, clients, rounds)
-        candidates = [FLOOR] if name in SEQUENTIAL_CASES else baseline_candidates(clients)
+    def _compare(self, result: BenchResult, measured: Mapping[str, Rounds]) -> BenchResult:
+        name, rounds = result.case, measured[result.case]
+        candidates = [FLOOR] if name in SEQUENTIAL_CASES else baseline_candidates(result.clients)
         baseline = find_fastest([ORDERED] if name in TWO_WAY_CASES else candidates, measured)
-        if baseline is not None:
-            result = replace(
-                result,
-                baseline=baseline,
-                ratio_to_baseline=throughput_ratio(rounds, measured[baseline]),
-                p50_to_baseline=p50_ratio(rounds, measured[baseline]),
-            )
+        result = compare(result, measured, baseline)
+        unbounded, peer, floor = (measured.get(case) for case in (UNBOUNDED, NARAYANA, FLOOR))
         if floor and name in TRANSFER_GROUPS[SEQUENTIAL]:
             result = replace(result, ratio_to_floor=throughput_ratio(rounds, floor))
         if unbounded and name not in SEQUENTIAL_CASES | TWO_WAY_CASES:
             result = replace(result, ratio_to_unbounded=throughput_ratio(rounds, unbounded))
         if peer and name not in TWO_WAY_CASES:
             result = replace(result, ratio_to_narayana=throughput_ratio(rounds, peer))
-        yield result
+        return replace(result, hot_row=self._hot_row)
