@@ -1,4 +1,7 @@
-"""Retry of downloads after brief network failures."""
+"""Downloads of conda-forge and Debian packages for demos and tests, without root or Docker.
+
+A download is retried after a brief network failure.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ from typing import TypeVar
 from ..errors import ConfigurationError, install_command, one_line
 from ..runtime.posix import exclusive_file_lock, print_progress
 
+CHANNEL = "conda-forge"
 RETRY_DELAYS = (1.0, 2.0, 4.0)
 """Seconds to wait before each retry."""
 
@@ -40,20 +44,14 @@ def retry_download(download: Callable[[], _T]) -> _T:
     return download()
 
 
-# Installation of conda-forge packages into a cache directory, without root or Docker.
-#
-# Only demos and tests that start local servers need this. The package `py-rattler` solves,
-# downloads and installs. It uses the settings that it shares with other conda tools, such as
-# mirrors.
-
-CHANNEL = "conda-forge"
-
-
 def install_conda_package(package: str, release: str, cache: Path) -> Path:
     """Return the installation prefix of the newest version that begins with `release`.
 
     The package and its dependencies are installed below `cache` on first use, and never updated.
     Raises `ConfigurationError` with the reason if that fails.
+
+    The package `py-rattler` solves, downloads and installs. It uses the settings that it shares
+    with other conda tools, such as mirrors.
     """
     target = cache / f"{package}-{release}"
     with exclusive_file_lock(cache / f"{target.name}.lock"):
@@ -105,17 +103,12 @@ async def _download_conda_package(package: str, release: str, staging: Path, tar
     )
 
 
-# Unpacking of Debian packages into a directory, without root and without installing them.
-#
-# For demos and tests. If the machine has no package lists yet, as in a new container, they are
-# fetched into the same directory.
-
-
 def unpack_debian_package(package: str, directory: Path) -> Path:
     """Unpack a package and the libraries that it needs and this machine lacks.
 
-    Returns the root of the unpacked files, inside `directory`. Raises `ConfigurationError` on
-    failure.
+    Returns the root of the unpacked files, inside `directory`; nothing is installed. If the machine
+    has no package lists yet, as in a new container, they are fetched into the same directory.
+    Raises `ConfigurationError` on failure.
     """
     if shutil.which("apt-get") is None or shutil.which("dpkg-deb") is None:
         raise ConfigurationError("Debian's apt-get and dpkg-deb are not available")

@@ -25,13 +25,6 @@ from . import downloads
 from .downloads import retry_download
 from .process import MAX_START_SECONDS, ClusterNode, EmbeddedCluster, free_ports
 
-# The `etcd` binary: named by an environment variable, or built once and cached.
-#
-# Only demos and tests need it. The current version is built from source with Go, because no Python
-# package index has it. Without Go, and for the older version that the tests use, Debian's package
-# is downloaded and unpacked, which needs no root. `SYNCPOINT_ETCD=debian` prefers that package, and
-# so avoids the build.
-
 CURRENT, OLD = "3.7", "3.4"
 ENV_VARIABLES = {CURRENT: "SYNCPOINT_ETCD", OLD: "SYNCPOINT_ETCD_3_4"}
 PREFER_DEBIAN = "debian"
@@ -43,6 +36,11 @@ def find_etcd(version: str = CURRENT) -> Path:
     """Return the path of the etcd binary, building it first if necessary, which takes minutes.
 
     Raises `ConfigurationError` with the failed attempts and the possible fixes.
+
+    An environment variable may name the binary. The current version is built from source with Go,
+    because no Python package index has it. Without Go, and for the older version that the tests
+    use, Debian's package is downloaded and unpacked, which needs no root. `SYNCPOINT_ETCD=debian`
+    prefers that package, and so avoids the build.
     """
     variable = ENV_VARIABLES[version]
     configured = os.environ.get(variable)
@@ -107,8 +105,6 @@ def _check_version(program: Path, version: str) -> None:
     if version == OLD and f"Version: {OLD}." not in output:
         raise ConfigurationError(f"Debian has {one_line(output.partition('Git')[0])}")
 
-
-# An embedded etcd node or cluster, which needs neither root nor Docker.
 
 _POLL_SECONDS = 0.01
 _REQUEST_SECONDS = 2.0

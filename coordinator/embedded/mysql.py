@@ -25,10 +25,6 @@ from .process import ClusterNode, EmbeddedCluster, free_ports
 if TYPE_CHECKING:
     from pymysql import Connection
 
-# Locate or install the MySQL and MariaDB servers for `EmbeddedMySQL`.
-#
-# MySQL is installed once from conda-forge, and MariaDB is unpacked from Debian's package. The
-# variables `SYNCPOINT_MYSQL` and `SYNCPOINT_MARIADB` name an executable to use instead.
 
 MYSQL, MARIADB = "mysql", "mariadb"
 FLAVORS = (MYSQL, MARIADB)
@@ -41,6 +37,9 @@ def find_server(flavor: str) -> Path:
     """Return the path of the server's executable, downloading it first if necessary.
 
     Raises `ConfigurationError` with the reason and the fix.
+
+    MySQL is installed once from conda-forge, and MariaDB is unpacked from Debian's package. The
+    variables `SYNCPOINT_MYSQL` and `SYNCPOINT_MARIADB` name an executable to use instead.
     """
     variable, executable = ENV_VARIABLES[flavor], _EXECUTABLES[flavor]
     if configured := os.environ.get(variable):
@@ -83,8 +82,6 @@ def _unpack_mariadb() -> Path:
                 downloads.unpack_debian_package("mariadb-server-core", Path(staging)).rename(target)
     return target
 
-
-# An embedded MySQL or MariaDB server, which needs neither root nor Docker.
 
 _SETTINGS = {
     "innodb-flush-log-at-trx-commit": "1",

@@ -25,11 +25,7 @@ from typing import Any, ClassVar, Generic, Self, TypeVar
 from ..errors import ConfigurationError, one_line
 from ..runtime.posix import require_posix
 
-# Suspension of local processes, for simulating a server that hangs.
-#
-# `kill` returns before SIGSTOP takes effect. The kernel wakes one thread to stop the others, and
-# these keep serving requests until that thread is scheduled. The functions here wait until every
-# thread has stopped. They read /proc on Linux, and run `ps` on other systems such as macOS.
+# Suspending a process, to simulate a server that hangs
 
 MAX_SUSPEND_SECONDS = 60.0
 _SUSPEND_POLL_SECONDS = 0.001
@@ -41,6 +37,10 @@ def suspend_process(pid: int) -> None:
     """Send SIGSTOP, and wait until all threads of the process have stopped or it has exited.
 
     Raises `TimeoutError` after `MAX_SUSPEND_SECONDS`.
+
+    `kill` returns before SIGSTOP takes effect. The kernel wakes one thread to stop the others, and
+    these keep serving requests until that thread is scheduled. This function therefore waits until
+    every thread has stopped. It reads /proc on Linux, and runs `ps` on other systems such as macOS.
     """
     with suppress(ProcessLookupError):
         os.kill(pid, signal.SIGSTOP)
@@ -109,7 +109,7 @@ def _run_ps() -> list[tuple[int, int, str]]:
     return [(int(pid), int(parent), state[0]) for pid, parent, state in rows]
 
 
-# Supervision of local server processes, for demos and tests.
+# Starting and stopping servers
 
 MAX_START_SECONDS = 90.0
 MAX_STOP_SECONDS = 60.0

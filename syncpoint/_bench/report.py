@@ -1,4 +1,4 @@
-"""Print benchmark results as tables or as one JSON object per line."""
+"""Evaluate the performance targets, and print results as tables or as one JSON object per line."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from syncpoint._bench.sagas.benchmark import BARRIER, OLD, PLAIN, SAGA_CASES, TR
 from syncpoint._bench.stats import BenchResult
 from syncpoint._console import MAX_WIDTH, print_json, stdout_console
 
-# The benchmark's performance targets, evaluated on the results of a run.
+# Targets
 
 
 class PerformanceTarget(msgspec.Struct, frozen=True):
@@ -168,7 +168,7 @@ def _evaluate(
         yield PerformanceTarget(name, f"= {exactly:g}", measured, measured == exactly)
 
 
-# Print benchmark results as tables or as one JSON object per line.
+# Output
 
 _TARGETS_CASE = "bars"
 _CPU_HEADING = "CPU ms\napp/servers"

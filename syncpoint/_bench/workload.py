@@ -1,4 +1,4 @@
-"""The benchmark's workload: transfers between two tables.
+"""The benchmark's workload, transfers between two tables, and how its speed and cost are measured.
 
 No two clients share a row, except for the hot row and in two-way transfers. A client's sequence of
 accounts is determined by its number. A measurement lasts until its last transfer has finished, and
@@ -30,9 +30,7 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.incidents import timeline_key
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 
-# Measure resource use: CPU time, memory, log writes and fsyncs.
-#
-# Server CPU time and memory are read from /proc, and are None where it does not exist.
+# Resource use. Server CPU time and memory are read from /proc, and are None without it.
 
 FSYNCS_PER_CHECKPOINT = 3
 """One for the WAL before it is copied, one for the database file, one for the new WAL header."""
@@ -162,7 +160,7 @@ def resident_peak_mb() -> float | None:
     return None
 
 
-# The benchmark's workload: transfers between two tables.
+# Cases and their measurement
 
 ACCOUNTS = 4096
 HOT_ACCOUNT = 1
@@ -429,7 +427,7 @@ def verify_balances(databases: BenchDatabases, transfers: int, changes: Sequence
         )
 
 
-# Create additional databases on a benchmark server.
+# Additional databases and the simulated network
 
 
 def create_database(url: str, name: str) -> str:

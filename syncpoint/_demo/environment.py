@@ -1,4 +1,7 @@
-"""The demo's two databases and its topic, with queries that inspect them."""
+"""The demo's PostgreSQL servers, databases and Kafka topic, with queries that inspect them.
+
+The benchmark starts its servers here too.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +24,6 @@ from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-
-# Embedded PostgreSQL servers for the demo and the benchmark.
 
 
 @contextmanager
@@ -55,8 +56,6 @@ def server_version(url: str) -> str:
         row = connection.execute("SHOW server_version").fetchone()
     return str(row[0]) if row else "unknown"
 
-
-# The demo's Kafka topic, as a consumer sees it.
 
 TOPIC_NAME = "transfers"
 HANDWRITTEN_TRANSACTIONAL_ID = "transfers-by-hand"
@@ -159,8 +158,6 @@ async def _get_end_offset(consumer: Any) -> int:
     (end,) = (await consumer.end_offsets(list(consumer.assignment()))).values()
     return int(end)
 
-
-# The demo's two databases and its topic, with queries that inspect them.
 
 ACCOUNTS = 20
 BALANCE = 1000

@@ -19,16 +19,16 @@ from syncpoint._demo.kill import kill_at
 from syncpoint._demo.output import DemoReporter
 from syncpoint.coordinator.errors import SagaCompensated
 
-# The demo's payment service: a small HTTP server without transactions.
-#
-# `POST /` with a card and an `Idempotency-Key` charges the card at most once: the response, even a
-# decline, is stored under the key. A plain saga step needs nothing more from a service.
-
 DECLINED_CARD = "expired"
 
 
 class PaymentServer(ThreadingHTTPServer):
-    """Payment server on a free local port. `statuses` maps idempotency keys to HTTP statuses."""
+    """Payment server on a free local port. `statuses` maps idempotency keys to HTTP statuses.
+
+    It has no transactions. `POST /` with a card and an `Idempotency-Key` charges the card at most
+    once: the response, even a decline, is stored under the key. A plain saga step needs nothing
+    more from a service.
+    """
 
     daemon_threads = True
 
@@ -77,8 +77,6 @@ def payment_service() -> Iterator[PaymentServer]:
             service.shutdown()
             thread.join()
 
-
-# The demo's saga scenario: one order is compensated, and another is resumed after a crash.
 
 INITIAL_STOCK = 100
 

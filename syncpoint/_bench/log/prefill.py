@@ -33,13 +33,18 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 
-# Synthetic log records that resemble a transfer's: a commit of two branches with tokens.
-
 PARTICIPANTS = ("accounts", "ledger")
+CHUNKS = 20
+
+_OLDEST_MS = 2 * 3_600_000
+_SPREAD_MS = 3_600_000
 
 
 class CommitFactory:
-    """Creates commit decisions for one member, with branch ids generated from `seed`."""
+    """Creates commit decisions for one member, with branch ids generated from `seed`.
+
+    They resemble a transfer's: a commit of two branches with tokens.
+    """
 
     def __init__(self, log: LogId, seed: int = 0) -> None:
         self._log = log
@@ -64,14 +69,6 @@ class CommitFactory:
 
     def _random_id(self) -> str:
         return f"{self._rng.getrandbits(64):016x}"
-
-
-# Quickly fill a log with finished transactions, as if it had long been in use.
-
-CHUNKS = 20
-
-_OLDEST_MS = 2 * 3_600_000
-_SPREAD_MS = 3_600_000
 
 
 def prefill_log(path: Path, finished: int) -> Generator[int, None, None]:

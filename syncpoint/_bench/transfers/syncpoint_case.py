@@ -1,4 +1,9 @@
-"""The benchmark's transfer with Syncpoint. Unless a subclass overrides it, it runs in parallel."""
+"""The benchmark's transfers with Syncpoint, and the floor that they are compared with.
+
+`SyncpointCase` updates both databases in parallel. The other cases are written as in the README,
+one database after the other, with Syncpoint's default settings. `FloorBaseline` is the least that
+any crash-safe transfer must send.
+"""
 
 from __future__ import annotations
 
@@ -97,11 +102,6 @@ class SyncpointCase(BenchCase):
         connection = await database.connection()
         await connection.execute(UPDATE_BALANCE, (amount, account))
 
-
-# Transfers written as in the README: one database after the other.
-#
-# `FloorBaseline` is the least that any crash-safe transfer must send. The other cases use Syncpoint
-# with its default settings.
 
 CREATE_DECISIONS = "DROP TABLE IF EXISTS decision; CREATE TABLE decision (id uuid PRIMARY KEY)"
 TWO_WAY_ACCOUNTS = 50

@@ -1,7 +1,6 @@
 """`syncpoint demo --cluster`: automatic recovery, whichever process is killed.
 
-`scenario` kills each component in turn and reports the effect. `processes` runs the coordinators
-and the service, `load` is that service, and `monitor` observes the cluster.
+`scenario` kills each component in turn and reports the effect, and `load` is the service.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.errors import ConfigurationError
 
-# The cluster demo's coordinators and service, each as a process that can be killed.
+# The coordinators and the service, as processes that can be killed
 
 _POLL_SECONDS = 0.05
 _RESPONSE_TIMEOUT = 5.0
@@ -114,7 +114,7 @@ class ServiceProcess(DemoProcessGroup):
         return server.committed > 0
 
 
-# Live status of the cluster demo, printed as one table row per second.
+# Live status, printed as one table row per second
 
 POLL_INTERVAL = 0.1
 ROW_INTERVAL = 1.0
@@ -213,7 +213,7 @@ class DemoMonitor:
         self._reporter.console.print(Text(line.rstrip(), style=style))
 
 
-# The cluster demo: kill a coordinator, etcd's leader and the service in turn.
+# The scenario
 
 COORDINATORS = NODES = 3
 OBSERVATION_SECONDS = 3.0

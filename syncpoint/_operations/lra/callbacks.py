@@ -1,4 +1,4 @@
-"""HTTP callbacks to LRA participants."""
+"""HTTP callbacks to LRA participants, and the allow list of their URLs."""
 
 from __future__ import annotations
 
@@ -20,8 +20,6 @@ from syncpoint.participants.lra.protocol import without_query
 from .model import CallbackType, LongRunningAction
 from .rules import ParticipantResponse
 
-# The allow list of callback URLs. Without it, any client could make the daemon call any URL.
-
 MAX_LINK_BYTES = 4096
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
@@ -35,6 +33,8 @@ class CallbackAllowlist:
     """Allow list of callback URLs: those below one of the prefixes, and loopback if enabled.
 
     Raises `ConfigurationError` for an invalid prefix.
+
+    Without this list, any client could make the daemon call any URL.
     """
 
     def __init__(self, prefixes: Sequence[str] = (), *, loopback: bool = True) -> None:
@@ -121,8 +121,6 @@ def _is_loopback(host: str) -> bool:
     except ValueError:
         return False
 
-
-# HTTP callbacks to LRA participants.
 
 CONNECT_TIMEOUT = 5.0
 RESPONSE_TIMEOUT = 30.0

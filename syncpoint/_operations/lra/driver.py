@@ -11,13 +11,11 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from syncpoint.coordinator.engine.stats import SagaStats
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
     format_traceback_locations,
@@ -27,8 +25,8 @@ from syncpoint.coordinator.runtime.log_setup import (
 from syncpoint.coordinator.runtime.retry import Backoff, jitter
 from syncpoint.participants.lra.protocol import ParticipantStatus
 
-from .callbacks import STATUS, CallbackClient
-from .journal import LRAJournalState, LRAStore
+from .callbacks import STATUS
+from .journal import LRAJournalState
 from .model import (
     AfterDelivered,
     CallbackType,
@@ -48,6 +46,9 @@ from .rules import (
 )
 from .timeline import should_record_repeat
 
+if TYPE_CHECKING:
+    from .manager import LRAManager
+
 logger = logging.getLogger("syncpoint.lra")
 
 INITIAL_BACKOFF = 0.5
@@ -60,24 +61,6 @@ class LRAOwnershipLost(Exception):
     """Another member has taken over the LRA, or it has been purged."""
 
 
-class LRADriverHost(Protocol):
-    """The services that a driver needs from its manager."""
-
-    member: MemberId
-    actions: LRAStore
-    caller: CallbackClient
-    stats: SagaStats
-    failing_attempts: int
-
-    async def end_nested(
-        self, parent: LongRunningAction, nested: str, outcome: LRAOutcome
-    ) -> CallbackResult:
-        """Propagate a parent's outcome to a nested LRA and return its status as a participant."""
-
-    def on_driver_done(self, driver: LRADriver) -> None:
-        """Handle a driver that has stopped."""
-
-
 class LRADriver:
     """Calls an LRA's participants one at a time in reverse join order, retrying with backoff.
 
@@ -85,10 +68,10 @@ class LRADriver:
     then asked for their status first.
     """
 
-    def __init__(self, host: LRADriverHost, state: LRAJournalState, *, maybe_called: bool) -> None:
+    def __init__(self, manager: LRAManager, state: LRAJournalState, *, maybe_called: bool) -> None:
         self.state = state
         self.is_done = False
-        self._host = host
+        self._manager = manager
         self._maybe_called = set(range(len(state.lra.participants))) if maybe_called else set()
         self._failures = Counter[int]()
         self._status_errors = Counter[int]()
@@ -159,7 +142,7 @@ class LRADriver:
             log_event(logger, logging.CRITICAL, "broken", message, *fields.values(), **fields)
         finally:
             self.is_done = True
-            self._host.on_driver_done(self)
+            self._manager.on_driver_done(self)
             await asyncio.shield(self._notify_pass_finished())
 
     async def _notify_pass_finished(self) -> None:
@@ -177,7 +160,7 @@ class LRADriver:
     async def _run_pass(self) -> None:
         """Send all due callbacks, until every participant is either done or blocked."""
         if self._passes_started > 1:
-            self.state = await self._host.actions.read(self.state) or self.state
+            self.state = await self._manager.actions.read(self.state) or self.state
         blocked: set[int] = set()
         made_progress = True
         while made_progress:
@@ -198,7 +181,7 @@ class LRADriver:
             return await self._run_nested(number, callback)
         if callback in (CallbackType.COMPLETE, CallbackType.COMPENSATE):
             return await self._complete_or_compensate(number, callback)
-        response = await self._host.caller.call(lra, number, callback)
+        response = await self._manager.caller.call(lra, number, callback)
         is_done = 200 <= response.status < 300 or response.status == 410
         if is_done:
             self._failures.pop(number, None)
@@ -215,7 +198,7 @@ class LRADriver:
     async def _run_nested(self, number: int, callback: CallbackType) -> bool:
         lra = self.state.lra
         assert lra.way is not None
-        result = await self._host.end_nested(lra, lra.participants[number].nested, lra.way)
+        result = await self._manager.end_nested(lra, lra.participants[number].nested, lra.way)
         if callback is CallbackType.FORGET and result.is_conclusive:
             await self._record_event(number, callback, ForgetDelivered(number))
             return True
@@ -230,7 +213,7 @@ class LRADriver:
             ParticipantStatus.COMPLETED,  # compensation is now due, and was not yet requested
         )
         if was_called and participant.links.status:
-            response = await self._host.caller.call(lra, number, STATUS)
+            response = await self._manager.caller.call(lra, number, STATUS)
             result = classify_status(outcome, response)
             errors = self._status_errors[number] + 1 if response.status >= 500 else 0
             self._status_errors[number] = errors % MAX_STATUS_ERRORS
@@ -239,7 +222,7 @@ class LRADriver:
                     number, callback, result, f"{STATUS}: {response.description}"
                 )
         self._maybe_called.add(number)
-        response = await self._host.caller.call(lra, number, callback)
+        response = await self._manager.caller.call(lra, number, callback)
         if response.status == 202 and participant.links.status:
             response = ParticipantResponse(202, response.body)  # its Location is not needed
         result = classify_callback(outcome, response)
@@ -276,10 +259,10 @@ class LRADriver:
         attempts = self._failures[number] = self._failures[number] + 1 if response.why else 0
         response = replace(response, attempts=attempts)
         if response.why:
-            self._host.stats.lra_failures[callback] += 1
+            self._manager.stats.lra_failures[callback] += 1
         if (response.status, response.why) != (before.status, before.why) or response.status_url:
             await self._record_event(number, callback, response)
-        elif response.why and should_record_repeat(attempts, self._host.failing_attempts):
+        elif response.why and should_record_repeat(attempts, self._manager.failing_attempts):
             await self._record_event(number, callback, response)
             self._repeats_recorded += 1
         if response.why:
@@ -303,11 +286,11 @@ class LRADriver:
 
     async def _change(self, decide: Callable[[LongRunningAction], Sequence[LRAEvent]]) -> None:
         def decide_if_owner(lra: LongRunningAction) -> Sequence[LRAEvent]:
-            if lra.owner != self._host.member:
+            if lra.owner != self._manager.member:
                 raise LRAOwnershipLost
             return decide(lra)
 
-        updated = await self._host.actions.change(self.state, decide_if_owner)
+        updated = await self._manager.actions.change(self.state, decide_if_owner)
         if updated is None:
             raise LRAOwnershipLost
         self.state = updated

@@ -38,37 +38,6 @@ from .model import (
 )
 from .rules import FAILURE_STATUS, SUCCESS_STATUS, LRARequestError
 
-# The operator's `skip` for actions: stop waiting for a participant that is gone.
-
-
-def evaluate_skip(
-    lra: LongRunningAction, step: str, by: str, reason: str
-) -> tuple[InterventionResult, list[LRAEvent]]:
-    """Validate a skip, and return its result with the events to append."""
-    if lra.is_finished:
-        return InterventionResult(f"has ended: {lra.status}"), []
-    waiting = [number for number in range(len(lra.participants)) if lra.next_callback(number)]
-    matches = [
-        number
-        for number in waiting
-        if step in (str(number), lra.participants[number].name, lra.participants[number].url)
-    ]
-    if len(matches) != 1:
-        numbers = ", ".join(map(str, matches or waiting))
-        hint = f"name one of {numbers}" if numbers else f"it is {lra.status} and calls none"
-        problem = "several participants" if matches else "no participant"
-        return InterventionResult(f"is waiting for {problem} {step}: {hint}", is_rejected=True), []
-    (number,) = matches
-    try:
-        events = rules.skip(lra, number, by, reason)
-    except LRARequestError as rejection:
-        return InterventionResult(str(rejection), is_rejected=True), []
-    message = f"no longer calls participant {number}, and is {lra.apply(events).status}"
-    return InterventionResult(message, CompensationSkipped(StepId(str(number)), by, reason)), events
-
-
-# Operator actions on a stuck LRA: retry now, mark a participant, or terminate the action.
-
 Evaluation = tuple[InterventionResult, list[LRAEvent]]
 
 _IN_FLIGHT = "A callback that is already in flight may still take effect."
@@ -90,9 +59,7 @@ def evaluate(lra: LongRunningAction, verb: str, step: str, by: str, reason: str)
         result = InterventionResult("is retried now", event, consequences=(sentence,))
         return result, [OwnerAssigned(lra.owner)]  # any new entry ends the owner's backoff
     failing = [number for number in waiting if lra.participants[number].why] or waiting
-    result, events = evaluate_skip(
-        lra, step or (str(failing[0]) if len(failing) == 1 else ""), by, reason
-    )
+    result, events = _skip(lra, step or (str(failing[0]) if len(failing) == 1 else ""), by, reason)
     if not events:
         return result, events
     skipped = events[0]
@@ -109,6 +76,28 @@ def evaluate(lra: LongRunningAction, verb: str, step: str, by: str, reason: str)
         _IN_FLIGHT,
     )
     return msgspec.structs.replace(result, consequences=sentences), events
+
+
+def _skip(lra: LongRunningAction, step: str, by: str, reason: str) -> Evaluation:
+    """Stop waiting for a participant of an unfinished action, because it is gone."""
+    waiting = [number for number in range(len(lra.participants)) if lra.next_callback(number)]
+    matches = [
+        number
+        for number in waiting
+        if step in (str(number), lra.participants[number].name, lra.participants[number].url)
+    ]
+    if len(matches) != 1:
+        numbers = ", ".join(map(str, matches or waiting))
+        hint = f"name one of {numbers}" if numbers else f"it is {lra.status} and calls none"
+        problem = "several participants" if matches else "no participant"
+        return InterventionResult(f"is waiting for {problem} {step}: {hint}", is_rejected=True), []
+    (number,) = matches
+    try:
+        events = rules.skip(lra, number, by, reason)
+    except LRARequestError as rejection:
+        return InterventionResult(str(rejection), is_rejected=True), []
+    message = f"no longer calls participant {number}, and is {lra.apply(events).status}"
+    return InterventionResult(message, CompensationSkipped(StepId(str(number)), by, reason)), events
 
 
 def _terminate(lra: LongRunningAction, by: str, reason: str) -> Evaluation:

@@ -2,6 +2,8 @@
 
 The input is the state of the whole journal, and the events must be appended as the very next entry.
 If another entry gets there first, call the function again with the new state.
+
+The responses of participants to callbacks and status requests are classified here too.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from .model import (
     ParticipantResponded,
 )
 
-# Classification of participants' responses to callbacks and status requests.
+# Classification of participants' responses
 
 SUCCESS_STATUS = {
     LRAOutcome.CLOSE: ParticipantStatus.COMPLETED,
@@ -120,7 +122,7 @@ def classify_status(outcome: LRAOutcome, response: ParticipantResponse) -> Callb
     return CallbackResult(IN_PROGRESS_STATUS[outcome], needs_callback=not is_in_progress)
 
 
-# Pure state transitions of an LRA: each function validates a request and returns its events.
+# State transitions
 
 MAX_BACKOFF = 30.0
 """The longest delay in seconds before a failed callback is retried."""

@@ -199,7 +199,7 @@ class DaemonHTTPServer(uvicorn.Server):
         return nullcontext()
 
 
-# The daemon's listening socket. TLS is required if other machines can reach it.
+# The listening socket. TLS is required if other machines can reach it.
 
 BACKLOG = 128
 

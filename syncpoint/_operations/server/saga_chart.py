@@ -17,8 +17,6 @@ from syncpoint.saga.core.timeline import EventLine, Said, StepLine, Timeline, Wa
 from ..admin.saga_values import format_arguments, format_indented, format_inline
 from ..admin.sagas import LOCK_STEP, find_last_failure, iter_operations, name_operation
 
-# A time axis on which periods of milliseconds and of days are both visible.
-
 MAX_LINEAR_RATIO = 200
 """The axis is linear unless it is this many times as long as its shortest period."""
 MIN_VISIBLE_MS = 5
@@ -30,6 +28,8 @@ class TimeAxis:
 
     The starts and ends of `periods` divide the axis into intervals. If it is compressed, the width
     of each interval grows with the logarithm of its duration, and time is linear within it.
+
+    Periods of milliseconds and of days are both visible on it.
     """
 
     def __init__(self, periods: Sequence[tuple[int, int]]) -> None:
@@ -59,8 +59,6 @@ def _interpolate(value: float, source: Sequence[float], target: Sequence[float])
     fraction = (value - source[index - 1]) / (source[index] - source[index - 1])
     return target[index - 1] + min(max(fraction, 0), 1) * (target[index] - target[index - 1])
 
-
-# Lay out the timeline on a saga's page: a bounded number of rows, each with its bars.
 
 MAX_ROWS = 100
 FIRST_ROWS, NOTABLE_ROWS = 10, 40
@@ -246,7 +244,7 @@ def _to_bar(axis: TimeAxis, kind: str, label: str, start_ms: int, end_ms: int) -
     return Bar(kind, round(x, 2), round(width, 2), title)
 
 
-# The functions that the templates of a saga's page use.
+# What the templates of a saga's page use
 
 SAGA_FILTERS = {
     "clock": format_clock,

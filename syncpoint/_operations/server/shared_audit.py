@@ -29,12 +29,6 @@ from .audit import (
     encode_line,
 )
 
-# The shared part of the audit log: a ring of its newest lines, stored in the decision log.
-#
-# Every process copies its lines into the ring, where they form one hash chain with its own numbers.
-# Line `n` is stored in register `n % CAPACITY` by compare-and-set, so a writer has seen every
-# earlier line. The `origin` of a copy is the hash of the original, so no line is copied twice.
-
 SPACE = "audit"
 CAPACITY = 10_000
 MAX_TARGETS_BYTES = 50_000
@@ -44,7 +38,13 @@ MAX_SINGLE_READS = 50
 
 
 class AuditRing:
-    """One process's cache of the ring. Methods that take a log can raise `LogUnavailable`."""
+    """One process's cache of the ring. Methods that take a log can raise `LogUnavailable`.
+
+    Every process copies its lines into the ring, where they form one hash chain with its own
+    numbers. Line `n` is stored in register `n % CAPACITY` by compare-and-set, so a writer has seen
+    every earlier line. The `origin` of a copy is the hash of the original, so no line is copied
+    twice.
+    """
 
     def __init__(self) -> None:
         self._values: dict[str, RegisterValue] = {}
@@ -173,8 +173,6 @@ def _shorten(entry: AuditEntry) -> AuditEntry:
     rest = f"and {len(entry.targets) - kept} more"
     return msgspec.structs.replace(entry, targets=(*entry.targets[:kept], rest))
 
-
-# The audit log of a whole cluster: this machine's file, merged with the ring in the decision log.
 
 MAX_BACKLOG = CAPACITY // 2
 """Number of a file's newest lines that are copied, so that an old file cannot fill the ring."""

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from aiokafka import AIOKafkaProducer
 
-from syncpoint._bench import runner as run
+from syncpoint._bench import runner
 from syncpoint._bench.kafka import benchmark, cases
 from syncpoint._bench.kafka.benchmark import KafkaBenchmark, check_records
 from syncpoint._bench.kafka.cases import KAFKA_CASES, BenchTopic, DualWriteBaseline
@@ -33,8 +33,8 @@ def reuse_test_servers(
     databases: BenchDatabases, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Use servers that are already running, to save startup time."""
-    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: databases)
-    monkeypatch.setattr(run, "_prepare_brokers", lambda stack, is_only_part: broker)
+    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: databases)
+    monkeypatch.setattr(runner, "_prepare_brokers", lambda stack, is_only_part: broker)
 
 
 @pytest.mark.long
@@ -83,7 +83,7 @@ def test_kafka_bench_is_skipped_without_java(
     databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(Brokers, "start", without_java)
-    monkeypatch.setattr(run, "_start_databases", lambda stack, clients: databases)
+    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: databases)
     assert bench("--only", "log,kafka", "--json") == 0
     output, errors = capsys.readouterr()
     assert errors == ("syncpoint: Kafka is not measured: there is no Java here. Fix: install one\n")
@@ -100,7 +100,7 @@ def test_broker_is_stopped_during_other_benchmarks(
     for method in ("start", "stop", "close"):
         monkeypatch.setattr(Brokers, method, lambda self, method=method: calls.append(method))
     with ExitStack() as stack:
-        brokers = run._prepare_brokers(stack, is_only_part=False)
+        brokers = runner._prepare_brokers(stack, is_only_part=False)
         assert brokers is not None and calls == ["start", "stop"]
         part = KafkaBenchmark(BenchDatabases(()), brokers, [1], 1, SECONDS, ["kafka"])
         next(part.steps()).run()

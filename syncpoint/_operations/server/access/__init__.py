@@ -11,6 +11,6 @@ take effect. Every form has a hidden `csrf` field containing `get_csrf_token(req
 the same value in the `X-CSRF-Token` header. Errors are raised as `HTTPProblem`, which becomes an
 RFC 9457 response on the API and an error page elsewhere.
 
-`tokens` and `sessions` implement credentials, `state_dir` stores them, and `login` has the login
-and logout pages. `middleware` applies `limits`, `hosts` and `csrf` to every request.
+`tokens` and `authenticator` implement credentials, `state_dir` stores them, and `login` has the
+login and logout pages. `middleware` applies `limits` and `origins` to every request.
 """

@@ -37,11 +37,6 @@ from .replication import AccessReplicator, derive_key
 from .state_dir import StateDirectory
 from .tokens import MAX_SESSION_SECONDS, AccessToken, AuthMethod, Principal, TokenStore, hash_secret
 
-# Browser sessions: signed cookies that refer to a token.
-#
-# A cookie contains the token's id but not its secret, so a session ends at the latest when its
-# token expires or is revoked. Sessions and logouts both survive a restart of the daemon.
-
 
 class BrowserSession(msgspec.Struct, frozen=True):
     """A logged-in browser. `csrf` is the token that its forms must submit."""
@@ -57,6 +52,9 @@ class SessionManager:
 
     `revoked_dir` has an empty file for each logged-out session until that session would have
     expired. It is next to the signing key, so all daemons that use the key share it.
+
+    A cookie contains the token's id but not its secret, so a session ends at the latest when its
+    token expires or is revoked. Sessions and logouts both survive a restart of the daemon.
     """
 
     def __init__(self, key: bytes, tokens: TokenStore, revoked_dir: Path) -> None:
@@ -103,8 +101,6 @@ class SessionManager:
                 "fix that and log out again, or revoke the token: `syncpoint token revoke NAME`",
             ) from error
 
-
-# Authentication by bearer token, session cookie or one-time login link.
 
 logger = logging.getLogger("syncpoint.server")
 

@@ -1,4 +1,4 @@
-"""Limits on the rate, size and duration of requests."""
+"""Limits on the rate, size and duration of requests, and on the number of connections."""
 
 from __future__ import annotations
 
@@ -152,10 +152,6 @@ def _too_large() -> HTTPProblem:
     )
 
 
-# Header timeout and connection limit for uvicorn.
-#
-# The daemon also recovers transactions, so HTTP clients must not exhaust its file descriptors.
-
 HEADER_TIMEOUT = 10.0
 MAX_CONNECTIONS = 500
 KEEP_ALIVE_SECONDS = 5
@@ -164,7 +160,10 @@ PROXY_KEEP_ALIVE_SECONDS = 120
 
 
 class LimitedH11Protocol(H11Protocol):
-    """HTTP/1.1 protocol that drops excess connections and those whose headers arrive too slowly."""
+    """HTTP/1.1 protocol that drops excess connections and those whose headers arrive too slowly.
+
+    The daemon also recovers transactions, so HTTP clients must not exhaust its file descriptors.
+    """
 
     _header_timer: asyncio.TimerHandle | None = None
 

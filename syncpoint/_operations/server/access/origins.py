@@ -1,4 +1,4 @@
-"""Protection against cross-site request forgery (CSRF)."""
+"""Where a request comes from: its `Host` header, its site and the client's address."""
 
 from __future__ import annotations
 
@@ -17,10 +17,7 @@ from syncpoint.coordinator.config import parse_proxy_networks
 
 from ..errors import HTTPProblem
 
-# Validation of the `Host` header.
-#
-# With DNS rebinding, another site can point its own name at this machine, and browsers then treat
-# it as the daemon's origin. A request must therefore name this machine or a configured host.
+# The `Host` header
 
 _LABEL = r"[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?"
 _NAME = re.compile(rf"{_LABEL}(\.{_LABEL})*")
@@ -86,12 +83,15 @@ def is_allowed_host(host: str, loopback: bool, allowed: Collection[str]) -> bool
     """Return whether a `Host` header is acceptable.
 
     On a non-loopback listener any name is accepted, unless `allowed` lists some.
+
+    With DNS rebinding, another site can point its own name at this machine, and browsers then treat
+    it as the daemon's origin. A request must therefore name this machine or a configured host.
     """
     name = parse_host_name(host)
     return name in allowed or is_loopback_host(name) or not (loopback or allowed)
 
 
-# Protection against cross-site request forgery (CSRF).
+# Cross-site request forgery (CSRF)
 
 CSRF_HEADER = "x-csrf-token"
 CSRF_FIELD = "csrf"
@@ -183,9 +183,7 @@ def _replay_body(body: bytes, receive: Receive) -> Receive:
     return next_message
 
 
-# Determine the address of a client behind a proxy.
-#
-# Any client can forge forwarding headers, so they are trusted only from configured addresses.
+# The client's address behind a proxy
 
 FORWARDING_HEADERS = ("x-forwarded-for", "forwarded")
 _FOR = re.compile(r'(?:^|;)\s*for\s*=\s*("[^"]*"|[^;\s]*)', re.IGNORECASE)
@@ -198,7 +196,10 @@ def is_private_address(peer: str) -> bool:
 
 
 class TrustedProxies:
-    """The addresses and networks whose forwarding headers are trusted."""
+    """The addresses and networks whose forwarding headers are trusted.
+
+    Any client can forge forwarding headers, so they are trusted only from configured addresses.
+    """
 
     def __init__(self, entries: Iterable[str] = ()) -> None:
         self._networks = [network for entry in entries for network in parse_proxy_networks(entry)]

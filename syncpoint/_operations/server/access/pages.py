@@ -1,4 +1,4 @@
-"""Pages for unauthenticated users and for errors, and helpers for links."""
+"""Routes that must declare their role, pages for unauthenticated users and errors, and links."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def render_stylesheet() -> Response:
     return Response(text, media_type="text/css", headers={"Cache-Control": "max-age=3600"})
 
 
-# Route constructors that require every route to declare its role.
+# Routes
 
 LRA_PATH = "/lra-coordinator"
 """Path of the LRA coordinator. Clients depend on this exact name."""

@@ -1,9 +1,17 @@
-"""Keep a state directory's tokens and logouts in step with those in the decision log.
+"""The tokens and logouts that replicas share through the decision log.
 
-Requests are always checked against the directory, so known tokens work during a log outage and
-after a restart. The directory also remembers which tokens it has shared. One of those that has left
-the token file was revoked here, by any release, and is then revoked in the log, even after the log
-was restored from a backup.
+Application processes can read and write the log. It therefore holds only hashes of tokens, and
+each token is signed with the replicas' `shared_secret`, which is never stored. Revocations and
+logouts only take access away, so they need no signature.
+
+A process that can write the log can thus revoke tokens, and undo a revocation that no replica's
+directory remembers, but cannot create a token or forge a session. Rate limits and charts are not
+shared.
+
+Requests are always checked against a replica's state directory, which is kept in step with the log,
+so known tokens work during a log outage and after a restart. The directory also remembers which
+tokens it has shared. One of those that has left the token file was revoked here, by any release,
+and is then revoked in the log, even after the log was restored from a backup.
 """
 
 from __future__ import annotations
@@ -26,16 +34,6 @@ from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from .state_dir import StateDirectory
 from .tokens import AccessToken, read_logouts, store_logouts
-
-# The tokens and logouts that replicas share through the decision log.
-#
-# Application processes can read and write the log. It therefore holds only hashes of tokens, and
-# each token is signed with the replicas' `shared_secret`, which is never stored. Revocations and
-# logouts only take access away, so they need no signature.
-#
-# A process that can write the log can thus revoke tokens, and undo a revocation that no replica's
-# directory remembers, but cannot create a token or forge a session. Rate limits and charts are not
-# shared.
 
 SPACE, NAME = "access", "state"
 MAX_TOKENS = 500
@@ -149,7 +147,7 @@ def _latest(expiries: Mapping[str, int], now_ms: int, limit: int) -> dict[str, i
     return {id: ms for ms, id in valid[-limit:]}
 
 
-# Keep a state directory's tokens and logouts in step with those in the decision log.
+# Replication to and from a state directory
 
 logger = logging.getLogger("syncpoint.server")
 

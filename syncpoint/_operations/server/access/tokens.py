@@ -1,8 +1,9 @@
-"""API tokens, of which only a hash is stored.
+"""Roles, API tokens and logouts. Commands use them too, so this module needs no extra.
 
 A token has the form `syncpoint_ID_SECRET`. The id is not secret and identifies the entry. The
-secret has 256 random bits, so a plain hash is sufficient. The file is re-read whenever it changes,
-so every daemon that uses it rejects a revoked token from the next request on.
+secret has 256 random bits, so a plain hash is sufficient, and only that is stored. The file is
+re-read whenever it changes, so every daemon that uses it rejects a revoked token from the next
+request on.
 """
 
 from __future__ import annotations
@@ -24,8 +25,6 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.passwords import TOKEN_PATTERN
 from syncpoint.coordinator.runtime.posix import exclusive_file_lock, replace_file
 from syncpoint.coordinator.runtime.scheduling import now_ms
-
-# Authenticated identities and their roles.
 
 
 class Role(StrEnum):
@@ -70,8 +69,6 @@ class Principal(msgspec.Struct, frozen=True):
         """Return whether the principal has `role` or a higher one."""
         return self.role.includes(role)
 
-
-# API tokens, of which only a hash is stored.
 
 NAME_PATTERN = re.compile(r"[\w.@+-]{1,64}")
 DAY_MS = 86_400_000
@@ -193,7 +190,7 @@ def hash_secret(secret: str) -> str:
     return hashlib.sha256(secret.encode()).hexdigest()
 
 
-# The files that mark logged-out sessions. Commands use them too, so this needs no extra.
+# The files that mark logged-out sessions
 
 MAX_SESSION_SECONDS = 12 * 3600
 """Maximum lifetime of a session."""

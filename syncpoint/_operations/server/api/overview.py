@@ -1,6 +1,6 @@
-"""The cluster overview: in-doubt transactions, members, participants and alerts.
+"""The cluster overview with its alerts, the items that need attention, and configuration checks.
 
-Built from the latest poll, without any I/O.
+The overview is built from the latest poll, without any I/O.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from .schemas import (
 )
 from .transactions import summarize_transaction
 
-# Items that need an operator's attention, each with evidence and a next step.
+# Items that need attention, each with evidence and a next step
 
 _NEXT_STEPS = {
     None: "Compare the databases, then give the branch the same outcome as the others.",
@@ -134,7 +134,7 @@ def saga_page(saga: str) -> str:
     return f"/sagas/{quote(saga, safe='')}"
 
 
-# The cluster overview: in-doubt transactions, members, participants and alerts.
+# The overview
 
 SLOT_USAGE_THRESHOLD = 0.8
 SLOW_LOG_SECONDS = 0.5
@@ -357,8 +357,6 @@ def _log_alerts(log: LogStatus) -> Iterator[Alert]:
         text = f"{log.unreadable} records of the decision log cannot be read"
         yield Alert("unreadable", text, "/needs", grave=True)
 
-
-# Cached configuration checks of the participants and the decision log.
 
 CACHE_SECONDS = 30.0
 

@@ -73,9 +73,8 @@ def build_routes(context: APIContext) -> list[BaseRoute]:
     return [
         route(f"{API_PREFIX}/openapi.json", _serve_openapi, role=Role.READER),
         route(f"{API_PREFIX}/events", _event_stream_handler(context), role=Role.READER),
-        route(
-            "/events", _event_stream_handler(context), role=Role.READER
-        ),  # the API path ignores cookies
+        # For the dashboard, because the API path ignores cookies.
+        route("/events", _event_stream_handler(context), role=Role.READER),
         *action_routes,
         *query_routes,
         route("/find", _redirect_to_transaction, role=Role.READER),
@@ -108,9 +107,8 @@ def _target(request: Request) -> str:
 
 
 def _json_response(value: object) -> Response:
-    text = escape_json(
-        msgspec.json.encode(value).decode()
-    )  # the output may be printed on a terminal
+    # Escaped, because the output may be printed on a terminal.
+    text = escape_json(msgspec.json.encode(value).decode())
     return Response(text, media_type="application/json")
 
 
@@ -160,25 +158,24 @@ async def _run_action(
     """Audit an action and then run it. Dry runs change nothing and are not audited."""
     principal, target = require_principal(request), _target(request)
     await context.poller.ensure_fresh()
-    if action.response_type is BulkResult:
-        items = await _await_or_503(
-            context, action.handler(context, target, params, principal.name)
-        )
-        return await _run_bulk_action(context, action, principal, params, items)
-    if params.dry_run:
+
+    async def act() -> Any:
         return await _await_or_503(context, action.handler(context, target, params, principal.name))
+
+    if action.response_type is BulkResult:
+        return await _run_bulk_action(context, action, principal, params, await act())
+    if params.dry_run:
+        return await act()
     audit_subject = " ".join(filter(None, (target, params.about)))
     async with context.audit.action(
         principal, action.name, audit_subject, params.reason
     ) as outcome:
         try:
-            done: ActionResult = await _await_or_503(
-                context, action.handler(context, target, params, principal.name)
-            )
+            done: ActionResult = await act()
         except HTTPProblem as problem:
             outcome.text = f"refused: {problem.detail}"
             raise
-        outcome.text = done.told
+        outcome.text = done.audit_text
         return done
 
 
@@ -190,6 +187,7 @@ async def _run_bulk_action(
     items: Sequence[BulkTarget],
 ) -> BulkResult:
     """Like `_run_action`, but for a bulk action; the audit entry lists every target."""
+    # Checked first, so that a stale request neither runs nor is audited as an action.
     version = check_bulk_version(items, version=params.version, dry_run=params.dry_run)
     if params.dry_run:
         return (
@@ -200,7 +198,7 @@ async def _run_bulk_action(
     async with context.audit.action(*audit_subject) as outcome:
         pending = run_bulk_action(items, version=version, dry_run=False)
         done, outcome.targets = await _await_or_503(context, pending)
-        outcome.text = done.told
+        outcome.text = done.audit_text
         return done
 
 

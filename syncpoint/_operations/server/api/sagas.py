@@ -1,4 +1,4 @@
-"""Saga queries for the HTTP API and the dashboard."""
+"""Queries and operator actions on sagas and LRAs, for the HTTP API and the dashboard."""
 
 from __future__ import annotations
 
@@ -31,10 +31,16 @@ from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.listing import SagaSelection, select_sagas
 
-from ...admin import sagas as journals
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
 from ...admin.saga_values import InvalidResult, parse_step_result
-from ...admin.sagas import SagaReader, SagaView, UnreadableSaga, describe_saga, iter_selected_sagas
+from ...admin.sagas import (
+    SagaDetail,
+    SagaReader,
+    SagaView,
+    UnreadableSaga,
+    describe_saga,
+    iter_selected_sagas,
+)
 from ...lra.journal import select_journal
 from ..access.tokens import Role
 from ..errors import HTTPProblem, version_conflict
@@ -42,7 +48,7 @@ from .bulk import MAX_BULK_TARGETS, BulkTarget, format_filter
 from .schemas import ActionResult, AvailableAction, SagaListResponse, SagaResponse
 from .transactions import ActionRequest, validate_reason
 
-# The labels, explanations and roles of the actions that a saga's page offers.
+MAX_PAGE_SIZE = 200
 
 _STEP_TEXTS = {
     "retry": ("Retry now", "starts the next attempt without waiting; use it after a fix"),
@@ -100,16 +106,13 @@ def describe_choice(choice: SagaChoice, timeline: Timeline) -> AvailableAction:
     )
 
 
-# Saga queries for the HTTP API and the dashboard.
-
-
-async def get_saga_reader(coordinator: Coordinator) -> journals.SagaReader:
+async def get_saga_reader(coordinator: Coordinator) -> SagaReader:
     """Return a reader for the daemon's saga journals; raise a 404 problem if the log has none."""
     engine = coordinator.engine()
     if not isinstance(engine.log, Journal):
         kind = coordinator.log_url.partition(":")[0]
         raise HTTPProblem(404, f"a {kind}: log cannot store sagas", "use sqlite: or etcd:")
-    return journals.SagaReader(
+    return SagaReader(
         with_payload_codec(engine.log, engine.payloads),
         await engine.members.alive(),
         FailureThreshold.from_settings(coordinator.settings),
@@ -124,7 +127,7 @@ async def show_saga(coordinator: Coordinator, saga: str) -> SagaResponse:
     except UnreadableSaga as error:  # it still needs a page from which to terminate it
         timeline = Timeline(parked=f"its journal cannot be read: {error.__cause__}")
         choices = await list_choices(reader.journal, error.run)
-        detail = journals.SagaDetail(error.run, False, timeline, choices, None, "")
+        detail = SagaDetail(error.run, False, timeline, choices, None, "")
     if detail is None:
         raise HTTPProblem(
             404, f"there is no saga {saga}", "it was never started, or has finished and was purged"
@@ -150,11 +153,6 @@ async def show_saga(coordinator: Coordinator, saga: str) -> SagaResponse:
             detail.line.retrying, now_ms()
         ),
     )
-
-
-# The filtered list of sagas and long running actions, for the HTTP API and the dashboard.
-
-MAX_PAGE_SIZE = 200
 
 
 class SagaFilter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -208,7 +206,7 @@ async def list_sagas(coordinator: Coordinator, query: SagaQuery) -> SagaListResp
     return SagaListResponse(views, None)
 
 
-# Operator actions on one saga, and the check that they still do what their dry run stated.
+# Actions on one saga, which must still do what their dry run stated
 
 
 class SagaActionRequest(ActionRequest, frozen=True, kw_only=True):
@@ -364,7 +362,7 @@ def unreadable_journal_error(saga: str, error: Exception) -> HTTPProblem:
     return HTTPProblem(409, message, "run a version of syncpoint that can")
 
 
-# Bulk actions on sagas, and sending an event to a saga.
+# Bulk actions and events
 
 
 class SendEventRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -337,7 +337,7 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
     version: str = ""
 
     @property
-    def told(self) -> str:
+    def audit_text(self) -> str:
         """The outcome text for the audit log."""
         return "; ".join(filter(None, (self.said, self.left)))
 
@@ -366,7 +366,7 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     planned: Sequence[BulkItemResult]
 
     @property
-    def told(self) -> str:
+    def audit_text(self) -> str:
         """The outcome text for the audit log."""
         return f"{self.done} of {self.matching}"
 

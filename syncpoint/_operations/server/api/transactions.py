@@ -1,10 +1,10 @@
-"""Transaction queries and operator actions for the HTTP API and the dashboard.
+"""Queries and actions on transactions and locks, and the search, for the API and the dashboard.
 
 Lists come from the latest poll; a single transaction is read live.
 
-The actions are retry, resolve and acknowledge, singly or in bulk. They call the same functions as
-the CLI. Every action supports a dry run and requires a reason and the version that the caller saw,
-so that it is never based on stale state.
+A transaction's actions are retry, resolve and acknowledge, singly or in bulk. They call the same
+functions as the CLI. Every action supports a dry run and requires a reason and the version that the
+caller saw, so that it is never based on stale state.
 """
 
 from __future__ import annotations
@@ -451,7 +451,7 @@ def validate_reason(text: str) -> str:
         raise HTTPProblem(400, f"the reason {error.problem}", error.fix) from error
 
 
-# Queries and actions for distributed locks.
+# Locks
 
 
 async def list_locks(coordinator: Coordinator) -> LockList:
@@ -489,7 +489,7 @@ async def _get_lock(coordinator: Coordinator, name: str) -> LockView:
     return view
 
 
-# The search box and `GET /api/v1/search`.
+# Search
 
 
 class SearchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -1,9 +1,4 @@
-"""In-memory event timelines of the transactions that this daemon has observed.
-
-The decision log stores no timestamps, and other members' attempts are not visible here. A timeline
-therefore consists of changes between polls and the daemon's own log records. It is lost on restart
-and never affects a decision.
-"""
+"""What this daemon has observed, in memory: transaction timelines, and the last hour's rates."""
 
 from __future__ import annotations
 
@@ -38,7 +33,12 @@ class TimelineEvent(msgspec.Struct, frozen=True):
 
 
 class TimelineRecorder(logging.Handler):
-    """Collects timelines, also as a handler on the `syncpoint` logger; evicts the oldest first."""
+    """Collects timelines, also as a handler on the `syncpoint` logger; evicts the oldest first.
+
+    The decision log stores no timestamps, and other members' attempts are not visible here. A
+    timeline therefore consists of changes between polls and the daemon's own log records. It is
+    lost on restart and never affects a decision.
+    """
 
     def __init__(self) -> None:
         super().__init__(logging.INFO)
@@ -120,10 +120,7 @@ def merge_timelines(*timelines: Iterable[TimelineEvent]) -> list[TimelineEvent]:
     )
 
 
-# Cluster-wide transaction counts and latencies for the last hour.
-#
-# Each member publishes cumulative counters in its heartbeat; this module accumulates the deltas in
-# 30-second buckets. Nothing is persisted, so the series restarts with the daemon.
+# Cluster-wide counts and latencies
 
 BUCKET_MS = 30_000
 BUCKET_COUNT = 120
@@ -166,7 +163,11 @@ class TimeBucket(msgspec.Struct):
 
 
 class TimeSeries:
-    """One hour of time buckets, oldest first."""
+    """One hour of time buckets, oldest first.
+
+    Each member publishes cumulative counters in its heartbeat; this class accumulates the deltas in
+    30-second buckets. Nothing is persisted, so the series restarts with the daemon.
+    """
 
     def __init__(self) -> None:
         self.spans: deque[TimeBucket] = deque(maxlen=BUCKET_COUNT)
