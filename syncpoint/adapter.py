@@ -56,7 +56,7 @@ from syncpoint.coordinator.participant import (
 from syncpoint.coordinator.passwords import mask_passwords, redacted_repr
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.runtime.loop_thread import run_in_thread
-from syncpoint.coordinator.schema.postgresql import DatabaseSchema, SchemaProvider, SchemaTarget
+from syncpoint.coordinator.schema.interface import DatabaseSchema, SchemaProvider, SchemaTarget
 from syncpoint.coordinator.transaction.adapter_view import (
     Transaction,
     create_handle,

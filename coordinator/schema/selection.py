@@ -12,7 +12,7 @@ from ..errors import ConfigurationError
 from ..log import open_log
 from ..sanitize import escape_text
 from ..urls.sources import read_url
-from .postgresql import DatabaseSchema, SchemaProvider, SchemaTarget
+from .interface import DatabaseSchema, SchemaProvider, SchemaTarget
 
 MAX_ROLE_BYTES = 63
 

@@ -28,7 +28,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.participant import Finding, Level, Participant
 from syncpoint.coordinator.passwords import redacted_repr
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
-from syncpoint.coordinator.schema.postgresql import DatabaseSchema, SchemaProvider
+from syncpoint.coordinator.schema.interface import DatabaseSchema, SchemaProvider
 from syncpoint.coordinator.stores.postgresql.ddl import (
     ADMIN_FIX,
     WITHOUT_CREATE_FIX,

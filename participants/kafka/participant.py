@@ -37,7 +37,7 @@ from syncpoint.coordinator.participant import (
     ResourceBranchState,
     SendRequest,
 )
-from syncpoint.coordinator.schema.postgresql import DatabaseSchema
+from syncpoint.coordinator.schema.interface import DatabaseSchema
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
