@@ -35,7 +35,7 @@ INTERNAL = {
     "BlockingCoordinator": {"engine"},
     "StepFunction": _RECORDED_FUNCTION | {"options", "policy", "compensator", "bind_compensation"},
     "SagaFunction": _RECORDED_FUNCTION | {"timeout", "undeclared_errors"},
-    "SagaClock": {"dated", "pause", "ring_at"},
+    "SagaClock": {"call_at", "dated", "pause", "ring_at"},
     "Batch": {"append_record", "give_away", "build"},
     "Sagas": {"opened", "closing", "died", "engine", "start", "wait", "blocking", "check"}
     | {"functions", "running", "services", "go_by"},

@@ -96,14 +96,18 @@ class SagaClock(WorkerClock):
         """Move the timestamp of a new run id to the fake time."""
         return RunId(id_floor(self._now_ms)[:_TIMESTAMP_LENGTH] + run[_TIMESTAMP_LENGTH:])
 
-    def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _FakeTimer:
+    def call_at(self, due_ms: int, callback: Callable[[], object]) -> _FakeTimer:
         """Schedule a callback on the fake clock, in Unix milliseconds."""
         self._timer_count += 1
-        timer = _FakeTimer(ring)
+        timer = _FakeTimer(callback)
         heappush(self._timers, (due_ms, self._timer_count, timer))
         if self._runner is None or self._runner.done():
             self._runner = asyncio.get_running_loop().create_task(self._run())
         return timer
+
+    def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _FakeTimer:
+        """The name of `call_at` in earlier releases."""
+        return self.call_at(due_ms, ring)
 
     async def pause(self, seconds: float) -> None:
         """Wait out the backoff before a step is retried."""
@@ -115,7 +119,7 @@ class SagaClock(WorkerClock):
             if not elapsed.done():
                 elapsed.set_result(None)
 
-        timer = self.ring_at(self._now_ms + round(seconds * 1000), resume)
+        timer = self.call_at(self._now_ms + round(seconds * 1000), resume)
         self._paused.add(task)
         try:
             await elapsed

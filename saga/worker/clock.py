@@ -36,10 +36,10 @@ class WorkerClock:
             return run
         return RunId(id_floor(present_ms)[:_TIME_CHARACTERS] + run[_TIME_CHARACTERS:])
 
-    def ring_at(self, due_ms: int, ring: Callable[[], object]) -> CancellableTimer:
-        """Call `ring` at `due_ms`, in milliseconds since the epoch."""
+    def call_at(self, due_ms: int, callback: Callable[[], object]) -> CancellableTimer:
+        """Call `callback` at `due_ms`, in milliseconds since the epoch."""
         seconds = max(due_ms - self.now_ms(), 0) / 1000
-        return asyncio.get_running_loop().call_later(seconds, ring)
+        return asyncio.get_running_loop().call_later(seconds, callback)
 
     async def pause(self, seconds: float) -> None:
         """Wait between two attempts of a step."""

@@ -324,7 +324,7 @@ class SagaDriver:
                 self._spawn(self._fence(action))
             case StartTimer(sleep, due_ms):
                 fire = partial(self._fire_timer, sleep)
-                self._timers[sleep] = self._host.clock.ring_at(due_ms, fire)
+                self._timers[sleep] = self._host.clock.call_at(due_ms, fire)
             case CancelOperation(key):
                 timer = self._timers.pop(key, None)
                 if timer is not None:
