@@ -10,6 +10,8 @@ from pathlib import Path
 from tests.support.tools import ROOT
 
 PACKAGES = ("syncpoint", "coordinator", "participants", "saga")
+PRODUCT = ("coordinator", "participants", "saga", "syncpoint/_operations")
+"""The directories of the product, without its public names, the benchmark and the demo."""
 
 
 @cache

@@ -27,11 +27,8 @@ LONGER_FILES = {
 }
 """Files that may exceed the limit, with the reason. An unnecessary entry fails the test."""
 
-CYCLIC_DIRECTORY_IMPORTS = (
-    ("coordinator", "participants"),
-    ("coordinator", "saga"),
-)
-"""Imports that close a cycle between directories. Add none; one that is gone fails the test."""
+ABOVE_THEIR_DIRECTORY = ("coordinator/testing/", "coordinator/cli.py", "coordinator/__main__.py")
+"""These belong to the top layer, but stay in `coordinator/` because their paths are released."""
 
 
 @cache
@@ -150,17 +147,29 @@ def test_modules_have_no_import_cycles() -> None:
     TopologicalSorter(runtime_imports()).prepare()
 
 
+@cache
+def top_layer_modules() -> set[str]:
+    paths = python_files("coordinator")
+    return {module_name(p) for p in paths if relative_path(p).startswith(ABOVE_THEIR_DIRECTORY)}
+
+
+def test_coordinator_imports_no_upper_layer() -> None:
+    library = set(map(module_name, python_files("coordinator"))) - top_layer_modules()
+    upper = runtime_imports().keys() - library
+    assert not {
+        (module, other) for module in library for other in runtime_imports()[module] & upper
+    }
+
+
 def test_sibling_directories_have_no_import_cycles() -> None:
     packages = {module_name(path) for path in python_files(*PACKAGES) if path.name == "__init__.py"}
     graph: dict[str, set[str]] = {}
-    for module, imported in runtime_imports().items():
-        for other in imported:
+    for module in runtime_imports().keys() - top_layer_modules():
+        for other in runtime_imports()[module]:
             paths = (accumulate(name.split("."), "{}.{}".format) for name in (module, other))
             fork = next((pair for pair in zip(*paths, strict=False) if pair[0] != pair[1]), None)
             if fork is not None and packages.issuperset(fork):
                 graph.setdefault(fork[0], set()).add(fork[1])
-    for importer, target in CYCLIC_DIRECTORY_IMPORTS:
-        graph[f"syncpoint.{importer}"].remove(f"syncpoint.{target}")
     TopologicalSorter(graph).prepare()
 
 

@@ -6,15 +6,20 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("coordinator", "participants", "saga")
+PACKAGES = ("coordinator", "participants", "saga", "syncpoint", "syncpoint/_operations")
+"""The directories whose subpackages the tree lists."""
 
 
 def test_contributing_tree_lists_every_package() -> None:
     tree = (ROOT / "CONTRIBUTING.md").read_text("utf-8").split("```")[1]
-    listed, top = set(), ""
-    for indent, directory in re.findall(r"^( *)([a-z_]+)/", tree, re.MULTILINE):
-        top = top if indent else directory
-        listed.add(f"{top}/{directory}" if indent else directory)
-    packages = {str(path.parent.relative_to(ROOT)) for path in ROOT.glob("*/*/__init__.py")}
-    existing = {*PACKAGES, *(name for name in packages if name.split("/")[0] in PACKAGES)}
-    assert {name for name in listed if name.split("/")[0] in PACKAGES} == existing
+    listed, path = set(), []
+    for indent, directory in re.findall(r"^((?:  ){0,2})([a-z_]+)/", tree, re.MULTILINE):
+        path[len(indent) // 2 :] = [directory]
+        listed.add("/".join(path))
+    existing = {
+        str(path.parent.relative_to(ROOT))
+        for package in PACKAGES
+        for path in (ROOT / package).glob("*/__init__.py")
+        if not path.parent.is_symlink()
+    }
+    assert {name for name in listed if name.startswith(PACKAGES)} == {*PACKAGES, *existing}

@@ -63,14 +63,14 @@ stock.close = close
 
 FORKING_PROGRAM = """
 import asyncio, os
-from syncpoint.coordinator.runtime import threads
+from syncpoint.coordinator.runtime import loop_thread
 
-threads.IDLE_SECONDS = 300
+loop_thread.IDLE_SECONDS = 300
 loop = asyncio.new_event_loop()
-loop.run_until_complete(threads.run_in_thread(os.getpid))
+loop.run_until_complete(loop_thread.run_in_thread(os.getpid))
 if os.fork():
     os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
-loop.run_until_complete(asyncio.wait_for(threads.run_in_thread(os.getpid), 60))
+loop.run_until_complete(asyncio.wait_for(loop_thread.run_in_thread(os.getpid), 60))
 """
 
 

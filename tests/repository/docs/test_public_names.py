@@ -13,6 +13,7 @@ from typing import Any, get_overloads
 
 from docgen.api import API_PAGES, INTERNAL, NOT_INSTANTIATED, PARTICIPANT_METHODS
 from tests.repository.docs.pages import DOCS, ROOT
+from tests.repository.sources import PRODUCT, python_files
 
 MODULES = [path.stem for path in API_PAGES.glob("syncpoint*.md")]
 MODULES += ["syncpoint.testing.fixtures", "syncpoint.saga"]
@@ -41,8 +42,7 @@ def exports() -> dict[str, Any]:
 @cache
 def internal_classes() -> set[str]:
     """Return the names of the product's classes that no public module exports."""
-    sources = [p for d in ("coordinator", "participants", "saga") for p in (ROOT / d).rglob("*.py")]
-    sources += ROOT.glob("syncpoint/*.py")
+    sources = (*python_files(*PRODUCT), *ROOT.glob("syncpoint/*.py"))
     names = {n for p in sources for n in re.findall(r"^class (\w+)", p.read_text("utf-8"), re.M)}
     exported = {path.rpartition(".")[2] for path in (*exports(), *OLDER_PATHS)}
     return names - exported

@@ -22,8 +22,8 @@ from tests.support.waiting import until_blocking
 
 DAEMON_TIMEOUT = 100.0
 _AS_PUBLIC = (
-    "import runpy; from syncpoint._operations.server import listener; "
-    "listener.is_loopback = lambda _: False; runpy.run_module('syncpoint', run_name='__main__')"
+    "import runpy; from syncpoint._operations.server import daemon; "
+    "daemon.is_loopback = lambda _: False; runpy.run_module('syncpoint', run_name='__main__')"
 )
 
 

@@ -19,6 +19,7 @@ from syncpoint._operations.cli.log import log_app
 from syncpoint._operations.cli.outbox import outbox_app
 from syncpoint.coordinator.cli import app, main
 from syncpoint.coordinator.runtime import log_setup
+from tests.repository.sources import PRODUCT, python_files, read_text
 from tests.support.coordinator.log_records import recording
 from tests.support.coordinator.recording_shop import RecordingShop
 from tests.support.virtual_time import virtual_clock
@@ -41,10 +42,8 @@ def documented() -> set[tuple[str, str, str]]:
 
 
 def sources() -> str:
-    packages = (ROOT / package for package in ("coordinator", "participants", "saga"))
-    return "\n".join(
-        path.read_text("utf-8") for package in packages for path in package.rglob("*.py")
-    )
+    paths = (*python_files(*PRODUCT), ROOT / "syncpoint/_console.py")
+    return "\n".join(map(read_text, paths))
 
 
 def test_docs_list_exactly_the_loggers_in_use() -> None:

@@ -54,7 +54,7 @@ def find_exception_classes() -> set[str]:
     """Read the source, which also covers the modules whose optional dependency is missing."""
     root = Path(syncpoint.__file__).parent
     bases: dict[str, set[str]] = {}
-    for package in ("coordinator", "participants", "saga"):
+    for package in ("coordinator", "participants", "saga", "_operations"):
         for path in (root / package).resolve().rglob("*.py"):
             for line in path.read_text().splitlines():
                 if line.lstrip().startswith("class ") and line.endswith("):"):
