@@ -48,10 +48,9 @@ from .diagnostics.check import acl_commands, check_cluster
 from .diagnostics.hanging import MarkerRepairer
 from .diagnostics.show import describe_branches
 from .outbox import Outbox, OutboxDatabase
-from .producer.branch import READ_ONLY_TOKEN
 from .producer.producer import BranchProducer
 from .producer.records import Batch, Headers, KafkaRecord, ProducerOptions
-from .resource_manager import KafkaResourceManager
+from .resource_manager import READ_ONLY_TOKEN, KafkaResourceManager
 
 _T = TypeVar("_T")
 

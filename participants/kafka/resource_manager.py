@@ -11,14 +11,16 @@ error names the fix.
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
-from collections.abc import Set
+from collections.abc import Callable, Set
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.model import Branch, BranchId, LogId, Xid
-from syncpoint.coordinator.participant import ParticipantBinding
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
+from syncpoint.coordinator.model import Branch, BranchId, LogId, Vote, VoteKind, Xid
+from syncpoint.coordinator.participant import ParticipantBinding, SendRequest
+from syncpoint.coordinator.runtime.log_setup import log_branch
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .client.cluster import KafkaCluster, ProducerIdAndEpoch, RequestRefused
@@ -26,14 +28,96 @@ from .client.requests import KafkaErrorCode
 from .client.responses import marked_timeout
 from .client.schemas import LIST_TRANSACTIONS_KEY
 from .config import OTHER_MODES, KafkaMode
-from .producer.branch import KafkaBranch
 from .producer.producer import SEND_AFTER_COMMIT, BranchProducer
 from .producer.records import ProducerOptions
-from .twophase.completion import KafkaBranchCompleter
+from .twophase.completion import KafkaBranchCompleter, KafkaBranchToken
 from .twophase.transactional_ids import TransactionalIdPool
 
 if TYPE_CHECKING:
     from .participant import Kafka
+
+# One open Kafka branch and its vote.
+#
+# A branch takes any number of sends, then is prepared once or abandoned. `twophase.completion`
+# commits it or rolls it back at the brokers.
+
+logger = logging.getLogger("syncpoint.kafka")
+
+READ_ONLY_TOKEN = KafkaBranchToken(-1, -1).encode()
+"""Token of a branch that sent nothing, and so has no Kafka transaction to finish."""
+
+
+class KafkaBranch:
+    """An open branch, bound to one event loop. `lock` serializes prepare, commit and rollback."""
+
+    def __init__(self, name: str, xid: Xid, producer: BranchProducer) -> None:
+        self.xid = xid
+        self.lock = asyncio.Lock()
+        self.producer = producer
+        self.is_read_only = False
+        self._name = name
+        self._vote_no_task: asyncio.Task[None] | None = None
+
+    def branch(self, participant: str) -> Branch:
+        """Return the `Branch`, with a token if a transaction may be open under a pooled id."""
+        token = self.producer.partial_token
+        if token is None or not token.transactional_id:
+            return Branch(self.xid, participant)
+        return Branch(self.xid, participant, token.encode())
+
+    async def prepare(self) -> Vote:
+        """Vote PREPARED once every record is durable, or READ_ONLY if none was sent."""
+        try:
+            await self.producer.seal()
+            return self._vote()
+        except TransactionAborted as error:
+            log_branch(
+                logger,
+                logging.DEBUG,
+                self._name,
+                self.xid,
+                "refused",
+                "%s cannot commit: %s",
+                reason=str(error),
+            )
+            await self.producer.abandon()
+            reason = f"{self._name}: {error}"
+            return Vote(VoteKind.ABORTED, reason=reason, retryable=error.retryable)
+
+    def prepare_nowait(self) -> SendRequest | None:
+        """Return a fast-path prepare, which votes yes without a task, or None if locked."""
+        return None if self.lock.locked() else self._send_prepare
+
+    def _send_prepare(self, on_vote: Callable[[Vote | Exception], None]) -> None:
+        def sealed() -> None:
+            try:
+                vote = self._vote()
+            except TransactionAborted:
+                self._vote_no_task = asyncio.ensure_future(self._vote_no(on_vote))
+            else:
+                on_vote(vote)
+
+        self.producer.when_sealed(sealed)
+
+    async def _vote_no(self, on_vote: Callable[[Vote | Exception], None]) -> None:
+        try:
+            async with self.lock:
+                vote = await self.prepare()
+        except Exception as error:
+            on_vote(error)
+        else:
+            on_vote(vote)
+
+    def _vote(self) -> Vote:
+        """Build the vote after flushing. Raises `TransactionAborted` if any write failed."""
+        token = self.producer.token()
+        if token is None:
+            self.is_read_only = True
+            return Vote(VoteKind.READ_ONLY, READ_ONLY_TOKEN)
+        return Vote(VoteKind.PREPARED, token=token.encode())
+
+
+# State of a Kafka participant while its coordinator is open: the cluster and open branches.
 
 NO_TIMEOUT_MS = 2**31 - 1
 """Brokers from 4.1 on never abort a transaction with exactly this timeout."""

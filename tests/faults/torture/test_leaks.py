@@ -9,8 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.producer.branch import KafkaBranch
-from syncpoint.participants.kafka.resource_manager import KafkaResourceManager
+from syncpoint.participants.kafka.resource_manager import KafkaBranch, KafkaResourceManager
 from tests.faults.torture.leaks import UsageSample, find_growth, run, table
 from tests.support.marks import long
 

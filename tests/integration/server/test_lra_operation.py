@@ -31,8 +31,8 @@ from syncpoint._operations.server.access.check import check_serve_config
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.config import ServerConfig
+from syncpoint.participants.lra.client import create_tls_context
 from syncpoint.participants.lra.protocol import Links, ParticipantStatus
-from syncpoint.participants.lra.tls import create_tls_context
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.coordinator.lra.harness import (
     BASE,

@@ -23,8 +23,8 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.participants.lra import protocol
+from syncpoint.participants.lra.client import create_tls_context
 from syncpoint.participants.lra.protocol import ActionStatus, Links, parse_links, without_query
-from syncpoint.participants.lra.tls import create_tls_context
 
 from ...lra import rules
 from ...lra.callbacks import MAX_LINK_BYTES, CallbackAllowlist, CallbackClient, recovery_url
