@@ -36,10 +36,16 @@ from .twophase.transactional_ids import TransactionalIdPool
 if TYPE_CHECKING:
     from .participant import Kafka
 
-# One open Kafka branch and its vote.
-#
-# A branch takes any number of sends, then is prepared once or abandoned. `twophase.completion`
-# commits it or rolls it back at the brokers.
+NO_TIMEOUT_MS = 2**31 - 1
+"""Brokers from 4.1 on never abort a transaction with exactly this timeout."""
+
+DEFAULT_MAX_TIMEOUT_MS = 900_000
+"""Kafka's default `transaction.max.timeout.ms`."""
+
+PROBE_TIMEOUT = 20.0
+"""Seconds. A cluster's first InitProducerId waits for `__transaction_state` to be created."""
+
+LAST_RESOURCE_TIMEOUTS_MS = (NO_TIMEOUT_MS, 3_600_000, DEFAULT_MAX_TIMEOUT_MS, 60_000, 10_000)
 
 logger = logging.getLogger("syncpoint.kafka")
 
@@ -48,7 +54,11 @@ READ_ONLY_TOKEN = KafkaBranchToken(-1, -1).encode()
 
 
 class KafkaBranch:
-    """An open branch, bound to one event loop. `lock` serializes prepare, commit and rollback."""
+    """An open branch, bound to one event loop. `lock` serializes prepare, commit and rollback.
+
+    A branch takes any number of sends, then is prepared once or abandoned. `twophase.completion`
+    commits it or rolls it back at the brokers.
+    """
 
     def __init__(self, name: str, xid: Xid, producer: BranchProducer) -> None:
         self.xid = xid
@@ -115,20 +125,6 @@ class KafkaBranch:
             self.is_read_only = True
             return Vote(VoteKind.READ_ONLY, READ_ONLY_TOKEN)
         return Vote(VoteKind.PREPARED, token=token.encode())
-
-
-# State of a Kafka participant while its coordinator is open: the cluster and open branches.
-
-NO_TIMEOUT_MS = 2**31 - 1
-"""Brokers from 4.1 on never abort a transaction with exactly this timeout."""
-
-DEFAULT_MAX_TIMEOUT_MS = 900_000
-"""Kafka's default `transaction.max.timeout.ms`."""
-
-PROBE_TIMEOUT = 20.0
-"""Seconds. A cluster's first InitProducerId waits for `__transaction_state` to be created."""
-
-LAST_RESOURCE_TIMEOUTS_MS = (NO_TIMEOUT_MS, 3_600_000, DEFAULT_MAX_TIMEOUT_MS, 60_000, 10_000)
 
 
 def probe_id(log: LogId) -> str:

@@ -27,7 +27,13 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from .context import Action, ActionRefused
 from .protocol import RECOVERY, ActionStatus, Links
 
-# Certificate trust for requests between LRA coordinators and participants.
+TIMEOUT_SECONDS = 30.0
+
+# No connection limit: a close holds its connection until the callbacks have been verified, and
+# those need connections too. Idle connections expire before servers usually close them.
+_LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=20, keepalive_expiry=2.0)
+
+# Connections.
 
 
 def create_tls_context(ca: str = "", *, option: str = "ca") -> ssl.SSLContext:
@@ -51,15 +57,6 @@ def create_tls_context(ca: str = "", *, option: str = "ca") -> ssl.SSLContext:
                 "certificates of your certificate authorities"
             ) from error
     return context
-
-
-# Requests from a service to its LRA coordinators.
-
-TIMEOUT_SECONDS = 30.0
-
-# No connection limit: a close holds its connection until the callbacks have been verified, and
-# those need connections too. Idle connections expire before servers usually close them.
-_LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=20, keepalive_expiry=2.0)
 
 
 def get_tls_context(ca: str, *, uses_tls: bool) -> ssl.SSLContext:

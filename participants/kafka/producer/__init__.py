@@ -1,1 +1,1 @@
-"""An open branch: the transactional producer of its records and offsets, and its vote."""
+"""Transactional producer that sends the records and offsets of one branch."""

@@ -21,7 +21,6 @@ from weakref import WeakKeyDictionary
 import psycopg
 from psycopg.rows import tuple_row
 from psycopg.types.hstore import register_hstore
-from sqlalchemy.util import greenlet_spawn
 
 from syncpoint.adapter import ConfigurationError, Transaction, log_event, run_in_thread
 from syncpoint.coordinator.errors import install_command
@@ -137,6 +136,7 @@ class PostgresDatabase:
         """Run a method in SQLAlchemy's greenlet. An engine's checkout may wait in a pooler."""
         if self._sqlalchemy is None:  # importing SQLAlchemy takes a second or two
             await asyncio.to_thread(self._load_sqlalchemy)
+        from sqlalchemy.util import greenlet_spawn
 
         manager = self._get_manager()
         waits_for_locks = lock is not None or transaction.guarding
@@ -189,6 +189,7 @@ class PostgresDatabase:
         self, transaction: GlobalTransaction, lock: LockHandle | None
     ) -> None:
         """Check out from a synchronous engine in a thread, or from another on the event loop."""
+        from sqlalchemy.util import greenlet_spawn
 
         sqlalchemy, manager = self._load_sqlalchemy(), self._get_manager()
         spawn: Any = greenlet_spawn if transaction.blocking else run_in_thread
