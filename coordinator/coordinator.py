@@ -15,8 +15,7 @@ from . import config
 from .blocking import BlockingCoordinator
 from .engine import status
 from .engine.engine import TransactionEngine, generate_member_id
-from .engine.metadata import LogBackedMetadata
-from .engine.participants import ParticipantRegistry, find_by_name, index_by_name
+from .engine.participants import LogBackedMetadata, ParticipantRegistry, find_by_name, index_by_name
 from .engine.recovery import RecoveryLoop, SweepResult
 from .engine.stats import CoordinatorStats
 from .errors import ConfigurationError, CoordinatorClosed, TransactionError

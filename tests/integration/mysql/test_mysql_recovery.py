@@ -9,7 +9,7 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator, OutcomeUnknown, TransactionAborted
 from syncpoint.adapter import FINISHED, Branch, BranchOutcomeKind, Level, Settings, Verdict
-from syncpoint.coordinator.engine.metadata import LogBackedMetadata
+from syncpoint.coordinator.engine.participants import LogBackedMetadata
 from syncpoint.coordinator.log.base import CompletionMark, Proposal
 from syncpoint.coordinator.model import Decision, id_floor, id_time_ms
 from syncpoint.mysql import DatabaseUnavailable, MySQL

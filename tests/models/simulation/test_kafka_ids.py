@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from uuid_utils import uuid7
 
-from syncpoint.coordinator.engine.metadata import LogBackedMetadata
+from syncpoint.coordinator.engine.participants import LogBackedMetadata
 from syncpoint.coordinator.log.base import UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import Branch, BranchId, TransactionId, Verdict, Xid
 from syncpoint.participants.kafka.client.cluster import ProducerIdAndEpoch

@@ -17,7 +17,7 @@ from typing import Any, cast
 import msgspec
 from uuid_utils import uuid7
 
-from syncpoint.coordinator.engine.metadata import LogBackedMetadata
+from syncpoint.coordinator.engine.participants import LogBackedMetadata
 from syncpoint.coordinator.log.base import (
     CompletionMark,
     Proposal,

@@ -19,7 +19,7 @@ from syncpoint import (
     TransactionAborted,
 )
 from syncpoint._operations.admin.locks import force_release, list_held_locks
-from syncpoint.coordinator.engine.metadata import LogBackedMetadata
+from syncpoint.coordinator.engine.participants import LogBackedMetadata
 from syncpoint.coordinator.locks import lock as lock_module
 from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.members import kv
