@@ -1,7 +1,7 @@
 """Open a coordinator's participants concurrently, and keep retrying unreachable ones.
 
 Each participant is checked to be a distinct resource and is registered in the log, so that the
-horizon waits for it.
+horizon waits for it. `LogBackedMetadata` is an open participant's access to that log.
 """
 
 from __future__ import annotations
@@ -239,9 +239,6 @@ class ParticipantRegistry:
                 name, message = participant.name, "closing %s failed"
                 fields: dict[str, Any] = {"participant": name, "exc_info": error}
                 log_event(logger, logging.ERROR, "closing-failed", message, name, **fields)
-
-
-# Participants' access to shared metadata, membership and branch status in the decision log.
 
 
 class LogBackedMetadata:

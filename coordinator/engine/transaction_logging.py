@@ -139,7 +139,7 @@ class DebugTransactionLogger(TransactionLogger):
         self.wrote_decision = False
         """True if a proposal of this driver created the record."""
         self._branches: dict[BranchId, Branch] = {}
-        self._remember_branches(*core.branches)
+        self._add_branches(*core.branches)
         self._proposed: list[Decision] = []
         self._log_failed = False
         if core.phase is Phase.ACTIVE:
@@ -173,7 +173,7 @@ class DebugTransactionLogger(TransactionLogger):
     def _log_event(self, event: Event) -> None:
         match event:
             case Enlisted(branch=branch):
-                self._remember_branches(branch)
+                self._add_branches(branch)
                 message = "%s is enlisted as branch %s"
                 self.log(
                     DEBUG,
@@ -190,7 +190,7 @@ class DebugTransactionLogger(TransactionLogger):
             case Voted(branch=branch_id, vote=vote):
                 self._log_vote(branch_id, vote)
             case Decided(decision=decision):
-                self._remember_branches(*decision.named)
+                self._add_branches(*decision.named)
                 self._log_decision(decision)
             case ProposalRejected():
                 message = "the log has forgotten transactions of that age, and records nothing"
@@ -278,7 +278,7 @@ class DebugTransactionLogger(TransactionLogger):
             **branch_fields(branch),
         )
 
-    def _remember_branches(self, *branches: Branch) -> None:
+    def _add_branches(self, *branches: Branch) -> None:
         """Remember enlisted or decided branches, since events refer to them only by id."""
         self._branches.update((branch.id, branch) for branch in branches)
 

@@ -25,6 +25,7 @@ from ..errors import LogUnavailable, ProtocolError
 from ..model import BranchSession, MemberId, TransactionId
 
 MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
+POLL_SECONDS = 0.25
 
 
 class SagaCounters(msgspec.Struct, omit_defaults=True):
@@ -196,17 +197,13 @@ def check_can_join(member: MemberId, joined: MemberId | None) -> None:
         raise ProtocolError(f"{member!r} is not a member's id: sixteen hexadecimal digits")
 
 
-# Waiting for a member to fail, which triggers an immediate recovery sweep.
-
-POLL_SECONDS = 0.25
-
-
 async def wait_for_member_failure(
     list_alive: Callable[[], Awaitable[Collection[MemberId]]], alive: set[MemberId], seconds: float
 ) -> None:
     """Return when a member in `alive` disappears, or after `seconds`.
 
-    `list_alive` returns the current members. New members are added to `alive`.
+    `list_alive` returns the current members. New members are added to `alive`. Recovery uses this
+    to start a sweep as soon as a member fails.
     """
     clock = asyncio.get_running_loop().time
     deadline = clock() + seconds

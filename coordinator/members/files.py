@@ -171,6 +171,7 @@ class FileMembership:
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 _write(descriptor, heartbeat)
+                # Renamed last: a file under a member's id is always locked while that member lives.
                 os.rename(path, self.directory / member)
             except (BlockingIOError, FileNotFoundError):
                 os.close(descriptor)

@@ -49,7 +49,7 @@ JOIN_SECONDS = 5.0
 """After a deployment many processes start concurrently, and the store is slow."""
 MAX_REMOVED = 100
 MAX_PURGED_HOLDERS = 20
-MAX_REMEMBERED = 1000
+MAX_LAST_HEARTBEATS = 1000
 REGISTRATION_REFRESH_SECONDS = 600.0
 
 _encoder = msgspec.msgpack.Encoder()
@@ -414,7 +414,7 @@ class KVMembership:
             known = self._last_heartbeats.pop(pair.key, None)
             is_same = known is not None and known[0] == pair.value
             self._last_heartbeats[pair.key] = known if known and is_same else (pair.value, now)
-        while len(self._last_heartbeats) > MAX_REMEMBERED:
+        while len(self._last_heartbeats) > MAX_LAST_HEARTBEATS:
             del self._last_heartbeats[next(iter(self._last_heartbeats))]
 
     def has_changes(self) -> bool:
