@@ -174,7 +174,8 @@ def _open_postgresql(url: str) -> tuple[Log, Membership]:
 
 def _open_paxos(url: str) -> tuple[Log, Membership]:
     from ..members.kv import KVMembership
-    from ..stores.paxos.client import PaxosStore, PaxosURL
+    from ..stores.paxos.client import PaxosStore
+    from ..stores.paxos.url import PaxosURL
     from .paxos import PREFIX, PaxosLog
 
     location = PaxosURL.parse(url)

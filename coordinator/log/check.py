@@ -11,7 +11,7 @@ from ..config import Settings
 from ..model import TransactionId, id_time_ms
 from ..participant import Finding, Level
 from ..stores.etcd.messages import EtcdURL
-from ..stores.paxos.client import PaxosURL
+from ..stores.paxos.url import PaxosURL
 from ..stores.postgresql.url import PostgresURL
 from ..time_format import format_hms
 from .base import Incident

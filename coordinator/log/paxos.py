@@ -20,9 +20,10 @@ from ..config import Settings
 from ..errors import ConfigurationError, LogUnavailable, one_line
 from ..participant import Finding, Level, LogCheck
 from ..stores.base import opened
-from ..stores.paxos.client import PaxosStore, PaxosURL, create_tables
+from ..stores.paxos.client import PaxosStore, create_tables
 from ..stores.paxos.proposer import RestoreProposer, position
 from ..stores.paxos.sql import current_rows_sql, stored_keys_sql
+from ..stores.paxos.url import PaxosURL
 from ..stores.postgresql.client import query_server_state, table_exists
 from ..stores.postgresql.session import Rows, StoreSession
 from ..stores.postgresql.url import PostgresURL

@@ -81,7 +81,7 @@ def select_schemas(
 def log_schemas(log_url: str) -> list[DatabaseSchema]:
     """Return the tables of a decision log, which only a log in PostgreSQL has."""
     from ..stores.paxos import sql as paxos_sql
-    from ..stores.paxos.client import PaxosURL
+    from ..stores.paxos.url import PaxosURL
     from ..stores.postgresql import sql
     from ..stores.postgresql.url import PostgresURL
 

@@ -16,23 +16,22 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-import msgspec
 import psycopg
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...runtime.log_setup import log_event
 from ...runtime.scheduling import stop_tasks
-from ...urls.postgresql import list_servers
 from ..base import RetryingStore, StoreLimits, check_not_forked, is_transient, retry_until_timeout
 from ..operations import KVTransaction, KVTransactionResult, Put, PutIfAbsent
 from ..postgresql.client import check_log_table, query_server_state, run_create_script, table_exists
 from ..postgresql.session import Rows, StoreSession, TransactionConflict
-from ..postgresql.url import PostgresURL, parse_log_address
+from ..postgresql.url import PostgresURL
 from ..snapshot import collect_access_set
 from .acceptor import Acceptor
 from .messages import Accept, AcceptorRequest, AcceptorState, GetState, JoinBallot, LogPosition
 from .proposer import Backoff, BallotView, Broadcast, Plan, Proposer, is_marked_stale
 from .sql import create_tables_sql, grant_sql
+from .url import PaxosURL
 
 MAX_BATCH_BYTES = 4 * 1024 * 1024
 MAX_BATCH_TRANSACTIONS = 200
@@ -168,59 +167,6 @@ def member_problems(proposer: Proposer, databases: Sequence[Acceptor]) -> dict[i
             fix = "no action is needed: it votes again once the log has been copied to it"
             problems[index] = MemberProblem(message, fix)
     return problems
-
-
-EXAMPLE = "paxos://log:password@db1.example,db2.example,db3.example/shop"
-VALID_DATABASE_COUNTS = (3, 5)
-
-
-class PaxosURL(msgspec.Struct, frozen=True):
-    """The URLs of three or five databases that have the same login, database name and schema."""
-
-    databases: tuple[PostgresURL, ...]
-
-    @classmethod
-    def parse(cls, url: str) -> PaxosURL:
-        """Parse a `paxos://` URL.
-
-        Raises `ConfigurationError` with the cause and the fix, never with the password.
-        """
-        parameters = parse_log_address(url, EXAMPLE, ("paxos",))
-        servers = [(host, port) for host, port in list_servers(parameters) if host]
-        hosts = [f"{host}:{port}" if port else host for host, port in servers]
-        if len(hosts) not in VALID_DATABASE_COUNTS:
-            raise ConfigurationError(
-                f"a paxos: log needs three databases or five, and its URL names {len(hosts)}: "
-                f"{EXAMPLE}"
-            )
-        duplicate = next((host for host in hosts if hosts.count(host) > 1), None)
-        if duplicate is not None:
-            raise ConfigurationError(
-                f"the log's URL names {duplicate} twice: name each database once"
-            )
-        common = {key: value for key, value in parameters.items() if key not in ("host", "port")}
-        urls = tuple(
-            PostgresURL.from_parameters(common | {"host": host} | ({"port": port} if port else {}))
-            for host, port in servers
-        )
-        if urls[0].lossless:
-            raise ConfigurationError(
-                "failover in the log's URL has no meaning for paxos: remove it, since the log "
-                "needs no failover while a majority of the databases is available"
-            )
-        return cls(urls)
-
-    @property
-    def schema(self) -> str:
-        return self.databases[0].schema
-
-    def __str__(self) -> str:
-        first, *others = (str(item).removeprefix("postgresql://") for item in self.databases)
-        hosts = [item.partition("/")[0].partition("?")[0] for item in (first, *others)]
-        return f"paxos://{','.join(hosts)}{first.removeprefix(hosts[0])}"
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self}>"
 
 
 async def create_tables(url: PaxosURL, seconds: float, role: str = "") -> None:

@@ -17,7 +17,7 @@ from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.log.zookeeper import ZooKeeperLog
 from syncpoint.coordinator.stores.consul.keys import ConsulURL
 from syncpoint.coordinator.stores.etcd.messages import EtcdURL
-from syncpoint.coordinator.stores.paxos.client import PaxosURL
+from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.coordinator.stores.zookeeper.client import ZooKeeperURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.model import Decision, Verdict
-from syncpoint.coordinator.stores.paxos.client import PaxosURL
+from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.servers.postgres import query
 from tests.support.waiting import until

@@ -16,8 +16,8 @@ from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.model import Decision, Verdict
 from syncpoint.coordinator.participant import Level
 from syncpoint.coordinator.stores.paxos.acceptor import Acceptor
-from syncpoint.coordinator.stores.paxos.client import PaxosURL
 from syncpoint.coordinator.stores.paxos.messages import Append, ConfirmBallot, GetState, Promise
+from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from tests.integration.postgres.logs import get_schema, open_log_with_harness
 from tests.support.marks import long
 from tests.support.servers.paxos import new_log

@@ -12,7 +12,7 @@ import tests.integration.conformance.journal_suite_commits
 import tests.integration.conformance.log_suite_housekeeping
 import tests.integration.conformance.log_suite_keys  # noqa: F401  each adds its checks
 from syncpoint.coordinator.log.paxos import PaxosLog
-from syncpoint.coordinator.stores.paxos.client import PaxosURL
+from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from tests.integration.conformance.journal_suite import JOURNAL_CHECKS
 from tests.integration.conformance.log_suite import CHECKS, LogHarness
 from tests.models.ballots.rules import RULES
