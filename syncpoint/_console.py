@@ -1,4 +1,4 @@
-"""Console output of commands: results on stdout, progress and errors on stderr.
+"""What a command returns: results on stdout, progress and errors on stderr, and its exit code.
 
 A terminal gets colors and progress bars; a file or CI log gets plain lines.
 
@@ -13,6 +13,7 @@ import logging
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
+from enum import IntEnum
 from typing import Any
 
 from rich.console import Console
@@ -26,6 +27,27 @@ from syncpoint.coordinator.sanitize import dump_safe_json, escape_text
 MIN_WIDTH, MAX_WIDTH = 80, 100
 MAX_ROWS = 50
 """Maximum number of table rows, except with `--json`."""
+
+
+logger = logging.getLogger("syncpoint.commands")
+
+_message_format: LogFormat = "text"
+
+
+class ExitCode(IntEnum):
+    """The exit codes of all commands. Each command's help says what they mean for it."""
+
+    OK = 0
+    FAILED = 1
+    INVALID = 2
+    """An option, a file or the configuration must change."""
+    PENDING = 3
+    """Work remains."""
+    NEEDS_ATTENTION = 4
+    """The request was rejected, or something needs an operator."""
+    NOT_FOUND = 5
+    INTERRUPTED = 130
+    TERMINATED = 143
 
 
 class _EscapingConsole(Console):
@@ -53,6 +75,11 @@ def stdout_console() -> Console:
 def stderr_console() -> Console:
     """Return a console for stderr."""
     return _EscapingConsole(stderr=True)
+
+
+def print_line(text: str) -> None:
+    """Print one line on stdout, escaped and without wrapping it."""
+    stdout_console().print(text, soft_wrap=True)
 
 
 def print_json(value: Any) -> None:
@@ -93,13 +120,6 @@ def progress_bar(console: Console) -> Progress:
     )
 
 
-# Messages of commands on stderr, as plain lines or as JSON log records.
-
-logger = logging.getLogger("syncpoint.commands")
-
-_message_format: LogFormat = "text"
-
-
 def set_message_format(log_format: LogFormat) -> None:
     """Set the format of `notify`, to match the format of the logs."""
     global _message_format
@@ -107,7 +127,7 @@ def set_message_format(log_format: LogFormat) -> None:
 
 
 def notify(text: str, level: int = logging.ERROR) -> None:
-    """Print a one-line message on stderr. `level` is used only in the JSON format."""
+    """Print a message on stderr, as one plain line or as a JSON log record of this `level`."""
     text = mask_passwords(text)  # usage errors quote their arguments
     if _message_format == "json":
         log_event(logger, level, "told", "%s", text)

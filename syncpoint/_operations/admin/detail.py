@@ -1,4 +1,4 @@
-"""Full details of one transaction: its log record and the state of each branch at its resource.
+"""Full details of one transaction: its record, its branches at their resources, and lock waits.
 
 Used by `syncpoint show` and the dashboard. Nothing is modified.
 """
@@ -43,13 +43,9 @@ from .collect import take_snapshot
 from .next_action import NextTransactionAction, predict_next_action
 from .snapshot import BranchView, ClusterSnapshot, TransactionView, TransactionViewState
 
-# Find the sessions that a transaction blocks, and those that it waits for.
-#
-# A prepared branch is found at its resource. A running one is identified by the session that its
-# owner publishes in heartbeats. Every branch that cannot be checked is reported as unknown.
-
 MAX_HEARTBEAT_WAIT_SECONDS = 2.0
 HEARTBEAT_POLL_SECONDS = 0.1
+MAX_IDS_PER_MILLISECOND = 100
 MAX_QUERY_SECONDS = 5.0
 
 _NOT_PUBLISHED = (
@@ -95,7 +91,11 @@ class WaiterReport(msgspec.Struct):
 async def find_waiters(
     engine: TransactionEngine, view: TransactionView, snapshot: ClusterSnapshot
 ) -> WaiterReport:
-    """Query every participant in which the transaction may hold locks."""
+    """Find the sessions that a transaction blocks, and those that it waits for.
+
+    A prepared branch is found at its resource. A running one is identified by the session that its
+    owner publishes in heartbeats. Every branch that cannot be checked is reported as unknown.
+    """
     members, is_current = await _read_heartbeats(engine, view.transaction, snapshot.members)
     flights = list(_list_flights(view.transaction, members).values())
     everyone = [flight for heartbeat in members.values() for flight in heartbeat.in_flight]
@@ -260,9 +260,7 @@ def _list_unchecked(
             yield name, _MAY_HAVE_ENLISTED
 
 
-# Full details of one transaction: its log record and the state of each branch at its resource.
-
-MAX_IDS_PER_MILLISECOND = 100
+# The details of a transaction.
 
 
 class BranchDetail(msgspec.Struct, frozen=True):
@@ -279,10 +277,10 @@ class BranchDetail(msgspec.Struct, frozen=True):
     details: dict[str, str]
 
 
-class HoldingsReport(msgspec.Struct):
+class BranchStateReport(msgspec.Struct):
     """Branch states as reported by the resources; `unknown` maps failed queries to the reason."""
 
-    holdings: dict[BranchId, ResourceBranchState] = msgspec.field(default_factory=dict)
+    by_branch: dict[BranchId, ResourceBranchState] = msgspec.field(default_factory=dict)
     unknown: dict[str, str] = msgspec.field(default_factory=dict)
 
 
@@ -290,7 +288,7 @@ class ParticipantReports(msgspec.Struct, frozen=True):
     """The diagnostics collected from a transaction's participants, and a victim's `cycle`."""
 
     waiting: WaiterReport = msgspec.field(default_factory=WaiterReport)
-    told: HoldingsReport = msgspec.field(default_factory=HoldingsReport)
+    branch_states: BranchStateReport = msgspec.field(default_factory=BranchStateReport)
     cycle: list[WaitDetail] = msgspec.field(default_factory=list)
 
 
@@ -302,7 +300,7 @@ class TransactionDetail(msgspec.Struct, frozen=True):
     attachment_bytes: int
     branches: list[BranchDetail]
     answers: ParticipantReports
-    words: list[OperatorDecision]
+    operator_decisions: list[OperatorDecision]
     next: NextTransactionAction
 
 
@@ -337,7 +335,7 @@ async def describe_transaction(
     branches = {branch.id: branch for branch in (*held, *named)}
     engine = coordinator.engine()
     waiting = await find_waiters(engine, view, snapshot)
-    holdings = await _query_holdings(engine, branches.values())
+    holdings = await _query_branch_states(engine, branches.values())
     reports = ParticipantReports(waiting, holdings, await _describe_cycle(engine, view, snapshot))
     # Abort is not presumed for a prepared branch older than the log's horizon.
     forgotten = (
@@ -381,10 +379,10 @@ async def _describe_cycle(
     return cycle
 
 
-async def _query_holdings(
+async def _query_branch_states(
     engine: TransactionEngine, branches: Collection[Branch]
-) -> HoldingsReport:
-    report = HoldingsReport()
+) -> BranchStateReport:
+    report = BranchStateReport()
     names = {branch.participant for branch in branches} & engine.participants.keys()
     for name in sorted(names):
         participant = engine.participants[name]
@@ -395,7 +393,7 @@ async def _query_holdings(
         except Exception as error:
             report.unknown[name] = one_line(error) or type(error).__name__
             continue
-        report.holdings |= {holding.branch: holding for holding in holdings}
+        report.by_branch |= {holding.branch: holding for holding in holdings}
     return report
 
 
@@ -409,7 +407,7 @@ def _build_detail(
     acknowledged = snapshot.acknowledged(view.transaction)
     branches = []
     for branch in view.branches:
-        holding = reports.told.holdings.get(BranchId(branch.branch))
+        holding = reports.branch_states.by_branch.get(BranchId(branch.branch))
         branches.append(
             BranchDetail(
                 branch.participant,
@@ -462,7 +460,7 @@ def _resource_state(
     """Describe a branch's state at a resource that did not report one itself."""
     held = snapshot.held.get(view.transaction, ())
     if any(branch.branch == held_branch.id for held_branch in held):
-        return "open" if branch.participant in reports.told.unknown else "prepared"
+        return "open" if branch.participant in reports.branch_states.unknown else "prepared"
     if branch.participant in snapshot.unreachable:
         return "unknown: unreachable"
     if branch.participant not in snapshot.configured:

@@ -39,9 +39,10 @@ from .locks import list_held_locks
 from .sagas import SagaReader, build_saga_view
 from .snapshot import TransactionView, TransactionViewState, iter_finished_records, view_from_record
 
-# Recognize the ids in text that was pasted into the search box. No I/O.
-
 MAX_SEARCH_BYTES = 2000
+MAX_MATCHES = 50
+MAX_RECORDS_SCANNED = 20_000
+"""The newest finished transactions that are searched for a label, a trace id or a branch id."""
 
 _WRAPPING = "\"'`\u2018\u2019\u201c\u201d\u00ab\u00bb<>"
 _INVISIBLE = "\u200b\u2060\ufeff"
@@ -73,7 +74,7 @@ class SearchTerms(msgspec.Struct, frozen=True):
 
 
 def parse_search(typed: str) -> SearchTerms:
-    """Return the readings of a search. Raises `ConfigurationError` if it is too long."""
+    """Recognize the ids in pasted text, without I/O. Raises `ConfigurationError` if too long."""
     if len(typed.encode(errors="replace")) > MAX_SEARCH_BYTES:
         raise ConfigurationError(
             f"the search is longer than {MAX_SEARCH_BYTES} bytes: give one id, key or name"
@@ -104,12 +105,6 @@ def _strip(text: str, characters: str) -> str:
         text = shorter
     return text
 
-
-# Find transactions, sagas, long running actions, locks and members by any id or key.
-
-MAX_MATCHES = 50
-MAX_RECORDS_SCANNED = 20_000
-"""The newest finished transactions that are searched for a label, a trace id or a branch id."""
 
 SEARCHED = (
     "transactions by id, branch id, gid, idempotency key, trace id, label and function",

@@ -1,16 +1,15 @@
-"""Manual resolution of transactions and quarantined branches.
+"""Operator decisions: resolve transactions and quarantined branches, and acknowledge incidents.
 
-Used by `syncpoint resolve` and the dashboard. A whole transaction can only be proposed for abort,
-and an existing decision always wins. A quarantined branch is resolved by an operator decision,
-which is recorded irrevocably before the branch is touched. A dry run performs the same checks and
-changes nothing.
+Used by `syncpoint resolve`, `syncpoint forget` and the dashboard. A whole transaction can only be
+proposed for abort, and an existing decision always wins. A quarantined branch is resolved by an
+operator decision, which is recorded irrevocably before the branch is touched. A dry run performs
+the same checks and changes nothing.
 """
 
 from __future__ import annotations
 
 import logging
 import re
-from logging import WARNING
 
 import msgspec
 
@@ -58,8 +57,6 @@ from .collect import take_snapshot
 from .detail import parse_id
 from .next_action import forget_command, incident_commands
 from .snapshot import ClusterSnapshot
-
-# Validation, recording and formatting of operator decisions.
 
 logger = logging.getLogger("syncpoint.commands")
 
@@ -124,7 +121,7 @@ def _log_decision(decision: OperatorDecision) -> None:
     arguments = (_describe_action(decision), decision.by, decision.reason)
     log_transaction(
         logger,
-        WARNING,
+        logging.WARNING,
         transaction,
         "word",
         "operator decision: %s, by %s: %s",
@@ -147,7 +144,7 @@ def _describe_action(decision: OperatorDecision) -> str:
     return f"{verb}{about}"
 
 
-# Manual resolution of transactions and quarantined branches.
+# Resolve orders.
 
 _BRANCH_ID = re.compile("[0-9a-f]{16}")
 _BRANCH_VERDICTS = {"commit": Verdict.COMMIT, "rollback": Verdict.ABORT}
@@ -172,13 +169,13 @@ class ResolveOrder(msgspec.Struct, frozen=True):
 
 
 class Resolution(msgspec.Struct, frozen=True):
-    """Result of a resolve order: `said` is what was or would be done, `left` what remains."""
+    """Result of an order: `summary` is what was or would be done, `left` what remains."""
 
-    said: str
+    summary: str
     branches: list[Branch] = []
     left: str = ""
-    ending: BranchOutcome | None = None
-    word: OperatorDecision | None = None
+    outcome: BranchOutcome | None = None
+    decision: OperatorDecision | None = None
 
 
 class ResolveRejected(Exception):
@@ -274,7 +271,7 @@ async def _abort(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
     ended = f"{done} in {names}" if names else "nothing of it is prepared"
     ended += await _owner_locks_note(engine, order.transaction)
     summary = f"transaction {order.transaction}: abort {abort}; {ended}"
-    return Resolution(summary, held, pending, word=decision)
+    return Resolution(summary, held, pending, decision=decision)
 
 
 async def _owner_locks_note(engine: TransactionEngine, transaction: TransactionId) -> str:
@@ -374,6 +371,7 @@ async def _resolve_branch(coordinator: Coordinator, order: ResolveOrder) -> Reso
     decision = await record_decision(
         engine.log, incident.gid, order.verdict, order.reason, order.by
     )
+    # Another operator may have decided since the check above; the log returns the first decision.
     _check_against_decision(decision, order)
     outcome = await _complete_branch(participant, branch, order)
     await engine.log.acknowledge(incident.gid)
@@ -477,11 +475,7 @@ async def _complete_branch(
         ) from error
 
 
-# Acknowledge incidents that an operator has dealt with, such as heuristic outcomes.
-#
-# Used by `syncpoint forget` and the dashboard. A branch that is still prepared cannot be
-# acknowledged; it must be resolved. The operator's decision is recorded before the incident is
-# deleted, so its author can be traced.
+# Incidents that an operator has dealt with, such as heuristic outcomes.
 
 
 class AcknowledgeResult(msgspec.Struct):
@@ -509,7 +503,8 @@ async def acknowledge(
 ) -> AcknowledgeResult:
     """Acknowledge every incident of a transaction whose branch is no longer prepared.
 
-    The coordinator must be open. With `dry_run`, nothing is changed.
+    A prepared branch must be resolved instead. The coordinator must be open. With `dry_run`,
+    nothing is changed.
 
     Raises:
         LogUnavailable: The log did not respond.
@@ -524,6 +519,7 @@ async def acknowledge(
             result.left[incident.gid] = problem
             continue
         if not dry_run:
+            # Recorded before the incident is deleted, so that its author can be traced.
             await record_decision(log, incident.gid, None, reason, by)
             await log.acknowledge(incident.gid)
         result.forgotten.append(incident)

@@ -1,4 +1,4 @@
-"""Format clock times and durations, from milliseconds to years, for the view of a saga."""
+"""Format a saga's arguments and results as bounded JSON, and parse a result that is typed in."""
 
 from __future__ import annotations
 
@@ -8,8 +8,6 @@ from typing import Any, NoReturn
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
-
-# Format the arguments and results of a saga as bounded JSON.
 
 _COMPACT = json.JSONEncoder(ensure_ascii=False)
 _INDENTED = json.JSONEncoder(ensure_ascii=False, indent=2)
@@ -44,9 +42,6 @@ def _encode(encoder: json.JSONEncoder, value: Any, limit: int) -> str:
 
 def _truncate(text: str, limit: int) -> str:
     return text if len(text) <= limit else f"{text[: limit - 1]}…"
-
-
-# Parse the result that an operator types for a step, in the CLI or the dashboard.
 
 
 class InvalidResult(ConfigurationError):

@@ -1,4 +1,4 @@
-"""Operator views of sagas: their state, and the actions available for them.
+"""Operator views of sagas: their state in data and in sentences, their actions, and stuck ones.
 
 Used by `syncpoint sagas` and the dashboard. Only the decision log is read.
 """
@@ -28,7 +28,7 @@ from syncpoint.coordinator.runtime.payloads import is_encoded
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_moment, format_span
 from syncpoint.saga.core.failing import FailingOperation, FailureThreshold
-from syncpoint.saga.core.model import JournalEntry, SagaState
+from syncpoint.saga.core.model import LOCK_STEP, JournalEntry, SagaState
 from syncpoint.saga.core.service import ServiceIdentity
 from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.core.status import SagaStatus
@@ -49,7 +49,6 @@ from syncpoint.saga.journal.listing import (
     SagaSelection,
     event_tag,
     get_service_label,
-    is_in_state,
     iter_matching_sagas,
 )
 from syncpoint.saga.journal.monitor import (
@@ -70,12 +69,9 @@ from ..lra.timeline import read_lra_timeline
 from .interventions import SagaChoice, list_choices
 from .locks import list_held_locks
 
-# Explain in plain sentences what a saga or an LRA is doing, and what happens next.
-#
-# The sentences name steps and exception classes, but hold no values or exception messages, so every
-# role may read them.
-
-LOCK_STEP = "sagas.lock"
+RUN_PAGE_SIZE = 500
+MAX_CHILDREN = 200
+"""The details of a saga describe only its latest children, since each needs its journal read."""
 MAX_NAMES = 3
 
 
@@ -116,7 +112,11 @@ def name_operation(step: StepLine, work: Work, *, is_lra: bool = False) -> str:
 
 
 class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
-    """Builds the `SagaSummary` of a detailed timeline at the time `now_ms`."""
+    """Builds the `SagaSummary` of a detailed timeline at the time `now_ms`.
+
+    The sentences name steps and exception classes, but hold no values or exception messages, so
+    every role may read them.
+    """
 
     line: Timeline
     began_ms: int
@@ -287,11 +287,7 @@ def _join(names: Sequence[str], conjunction: str = "and") -> str:
     return f" {conjunction} ".join(filter(None, (", ".join(unique[:-1]), *unique[-1:])))
 
 
-# Operator views of sagas: their state, and the actions available for them.
-
-RUN_PAGE_SIZE = 500
-MAX_CHILDREN = 200
-"""The details of a saga describe only its latest children, since each needs its journal read."""
+# Views of sagas.
 
 
 class SagaReader(msgspec.Struct, frozen=True):
@@ -361,10 +357,6 @@ class SagaView(msgspec.Struct, frozen=True):
     began_ms: int = 0
     ended_ms: int | None = None
     terminated: bool = False
-
-    def is_in(self, state: str) -> bool:
-        """Return whether the saga matches a state filter."""
-        return is_in_state(self, state)
 
 
 class UnreadableSaga(TransactionError):
@@ -492,9 +484,6 @@ async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
     )
 
 
-# The views of the sagas and long running actions that a filter selects.
-
-
 def iter_selected_sagas(
     reader: SagaReader, selection: SagaSelection
 ) -> AsyncIterator[tuple[SagaRun, SagaView]]:
@@ -503,7 +492,7 @@ def iter_selected_sagas(
     return iter_matching_sagas(reader.journal, selection, summarize, failure_tags=tags)
 
 
-# Find the sagas and long running actions of a whole log that need an operator.
+# The sagas and long running actions that need an operator.
 
 
 class SagaSurvey(msgspec.Struct, frozen=True):

@@ -1,6 +1,6 @@
-"""Snapshots of in-flight and in-doubt transactions, and the views derived from them.
+"""Snapshots of unfinished transactions, and the views of these and of finished ones.
 
-`admin.collect` gathers the data.
+`admin.collect` gathers a snapshot. Finished transactions are read from the log on demand.
 """
 
 from __future__ import annotations
@@ -381,7 +381,7 @@ def format_owner(view: TransactionView) -> str:
     return f"owner {view.owner} {'alive' if view.owner_alive else 'dead'}"
 
 
-# Lazy iteration over the finished transactions that the decision log retains.
+# The finished transactions that the log retains.
 
 INITIAL_WINDOW_MS = 1_000
 INITIAL_PAGE_SIZE = 100

@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal, NoReturn
 
 import typer
 
-from syncpoint._console import notify, set_message_format
+from syncpoint._console import ExitCode, notify, set_message_format
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
@@ -26,8 +26,7 @@ from syncpoint.coordinator.errors import (
     one_line,
 )
 from syncpoint.coordinator.passwords import MASK, is_secret_address, mask_arguments
-from syncpoint.coordinator.runtime.log_setup import LogLevel
-from syncpoint.coordinator.runtime.log_setup import configure_logging as show_logs
+from syncpoint.coordinator.runtime.log_setup import LogLevel, configure_logging
 from syncpoint.coordinator.runtime.posix import require_posix
 
 from ..server.access.tokens import Role
@@ -43,10 +42,6 @@ from .sagas import sagas_app
 from .schema import barrier_app, schema
 
 PROGRAM = "syncpoint"
-EXIT_FAILED = 1
-EXIT_USAGE = 2
-EXIT_INTERRUPTED = 130
-EXIT_TERMINATED = 143
 
 app = typer.Typer(
     name=PROGRAM,
@@ -89,31 +84,33 @@ def main(arguments: list[str] | None = None) -> int:
     try:
         code = app(arguments, prog_name=PROGRAM, standalone_mode=False)
         print(end="", flush=True)  # `sys.stdout` is None if our caller closed it
-        if code == EXIT_INTERRUPTED:  # Typer turns KeyboardInterrupt into this code
+        if code == ExitCode.INTERRUPTED:  # Typer turns KeyboardInterrupt into this code
             raise KeyboardInterrupt
     except typer.TyperException as error:
         given = sys.argv[1:] if arguments is None else arguments
         return _report_failure(mask_arguments(_format_usage_error(error), given), error.exit_code)
     except (KeyboardInterrupt, typer.Abort):
         return _report_failure(
-            "interrupted; nothing is left running, and it can be run again", EXIT_INTERRUPTED
+            "interrupted; nothing is left running, and it can be run again", ExitCode.INTERRUPTED
         )
     except ConfigurationError as error:
-        return _report_failure(str(error), EXIT_USAGE)
+        return _report_failure(str(error), ExitCode.INVALID)
     except LogUnavailable as error:
-        return _report_failure(f"{error}; run `syncpoint check` to diagnose the log", EXIT_FAILED)
+        return _report_failure(
+            f"{error}; run `syncpoint check` to diagnose the log", ExitCode.FAILED
+        )
     except TransactionError as error:
-        return _report_failure(str(error), EXIT_FAILED)
+        return _report_failure(str(error), ExitCode.FAILED)
     except UnicodeEncodeError as error:  # undecodable argument bytes arrive as surrogates
         text = MASK if is_secret_address(error.object) else error.object
         message = f"{text} is not UTF-8: correct it in the command or in the configuration"
-        return _report_failure(message, EXIT_USAGE)
+        return _report_failure(message, ExitCode.INVALID)
     except BrokenPipeError:
         return _discard_stdout()
     except OSError as error:
         _discard_stdout()  # if stdout failed, Python would report it again at exit
-        return _report_failure(str(error), EXIT_FAILED)
-    return code if isinstance(code, int) else 0
+        return _report_failure(str(error), ExitCode.FAILED)
+    return int(code) if isinstance(code, int) else 0
 
 
 @app.callback(invoke_without_command=True)
@@ -129,7 +126,7 @@ def _apply_global_options(
     if show_version:
         print(f"{PROGRAM} {version('syncpoint')}")
         raise typer.Exit
-    show_logs("debug" if verbose else "warning")
+    configure_logging("debug" if verbose else "warning")
     if context.invoked_subcommand is None:
         print(context.get_help())
 
@@ -154,12 +151,12 @@ def demo(
     and recovers. Exits 0 if every result was as expected, 1 if not.
     """
     with requires_extra("demo"):
-        from syncpoint._demo import main as story
-        from syncpoint._demo.cluster import scenario as story_of_cluster
+        from syncpoint._demo import main as demo_main
+        from syncpoint._demo.cluster import scenario
 
     if cluster:
-        return story_of_cluster.run()
-    return story.run(transfers=transfers, keep=keep)
+        return scenario.run()
+    return demo_main.run(transfers=transfers, keep=keep)
 
 
 app.command()(serve)
@@ -232,13 +229,12 @@ def list_transactions(
     A table has at most 50 rows; `--json` has all. `--state aborted` searches the newest 20,000
     transactions. `--state needs-person` also lists stuck sagas.
     """
-    from .commands.transactions import list_transactions as run
-    from .commands.transactions import parse_state
+    from .commands.transactions import parse_state, print_transactions
     from .loader import load_with_existing_log
 
     state_filter = parse_state(state)
     coordinator = load_with_existing_log(config, application)
-    return run(coordinator, everything=everything, state=state_filter, as_json=json)
+    return print_transactions(coordinator, everything=everything, state=state_filter, as_json=json)
 
 
 @app.command()
@@ -541,7 +537,7 @@ for _group in _groups:
 
 def _report_failure(message: str, code: int) -> int:
     notify(message)
-    return code
+    return int(code)
 
 
 def _format_usage_error(error: typer.TyperException) -> str:
@@ -558,10 +554,10 @@ def _format_usage_error(error: typer.TyperException) -> str:
 
 def _handle_sigterm(number: int, frame: FrameType | None) -> NoReturn:
     """Exit through every `finally` block, as on Ctrl-C, so that no server is left running."""
-    sys.exit(EXIT_TERMINATED)
+    sys.exit(ExitCode.TERMINATED)
 
 
 def _discard_stdout() -> int:
     """Drop a stdout that can no longer be written, so that Python does not flush it at exit."""
     sys.stdout = None
-    return EXIT_FAILED
+    return ExitCode.FAILED

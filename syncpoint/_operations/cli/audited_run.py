@@ -1,4 +1,4 @@
-"""Run a command between its two audit lines; the implementation of `auditing.audited`."""
+"""Check a caller's role and run a command between its two audit lines, for `auditing.audited`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from syncpoint._console import notify
+from syncpoint._console import ExitCode, notify
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError
 from syncpoint.coordinator.log.base import Log
@@ -31,17 +31,26 @@ from .loader import (
     try_with_log,
 )
 
-# Identify the caller of a command by a token, and check the token's role.
-#
-# The first `admin` token can be created without a token even with `require_cli_token`. With
-# `--app`, that setting is read from `SYNCPOINT_CONFIG` or `./syncpoint.toml`. A machine other than
-# the daemon's knows only the tokens shared through the decision log.
+SHORT_TIMEOUT = 3.0
+"""How long to wait for a decision log that the command can do without, or that has just failed."""
+LONG_TIMEOUT = 15.0
+
+_OUTCOME_BY_EXIT_CODE: dict[int, str] = {
+    ExitCode.OK: "done",
+    ExitCode.PENDING: "incomplete: work remains",
+    ExitCode.NEEDS_ATTENTION: "refused, or needs attention",
+    ExitCode.NOT_FOUND: "refused: not found",
+}
 
 
 def authorize(
     text: str | None, action: AuditedAction, serve: ServerConfig, url: str, *, is_required: bool
 ) -> Principal:
     """Return the owner of the token `text`, or the local user if there is none.
+
+    The first `admin` token can be created without a token even with `require_cli_token`. With
+    `--app`, that setting is read from `SYNCPOINT_CONFIG` or `./syncpoint.toml`. A machine other
+    than the daemon's knows only the tokens shared through the decision log.
 
     Raises:
         ConfigurationError: The token is invalid, lacks the role, or is required and missing.
@@ -87,20 +96,6 @@ def _load_tokens(serve: ServerConfig, url: str) -> tuple[list[AccessToken], str]
     return [token for token in tokens if token.id not in shared.revoked], problem
 
 
-# Run a command between its two audit lines; the implementation of `auditing.audited`.
-
-SHORT_TIMEOUT = 3.0
-"""How long to wait for a decision log that the command can do without, or that has just failed."""
-LONG_TIMEOUT = 15.0
-
-_OUTCOME_BY_EXIT_CODE = {
-    0: "done",
-    3: "incomplete: work remains",
-    4: "refused, or needs attention",
-    5: "refused: not found",
-}
-
-
 def run_audited(
     body: Callable[[], int],
     action: AuditedAction,
@@ -133,7 +128,8 @@ def run_audited(
                 recorder.finish(f"failed: {type(error).__name__}", has_failed=True)
                 raise
             default = _OUTCOME_BY_EXIT_CODE.get(code, f"failed: exit code {code}")
-            recorder.finish(outcomes[-1] if outcomes else default, has_failed=code in (1, 2))
+            has_failed = code in (ExitCode.FAILED, ExitCode.INVALID)
+            recorder.finish(outcomes[-1] if outcomes else default, has_failed=has_failed)
             return code
 
 
@@ -170,7 +166,7 @@ class _Recorder:
             return
         is_brief = has_failed or self._action.recording is Recording.BY_COMMAND
         problem = self._try_publish(SHORT_TIMEOUT if is_brief else self._timeout)
-        if problem and self._unfiled and outcome == _OUTCOME_BY_EXIT_CODE[0]:
+        if problem and self._unfiled and outcome == _OUTCOME_BY_EXIT_CODE[ExitCode.OK]:
             notify(f"this command is missing from the audit log: {problem}", logging.WARNING)
 
     def _write(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from syncpoint._console import ExitCode, print_json, print_line, stderr_console
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.time_format import format_local_time
 
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
     from ..server.access.tokens import AccessToken
     from ..server.shared_audit import ClusterAuditLog
 
-EXIT_DAMAGED = 4
 LOG_TIMEOUT = 15.0
 MAX_DISPLAYED_TARGETS = 10
 
@@ -61,20 +61,19 @@ def create(
     Send it as `Authorization: Bearer TOKEN`, or enter it on the login page. It takes effect
     immediately, even in a running daemon, and with `shared_secret` in all replicas.
     """
-    from syncpoint._console import print_json
 
     from .commands.tokens import TokenAdmin
 
     token, text = TokenAdmin(config, application).create(name, role, days)
     if json:
         print_json({"token": text, **_token_to_json(token)})
-        return 0
+        return ExitCode.OK
     print(text)
     _print_note(
         f"{name} has the role {role} until {format_local_time(token.expires_ms)}; the token is "
         "not shown again"
     )
-    return 0
+    return ExitCode.OK
 
 
 @token_app.command("list")
@@ -82,23 +81,22 @@ def list_tokens(
     config: ConfigFile = None, application: Application = None, json: Json = False
 ) -> int:
     """Show the valid and expired tokens, without their secrets."""
-    from syncpoint._console import print_json, stdout_console
 
     from .commands.tokens import TokenAdmin
 
     tokens = TokenAdmin(config, application).list_all()
     if json:
         print_json([_token_to_json(token) for token in tokens])
-        return 0
+        return ExitCode.OK
     for token in tokens:
         expiry = "expired" if token.expired else f"until {format_local_time(token.expires_ms)}"
         line = f"{token.id}  {token.role:8}  {expiry:22}  {token.name}"
-        stdout_console().print(line, soft_wrap=True)
+        print_line(line)
     if not tokens:
         _print_note(
             "there are no tokens: `syncpoint token create NAME --role operator` creates one"
         )
-    return 0
+    return ExitCode.OK
 
 
 @token_app.command()
@@ -112,7 +110,6 @@ def revoke(
     application: Application = None,
 ) -> int:
     """Revoke tokens. They are rejected from now on, and their sessions end."""
-    from syncpoint._console import stdout_console
     from syncpoint.coordinator.passwords import TOKEN_PATTERN
 
     from .commands.tokens import TokenAdmin
@@ -123,8 +120,8 @@ def revoke(
     if not revoked:
         raise ConfigurationError(f"there is no token {name!r}: `syncpoint token list` shows them")
     for token in revoked:
-        stdout_console().print(f"revoked {token.id} of {token.name}", soft_wrap=True)
-    return 0
+        print_line(f"revoked {token.id} of {token.name}")
+    return ExitCode.OK
 
 
 @audit_app.command()
@@ -148,15 +145,14 @@ def verify(
 
     Exits 0 when the hash chain is intact, 4 when it is not.
     """
-    from syncpoint._console import print_json, stdout_console
 
     verification = _load_audit_log(config, application).verify(last or "")
-    code = EXIT_DAMAGED if verification.problems else 0
+    code = ExitCode.NEEDS_ATTENTION if verification.problems else ExitCode.OK
     if json:
         print_json({**msgspec.to_builtins(verification), "exit_code": code})
         return code
     for problem in verification.problems:
-        stdout_console().print(problem, soft_wrap=True)
+        print_line(problem)
     if not verification.problems:
         print(f"{verification.lines} lines, none of them changed; the last is {verification.last}")
         if verification.shared_lines and verification.shared_last != verification.last:
@@ -173,12 +169,11 @@ def list_audit(
     json: Json = False,
 ) -> int:
     """Show the newest lines of the audit log, the newest first."""
-    from syncpoint._console import print_json, stdout_console
 
     page = _load_audit_log(config, application).read(limit=limit)
     if json:
         print_json([msgspec.to_builtins(entry) for entry in page.entries])
-        return 0
+        return ExitCode.OK
     for entry in page.entries:
         action = " ".join(
             filter(None, (entry.action, entry.target, _format_targets(entry.targets)))
@@ -186,8 +181,8 @@ def list_audit(
         detail = f" → {entry.outcome} (line {entry.of})" if entry.outcome else f": {entry.reason}"
         by = f"{entry.by} ({entry.source})" if entry.source else entry.by
         line = f"{entry.number}  {format_local_time(entry.at_ms)}  {by}  {action}{detail}"
-        stdout_console().print(line.removesuffix(": "), soft_wrap=True)
-    return 0
+        print_line(line.removesuffix(": "))
+    return ExitCode.OK
 
 
 def _format_targets(targets: Sequence[str]) -> str:
@@ -218,6 +213,5 @@ def _load_audit_log(config: ConfigFile, application: Application) -> ClusterAudi
 
 
 def _print_note(text: str) -> None:
-    from syncpoint._console import stderr_console
 
     stderr_console().print(text, soft_wrap=True)

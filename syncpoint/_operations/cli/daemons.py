@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from syncpoint._console import notify
+from syncpoint._console import ExitCode, notify
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.posix import require_posix
 
@@ -97,10 +97,7 @@ def serve(
             coordinator, listener, authenticator, tls=context, terminal_user=local_operator, lra=lra
         )
         asyncio.run(serving)
-    return 0
-
-
-EXIT_STOPPED = 0
+    return ExitCode.OK
 
 
 def worker(config: ConfigFile = None, application: Application = None) -> int:
@@ -127,7 +124,7 @@ def worker(config: ConfigFile = None, application: Application = None) -> int:
             "--app shop.orders:coordinator for instance"
         )
     asyncio.run(_run_worker(coordinator, names))
-    return EXIT_STOPPED
+    return ExitCode.OK
 
 
 async def _run_worker(coordinator: Coordinator, names: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""Identify the operator who runs a command, for recorded decisions and the audit log."""
+"""The operator who runs a command, and how the command is recorded in the audit log."""
 
 from __future__ import annotations
 
@@ -51,9 +51,6 @@ def _local_user() -> str:
     except (KeyError, OSError, ImportError):  # in a container, the uid may have no user name
         user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     return f"{user}@{socket.gethostname()}"
-
-
-# The description of a command that is checked and audited.
 
 
 class Recording(Enum):

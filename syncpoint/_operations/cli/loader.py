@@ -1,4 +1,7 @@
-"""Load a command's coordinator from a configuration file (`--config`) or a module (`--app`)."""
+"""Load a command's coordinator from a file (`--config`) or a module (`--app`), and open it.
+
+Commands that must work while participants are down open only the decision log.
+"""
 
 from __future__ import annotations
 
@@ -6,26 +9,30 @@ import asyncio
 import importlib
 import os
 import sys
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
-from syncpoint.coordinator.config import ServerConfig, load_serve
-from syncpoint.coordinator.config import load as read_file
+from syncpoint.coordinator.config import ServerConfig, load, load_serve
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
-from syncpoint.coordinator.log import get_log_file, require_log_file
+from syncpoint.coordinator.log import get_log_file, open_log, require_log_file
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.registers import open_existing_log
+from syncpoint.coordinator.members.base import Membership
 from syncpoint.coordinator.passwords import is_secret_address
 
 from ..server.access.replication import SharedAccess, read_shared_access
 
 DEFAULT_FILE = Path("syncpoint.toml")
+DEFAULT_TIMEOUT = 5.0
 
+LogOperation = Callable[[Log], Awaitable[object]]
+_T = TypeVar("_T")
 _Loaded = tuple[Coordinator, ServerConfig]
 _cache: ContextVar[dict[tuple[Path | None, str | None], _Loaded]] = ContextVar("loaded")
 
@@ -87,7 +94,7 @@ def load_for_serving(
 
 def _load(config: Path | None, application: str | None) -> _Loaded:
     if application is None:
-        parsed = read_file(Path(config or os.environ.get("SYNCPOINT_CONFIG") or DEFAULT_FILE))
+        parsed = load(Path(config or os.environ.get("SYNCPOINT_CONFIG") or DEFAULT_FILE))
         return _with_state_directory(
             Coordinator.from_config(parsed), parsed.serve, parsed.path.parent
         )
@@ -146,15 +153,46 @@ def _import_application(application: str, module_name: str, sets_up_django: bool
         ) from error
 
 
-# Use the decision log from commands that must not create it, and may work without it.
+@asynccontextmanager
+async def open_coordinator(
+    coordinator: Coordinator, *, tolerate_unreachable: bool = True
+) -> AsyncIterator[None]:
+    """Open the coordinator for the block, without the sweep, so that only the command acts."""
+    await coordinator.open(sweep=False, tolerate_unreachable=tolerate_unreachable)
+    try:
+        yield
+    finally:
+        await coordinator.close()
 
-DEFAULT_TIMEOUT = 5.0
 
-LogOperation = Callable[[Log], Awaitable[object]]
+def run_with_coordinator(
+    coordinator: Coordinator,
+    operation: Callable[[], Awaitable[_T]],
+    *,
+    tolerate_unreachable: bool = True,
+) -> _T:
+    """Run an operation inside `open_coordinator`, and return its result."""
+
+    async def run() -> _T:
+        async with open_coordinator(coordinator, tolerate_unreachable=tolerate_unreachable):
+            return await operation()
+
+    return asyncio.run(run())
+
+
+@asynccontextmanager
+async def open_only_log(coordinator: Coordinator) -> AsyncIterator[tuple[Log, Membership]]:
+    """Open the coordinator's log for the block, without joining it or opening participants."""
+    log, members = open_log(coordinator.log_url)
+    await log.open()
+    try:
+        yield log, members
+    finally:
+        await log.close()
 
 
 def run_with_log(url: str, operation: LogOperation, timeout: float | None = None) -> None:
-    """Run an operation on the log, unless the log does not exist."""
+    """Run an operation on the log, unless the log does not exist. It is never created."""
 
     async def run() -> None:
         async with asyncio.timeout(timeout), open_existing_log(url) as log:

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from ..server.access.tokens import Role
 from .auditing import audited
 from .options import Application, ConfigFile, Json, Reason
-
-if TYPE_CHECKING:
-    from syncpoint.participants.postgres import PostgreSQL
 
 locks_app = typer.Typer(
     name="locks",
@@ -82,7 +79,7 @@ def create(
     )
     from syncpoint.participants.postgres.sql import fence_table
 
-    async def run(database: PostgreSQL) -> bool:
-        return await database.fences.create()
+    async def run() -> bool:
+        return await participant.fences.create()
 
     return create_table(participant, fence_table, run, only_print=only_print)

@@ -1,4 +1,8 @@
-"""The `syncpoint log` command group, which administers a whole decision log."""
+"""The `syncpoint log` command group, which administers a whole decision log.
+
+`create`, `copy` and `restored` are for logs shared between machines. `backup` and `restore` are for
+SQLite logs, and give instructions for others. Only the log is opened, so participants may be down.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from syncpoint._console import (
+    ExitCode,
+    print_json,
+    print_line,
+    progress_bar,
+    stderr_console,
+    stdout_console,
+)
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.time_format import format_clock
 
@@ -27,7 +39,6 @@ if TYPE_CHECKING:
     from syncpoint.coordinator.members.base import Membership
     from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 
-# `syncpoint log create`, `log copy` and `log restored`, for logs shared between machines.
 
 _TIMEOUT = 10.0
 
@@ -50,11 +61,10 @@ def create(
 
     For a log in several databases, this fixes the membership to the databases in its URL.
     """
-    from syncpoint._console import stdout_console
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.paxos import PaxosLog
     from syncpoint.coordinator.log.postgresql import PostgreSQLLog
-    from syncpoint.coordinator.stores.paxos import sql as several
+    from syncpoint.coordinator.stores.paxos import sql as paxos_sql
     from syncpoint.coordinator.stores.postgresql.client import LogCreationDenied
     from syncpoint.coordinator.stores.postgresql.sql import create_tables_sql
 
@@ -70,27 +80,25 @@ def create(
                 _install_tables(log_url, role)
                 asyncio.run(log.create())
             _install_tables(log_url, role)
-            stdout_console().print(
-                f"The decision log {log.location} is set up in these databases.", soft_wrap=True
-            )
-            return 0
-        script = several.create_tables_sql(log.location.schema, role)
+            print_line(f"The decision log {log.location} is set up in these databases.")
+            return ExitCode.OK
+        script = paxos_sql.create_tables_sql(log.location.schema, role)
         print(script.rstrip())
-        return 0
+        return ExitCode.OK
     if not isinstance(log, PostgreSQLLog):
         stdout_console().print(
             "This log needs no tables: the first process that opens it creates it."
         )
-        return 0
+        return ExitCode.OK
     script = create_tables_sql(log.location.schema, role)
     if sql:
         print(script.rstrip())  # unformatted, for psql
-        return 0
+        return ExitCode.OK
     with suppress(LogCreationDenied):  # the tables may exist; otherwise the next step names the fix
         asyncio.run(_create_tables(log.location, script))
     _install_tables(log_url, role)
-    stdout_console().print(f"The decision log {log.location} has its tables.", soft_wrap=True)
-    return 0
+    print_line(f"The decision log {log.location} has its tables.")
+    return ExitCode.OK
 
 
 def _install_tables(log_url: str, role: str) -> None:
@@ -124,7 +132,6 @@ def copy(
     its identity, so they finish the transactions that started earlier. The old log rejects all use
     afterwards. If a copy is interrupted, run the same command again.
     """
-    from syncpoint._console import progress_bar, stderr_console, stdout_console
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.kv.log import KeyValueLog
     from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -140,23 +147,16 @@ def copy(
         raise ConfigurationError("FROM is in the memory of a process: there is nothing to copy")
     if isinstance(new, SQLiteLog):
         check_target(new.path)
-    live_members = asyncio.run(members.alive())
-    if live_members:
-        raise ConfigurationError(
-            f"the log has live members ({', '.join(live_members)}): stop all processes "
-            "that use it, and "
-            "try again"
-        )
+    _require_no_members(members, "the log")
     with progress_bar(stderr_console()) as bar:
         task = bar.add_task("copying the log", total=None)
         count = asyncio.run(_copy_log(old, new, lambda done: bar.update(task, completed=done)))
     location = new.path if isinstance(new, SQLiteLog) else new.location
-    stdout_console().print(
+    print_line(
         f"The decision log is at {location} now, with {count} keys. Start the processes with that "
-        "URL; the old one no longer works.",
-        soft_wrap=True,
+        "URL; the old one no longer works."
     )
-    return 0
+    return ExitCode.OK
 
 
 async def _copy_log(
@@ -208,7 +208,6 @@ def restored(
     It also repairs a log whose horizon a wrong clock has moved into the future, if the log's
     servers confirm this machine's time or you give --clock-was-ahead, which works for a file too.
     """
-    from syncpoint._console import stdout_console
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.kv.log import KeyValueLog
     from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -223,25 +222,18 @@ def restored(
         raise ConfigurationError(
             "this is not a shared log: restore a file with `syncpoint log restore FILE`"
         )
-    live_members = asyncio.run(members.alive())
-    if live_members:
-        raise ConfigurationError(
-            f"the decision log {log.location} has live members "
-            f"({', '.join(live_members)}): stop all "
-            "processes that use it, and try again"
-        )
+    _require_no_members(members, f"the decision log {log.location}")
     if clock_was_ahead:
         return _report_lowering(log.location, asyncio.run(log.lower_horizon()))
     if asyncio.run(_mark_restored(log)):
         return _report_lowering(log.location, True)
-    stdout_console().print(
+    print_line(
         f"The decision log {log.location} is marked as restored. Branches of transactions "
         "after the "
         "backup that are still prepared are never presumed aborted: `syncpoint recover` "
-        "quarantines them, and `syncpoint list` shows them.",
-        soft_wrap=True,
+        "quarantines them, and `syncpoint list` shows them."
     )
-    return 0
+    return ExitCode.OK
 
 
 async def _mark_restored(log: KeyValueLog) -> bool:
@@ -260,7 +252,6 @@ async def _mark_restored(log: KeyValueLog) -> bool:
 
 
 def _report_lowering(location: object, was_ahead: bool) -> int:
-    from syncpoint._console import stdout_console
 
     message = f"Nothing in the decision log {location} lies in the future: it was not changed."
     if was_ahead:
@@ -270,13 +261,8 @@ def _report_lowering(location: object, was_ahead: bool) -> int:
             "Earlier branches that are prepared without a decision are never presumed aborted: "
             "`syncpoint recover` quarantines them."
         )
-    stdout_console().print(message, soft_wrap=True)
-    return 0
-
-
-# `syncpoint log backup` and `log restore` for SQLite logs; other logs get instructions.
-#
-# Only the log is opened, so participants may be down. Services may run during a backup.
+    print_line(message)
+    return ExitCode.OK
 
 
 def backup(
@@ -291,7 +277,6 @@ def backup(
     FILE is created atomically, synced to disk and readable only by its owner. Use this command
     for backups: a plain copy of its file misses decisions.
     """
-    from syncpoint._console import print_json, stdout_console
     from syncpoint.coordinator.log.sqlite.backup import back_up
 
     path, _ = _locate_log_file(config, application)
@@ -299,15 +284,14 @@ def backup(
         contents = back_up(path, file, force=force, progress=progress)
     if json:
         print_json({"file": str(file), **_to_json(contents)})
-        return 0
-    stdout_console().print(f"Backed up {_describe_contents(contents)} to {file}.", soft_wrap=True)
-    stdout_console().print(
+        return ExitCode.OK
+    print_line(f"Backed up {_describe_contents(contents)} to {file}.")
+    print_line(
         "The backup lacks all later decisions. If you restore it, prepared branches of later "
         "transactions are quarantined for an operator, and idempotency keys used since then are "
-        f"free again. {_describe_unfinished(contents)}",
-        soft_wrap=True,
+        f"free again. {_describe_unfinished(contents)}"
     )
-    return 0
+    return ExitCode.OK
 
 
 @audited("restore-log", Role.ADMIN, target=("file",), recording=Recording.AFTERWARDS)
@@ -331,28 +315,19 @@ def restore(
     to compare the databases and decide. Unfinished commits in the backup are completed again, which
     is safe.
     """
-    from syncpoint._console import print_json, stdout_console
-    from syncpoint.coordinator.log.sqlite import backup as restoring
+    from syncpoint.coordinator.log.sqlite import backup as sqlite_backup
 
     path, members = _locate_log_file(config, application)
-    live_members = asyncio.run(members.alive())
-    if live_members:
-        raise ConfigurationError(
-            f"the decision log {path} has live members ({', '.join(live_members)}): stop "
-            "all processes "
-            "that use it, and try again"
-        )
+    _require_no_members(members, f"the decision log {path}")
     with _page_progress("checking the backup") as progress:
-        done = restoring.restore(path, file, force=force, progress=progress)
+        done = sqlite_backup.restore(path, file, force=force, progress=progress)
     kept = None if done.replaced_path is None else str(done.replaced_path)
     if json:
         print_json({"file": str(path), "kept": kept, **_to_json(done.summary)})
-        return 0
-    stdout_console().print(
-        f"Restored {_describe_contents(done.summary)} to {path}.", soft_wrap=True
-    )
+        return ExitCode.OK
+    print_line(f"Restored {_describe_contents(done.summary)} to {path}.")
     if kept is not None:
-        stdout_console().print(f"The previous log is kept as {kept}.", soft_wrap=True)
+        print_line(f"The previous log is kept as {kept}.")
     for line in (
         "Decisions made after the backup are lost. Branches of those transactions that are still "
         "prepared are never presumed aborted: `syncpoint recover` quarantines them, `syncpoint "
@@ -361,8 +336,16 @@ def restore(
         _describe_unfinished(done.summary),
         "Idempotency keys used after the backup are free again: a repeated request runs once more.",
     ):
-        stdout_console().print(line, soft_wrap=True)
-    return 0
+        print_line(line)
+    return ExitCode.OK
+
+
+def _require_no_members(members: Membership, log: str) -> None:
+    if alive := asyncio.run(members.alive()):
+        raise ConfigurationError(
+            f"{log} has live members ({', '.join(alive)}): stop all processes that use it, and "
+            "try again"
+        )
 
 
 def _locate_log_file(config: Path | None, application: str | None) -> tuple[Path, Membership]:
@@ -406,7 +389,6 @@ def _locate_log_file(config: Path | None, application: str | None) -> tuple[Path
 
 @contextmanager
 def _page_progress(what: str) -> Iterator[PageCopyProgress]:
-    from syncpoint._console import progress_bar, stderr_console
 
     bar = progress_bar(stderr_console())
     with bar:
@@ -438,8 +420,6 @@ def _to_json(contents: LogFileSummary) -> dict[str, object]:
         "newest_ms": contents.newest_ms,
     }
 
-
-# The `syncpoint log` command group, which administers a whole decision log.
 
 log_app = typer.Typer(
     name="log",

@@ -1,4 +1,4 @@
-"""Options and helpers that several commands share."""
+"""What several commands share: options, the setup of logging, and stopping on a signal."""
 
 from __future__ import annotations
 
@@ -15,9 +15,15 @@ import typer
 
 from syncpoint._console import set_message_format
 from syncpoint.coordinator.errors import ConfigurationError, install_command
-from syncpoint.coordinator.runtime.log_setup import LogFormat as Format
-from syncpoint.coordinator.runtime.log_setup import LogLevel, configure_logging, is_debug_enabled
+from syncpoint.coordinator.runtime.log_setup import (
+    LogFormat,
+    LogLevel,
+    configure_logging,
+    is_debug_enabled,
+)
 from syncpoint.coordinator.runtime.posix import require_posix
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 ConfigFile = Annotated[
     Path | None,
@@ -48,8 +54,8 @@ Reason = Annotated[
     ),
 ]
 
-LogFormat = Annotated[
-    Format | None,
+LogFormatOption = Annotated[
+    LogFormat | None,
     typer.Option(
         "--log-format",
         help="The log format: plain text, or one JSON object per line.",
@@ -79,7 +85,7 @@ def add_logging_options(
 
     @functools.wraps(command)
     def run(
-        *, log_level: LogLevel | None = None, log_format: Format | None = None, **options: Any
+        *, log_level: LogLevel | None = None, log_format: LogFormat | None = None, **options: Any
     ) -> Any:
         if log_level is None and not is_debug_enabled():
             log_level = default_level
@@ -90,7 +96,7 @@ def add_logging_options(
     log_level = typer.Option(
         "--log-level", help="The lowest level that is logged to stderr.", show_default=default_level
     )
-    added = {"log_level": Annotated[LogLevel | None, log_level], "log_format": LogFormat}
+    added = {"log_level": Annotated[LogLevel | None, log_level], "log_format": LogFormatOption}
     signature = inspect.signature(command, eval_str=True)
     parameters = [
         *signature.parameters.values(),
@@ -101,11 +107,6 @@ def add_logging_options(
     ]
     vars(run)["__signature__"] = signature.replace(parameters=parameters)
     return run
-
-
-# Signal handling for commands that run until they are stopped.
-
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 @contextmanager

@@ -13,20 +13,26 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
-from syncpoint._console import notify
+from syncpoint._console import (
+    ExitCode,
+    notify,
+    print_json,
+    print_line,
+    progress_bar,
+    stderr_console,
+    stdout_console,
+)
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.sanitize import escape_text
 
 from .options import Application, ConfigFile, Json
-from .schema import print_table_sql
+from .schema import get_participant, print_table_sql
 
 if TYPE_CHECKING:
     from syncpoint.coordinator.coordinator import Coordinator
     from syncpoint.participants.kafka import Kafka
     from syncpoint.participants.kafka.outbox import Outbox, TopicBacklog
 
-EXIT_DONE = 0
-EXIT_PENDING = 3
 
 outbox_app = typer.Typer(
     name="outbox",
@@ -51,7 +57,6 @@ def create(
 
     One table serves every Kafka participant of a database.
     """
-    from syncpoint._console import stdout_console
     from syncpoint.participants.kafka import outbox as outbox_table
 
     from .loader import load_coordinator
@@ -65,8 +70,8 @@ def create(
     created = asyncio.run((schema if isinstance(schema, PostgresSchema) else outbox).create())
     result = "Created" if created else "Already exists:"
     message = f"{result} table {outbox_table.TABLE} in {outbox.database.name}."
-    stdout_console().print(message, soft_wrap=True)
-    return EXIT_DONE
+    print_line(message)
+    return ExitCode.OK
 
 
 @outbox_app.command()
@@ -80,7 +85,6 @@ def status(
 
     Changes nothing; safe to run at any time.
     """
-    from syncpoint._console import print_json, stdout_console
 
     from .loader import load_coordinator
 
@@ -91,14 +95,14 @@ def status(
     if json:
         topics = msgspec.to_builtins(waiting)
         print_json({"rows": rows, "oldest_seconds": oldest, "topics": topics})
-        return EXIT_DONE
+        return ExitCode.OK
     if not waiting:
-        stdout_console().print(f"No rows are pending in the outbox of {name}.", soft_wrap=True)
-        return EXIT_DONE
+        print_line(f"No rows are pending in the outbox of {name}.")
+        return ExitCode.OK
     stdout_console().print(_build_table(waiting))
     summary = f"{_format_row_count(rows)}; the oldest has waited for {oldest:.1f} s."
-    stdout_console().print(summary, soft_wrap=True)
-    return EXIT_DONE
+    print_line(summary)
+    return ExitCode.OK
 
 
 @outbox_app.command()
@@ -129,10 +133,7 @@ def relay(
 
 def _find_outbox(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
     """Return the named participant and its outbox, or raise `ConfigurationError`."""
-    participant = {candidate.name: candidate for candidate in coordinator.participants}.get(name)
-    if participant is None:
-        known_names = ", ".join(candidate.name for candidate in coordinator.participants) or "none"
-        raise ConfigurationError(f"there is no participant {name!r}: there are {known_names}")
+    participant = get_participant(coordinator, name)
     outbox = getattr(participant, "outbox", None)
     if outbox is None:
         raise ConfigurationError(
@@ -144,7 +145,6 @@ def _find_outbox(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
 
 async def _run_relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> int:
     """Publish until a signal or, with `once`, until no row is pending; return the exit code."""
-    from syncpoint._console import progress_bar, stderr_console
     from syncpoint.participants.kafka import Relay
 
     from .options import until_signal
@@ -168,7 +168,6 @@ async def _run_relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> 
 
 
 def _report_relay_result(blocked: Mapping[int, str], published: int) -> int:
-    from syncpoint._console import stdout_console
 
     stdout_console().print(f"Published {_format_row_count(published)}.")
     for row, reason in sorted(blocked.items()):
@@ -177,7 +176,7 @@ def _report_relay_result(blocked: Mapping[int, str], published: int) -> int:
             f"{one_line(reason)}; fix "
             "that or delete the row, and run the relay again"
         )
-    return EXIT_PENDING if blocked else EXIT_DONE
+    return ExitCode.PENDING if blocked else ExitCode.OK
 
 
 def _build_table(waiting: list[TopicBacklog]) -> object:

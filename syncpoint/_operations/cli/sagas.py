@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from syncpoint._console import notify
+from syncpoint._console import ExitCode, notify, print_json, print_line
 from syncpoint.coordinator.errors import ConfigurationError
 
 from ..server.access.tokens import Role
@@ -24,11 +24,12 @@ from .options import Application, ConfigFile, Json, Reason
 if TYPE_CHECKING:
     from syncpoint.saga.core.interventions import InterventionResult
 
-# The `syncpoint sagas` commands with which an operator intervenes in a saga.
 
-EXIT_DONE = 0
-EXIT_CONFLICT = 4
-EXIT_NOT_FOUND = 5
+sagas_app = typer.Typer(
+    name="sagas",
+    help="Inspect sagas, send them events, retry, cancel or terminate them, or check a deploy.",
+    rich_markup_mode="markdown",
+)
 
 SagaArgument = Annotated[str, typer.Argument(metavar="ID", help="The saga's id.")]
 OptionalStep = Annotated[
@@ -57,9 +58,7 @@ def retry(
 
     Exits 0, or 5 when there is no such saga.
     """
-    return _intervene(
-        "retry", saga, reason, config=config, application=application, dry_run=dry_run, as_json=json
-    )
+    return _intervene("retry", saga, reason, dry_run, config, application, json)
 
 
 @audited("succeed-step", Role.RESOLVER, target=("saga", "step"))
@@ -89,15 +88,7 @@ def succeed(
     type, 5 when there is no such saga.
     """
     return _intervene(
-        "succeed",
-        saga,
-        reason,
-        step,
-        result,
-        config=config,
-        application=application,
-        dry_run=dry_run,
-        as_json=json,
+        "succeed", saga, reason, dry_run, config, application, json, step=step, result_json=result
     )
 
 
@@ -118,16 +109,7 @@ def fail(
 
     Exits 0, 4 when the step cannot be marked, 5 when there is no such saga.
     """
-    return _intervene(
-        "fail",
-        saga,
-        reason,
-        step,
-        config=config,
-        application=application,
-        dry_run=dry_run,
-        as_json=json,
-    )
+    return _intervene("fail", saga, reason, dry_run, config, application, json, step=step)
 
 
 @audited("terminate-saga", Role.RESOLVER, target=("saga",))
@@ -146,15 +128,7 @@ def terminate(
 
     Exits 0, or 5 when there is no such saga.
     """
-    return _intervene(
-        "terminate",
-        saga,
-        reason,
-        config=config,
-        application=application,
-        dry_run=dry_run,
-        as_json=json,
-    )
+    return _intervene("terminate", saga, reason, dry_run, config, application, json)
 
 
 @audited("cancel-saga", Role.RESOLVER, target=("saga",))
@@ -173,15 +147,7 @@ def cancel(
 
     Exits 0, 4 when it can no longer be compensated, 5 when there is no such saga.
     """
-    return _intervene(
-        "cancel",
-        saga,
-        reason,
-        config=config,
-        application=application,
-        dry_run=dry_run,
-        as_json=json,
-    )
+    return _intervene("cancel", saga, reason, dry_run, config, application, json)
 
 
 @audited("compensate-saga", Role.RESOLVER, target=("saga",))
@@ -200,15 +166,7 @@ def compensate(
 
     Exits 0, 4 when it can no longer be compensated or is not parked, 5 when there is no such saga.
     """
-    return _intervene(
-        "compensate",
-        saga,
-        reason,
-        config=config,
-        application=application,
-        dry_run=dry_run,
-        as_json=json,
-    )
+    return _intervene("compensate", saga, reason, dry_run, config, application, json)
 
 
 @audited("resume-saga", Role.OPERATOR, target=("saga",))
@@ -224,15 +182,7 @@ def resume(
 
     Exits 0, or 5 when there is no such saga.
     """
-    return _intervene(
-        "resume",
-        saga,
-        reason,
-        config=config,
-        application=application,
-        dry_run=dry_run,
-        as_json=json,
-    )
+    return _intervene("resume", saga, reason, dry_run, config, application, json)
 
 
 @audited("skip-saga", Role.RESOLVER, target=("saga", "step"))
@@ -252,32 +202,20 @@ def skip(
 
     Exits 0, 4 when no such step is waiting to be compensated, 5 when there is no such saga.
     """
-    return _intervene(
-        "skip",
-        saga,
-        reason,
-        step,
-        config=config,
-        application=application,
-        dry_run=dry_run,
-        as_json=json,
-    )
-
-
-ACTION_COMMANDS = (retry, succeed, fail, terminate, cancel, compensate, resume, skip)
+    return _intervene("skip", saga, reason, dry_run, config, application, json, step=step)
 
 
 def _intervene(
     verb: str,
     saga: str,
     reason: str,
-    step: str | None = None,
-    result_json: str | None = None,
-    *,
+    dry_run: bool,
     config: ConfigFile,
     application: Application,
-    dry_run: bool,
     as_json: bool,
+    *,
+    step: str | None = None,
+    result_json: str | None = None,
 ) -> int:
     """Record or preview an operator's action, print the result and return the exit code."""
     from ..admin.interventions import Intervention
@@ -298,14 +236,13 @@ def report_intervention(
     saga: str, result: InterventionResult | None, *, dry_run: bool = False, as_json: bool
 ) -> int:
     """Print the result of an intervention or its dry run, and return the exit code."""
-    from syncpoint._console import print_json, stdout_console
 
     from .commands.sagas import report_not_found
 
     if result is None:
         report_not_found(saga, as_json=as_json)
-        return EXIT_NOT_FOUND
-    code = EXIT_CONFLICT if result.is_rejected else EXIT_DONE
+        return ExitCode.NOT_FOUND
+    code = ExitCode.NEEDS_ATTENTION if result.is_rejected else ExitCode.OK
     has_effect = result.event is not None
     message = f"saga {saga} {result.proposal if dry_run and has_effect else result.message}"
     set_outcome(f"refused: saga {saga} {result.summary}" if result.is_rejected else message)
@@ -323,21 +260,11 @@ def report_intervention(
     elif result.is_rejected:
         notify(message)
     else:
-        console = stdout_console()
         text = f"dry run, nothing was changed: {message}" if dry_run else message
-        console.print(f"{text[0].upper()}{text[1:]}.", soft_wrap=True)
+        print_line(f"{text[0].upper()}{text[1:]}.")
         for consequence in result.consequences if dry_run else ():
-            console.print(f"- {consequence}", soft_wrap=True)
+            print_line(f"- {consequence}")
     return code
-
-
-# The `syncpoint sagas` command group: inspect sagas and intervene in them.
-
-sagas_app = typer.Typer(
-    name="sagas",
-    help="Inspect sagas, send them events, retry, cancel or terminate them, or check a deploy.",
-    rich_markup_mode="markdown",
-)
 
 
 def _text_option(name: str, metavar: str, help: str) -> Any:
@@ -425,7 +352,7 @@ def show(
     return show_saga(load_with_existing_log(config, application), saga, as_json=json)
 
 
-for _command in ACTION_COMMANDS:
+for _command in (retry, succeed, fail, terminate, cancel, compensate, resume, skip):
     sagas_app.command()(_command)
 
 

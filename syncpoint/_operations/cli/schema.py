@@ -1,4 +1,7 @@
-"""`syncpoint schema`: print or apply the tables and grants that a configuration needs."""
+"""`syncpoint schema` and `syncpoint barrier`: create the tables that a configuration needs.
+
+`locks create` and `outbox create` share the functions for a single table.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +15,14 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from syncpoint._console import notify
+from syncpoint._console import ExitCode, notify, print_line, stdout_console
 from syncpoint.coordinator.errors import ConfigurationError
 
 from .options import Application, ConfigFile
 
 if TYPE_CHECKING:
     from syncpoint.coordinator.coordinator import Coordinator
+    from syncpoint.coordinator.participant import Participant
     from syncpoint.coordinator.stores.postgresql.ddl import TableGroup
     from syncpoint.participants.postgres import PostgreSQL
 
@@ -57,7 +61,6 @@ def schema(
     needs no CREATE privilege. Printing connects to nothing. The SQL is safe to run again, also
     while services are running. For MySQL, a role is an account: `app` or `app@host`.
     """
-    from syncpoint._console import stdout_console
     from syncpoint.coordinator.schema import selection
 
     from .loader import load_coordinator
@@ -72,7 +75,7 @@ def schema(
         for tables in selection.list_foreign_schemas(schemas):
             command = selection.format_separate_command(tables, role_names)
             notify(f"this script does not cover {tables.target}: run `{command}`", logging.WARNING)
-        return 0
+        return ExitCode.OK
     admin_urls = admin_urls or list(filter(None, [os.environ.get("SYNCPOINT_ADMIN_URL")]))
     logins = selection.assign_admin_urls(schemas, admin_urls)
     for tables in schemas:
@@ -84,17 +87,13 @@ def schema(
         result, owner = "Created" if created else "Found", selection.describe_owner(tables)
         access = f", and granted access to {', '.join(role_names)}" if role_names else ""
         message = f"{result} the tables of {owner} in {tables.target}{access}."
-        stdout_console().print(message, soft_wrap=True)
+        print_line(message)
     if not schemas:
         stdout_console().print("No tables are needed.")
     elif admin_urls and not role_names:
         notify("nothing was granted: name the application's role with --role", logging.WARNING)
-    return 0
+    return ExitCode.OK
 
-
-# The `syncpoint barrier` command group, and helpers that create a participant's tables.
-
-EXIT_DONE = 0
 
 barrier_app = typer.Typer(
     name="barrier",
@@ -129,8 +128,8 @@ def create(
     )
     from syncpoint.participants.postgres.sql import barrier_table
 
-    async def run(database: PostgreSQL) -> bool:
-        (schema,) = database.schemas()
+    async def run() -> bool:
+        (schema,) = participant.schemas()
         return await schema.with_tables(name, barrier_table.DEFINITION).create()
 
     return create_table(participant, barrier_table, run, only_print=only_print)
@@ -139,19 +138,24 @@ def create(
 def create_table(
     participant: PostgreSQL,
     table: ModuleType,
-    operation: Callable[[PostgreSQL], Awaitable[bool]],
+    operation: Callable[[], Awaitable[bool]],
     *,
     only_print: bool,
 ) -> int:
     """Create the table that the module `table` defines, or print its SQL; return the exit code."""
-    from syncpoint._console import stdout_console
+
+    from syncpoint.coordinator.coordinator import Coordinator
+
+    from .loader import run_with_coordinator
 
     if only_print:
         return print_table_sql(table.DEFINITION)
-    created = asyncio.run(run_with_participant(participant, operation))
+    # Only this participant is opened, so the log and the others may be down.
+    alone = Coordinator("memory:", cluster="tables", participants=[participant])
+    created = run_with_coordinator(alone, operation, tolerate_unreachable=False)
     result = "Created" if created else "Already exists:"
-    stdout_console().print(f"{result} table {table.TABLE} in {participant.name}.", soft_wrap=True)
-    return EXIT_DONE
+    print_line(f"{result} table {table.TABLE} in {participant.name}.")
+    return ExitCode.OK
 
 
 def print_table_sql(table: TableGroup) -> int:
@@ -159,15 +163,21 @@ def print_table_sql(table: TableGroup) -> int:
     print(f"{table.create};")
     for grant in table.grants:
         print(f"{grant.prefix} the_role_of_your_services;")
-    return EXIT_DONE
+    return ExitCode.OK
 
 
-def get_postgres_participant(coordinator: Coordinator, name: str, limitation: str) -> PostgreSQL:
-    """Return the named PostgreSQL participant. `limitation` says why another kind will not do."""
+def get_participant(coordinator: Coordinator, name: str) -> Participant:
+    """Return the named participant, or raise `ConfigurationError`."""
     participant = {candidate.name: candidate for candidate in coordinator.participants}.get(name)
     if participant is None:
         known_names = ", ".join(candidate.name for candidate in coordinator.participants) or "none"
         raise ConfigurationError(f"there is no participant {name!r}: there are {known_names}")
+    return participant
+
+
+def get_postgres_participant(coordinator: Coordinator, name: str, limitation: str) -> PostgreSQL:
+    """Return the named PostgreSQL participant. `limitation` says why another kind will not do."""
+    participant = get_participant(coordinator, name)
     module = sys.modules.get("syncpoint.participants.postgres")  # its extra may be missing
     if module is None or not isinstance(participant, module.PostgreSQL):
         raise ConfigurationError(
@@ -175,17 +185,3 @@ def get_postgres_participant(coordinator: Coordinator, name: str, limitation: st
             "PostgreSQL participant"
         )
     return cast("PostgreSQL", participant)
-
-
-async def run_with_participant(
-    participant: PostgreSQL, operation: Callable[[PostgreSQL], Awaitable[bool]]
-) -> bool:
-    """Open only this participant and run `operation`, even if the log or others are down."""
-    from syncpoint.coordinator.coordinator import Coordinator
-
-    coordinator = Coordinator("memory:", cluster="tables", participants=[participant])
-    await coordinator.open(sweep=False)
-    try:
-        return await operation(participant)
-    finally:
-        await coordinator.close()

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from syncpoint._operations.admin import resolve as resolving
+from syncpoint._operations.admin import resolve
 from syncpoint._operations.admin.resolve import parse_order
 from syncpoint._operations.cli.commands import recovery
 from syncpoint._operations.cli.identity import operator_name
@@ -175,7 +175,7 @@ def test_concurrent_operator_decision_wins(
         await harness.coordinator.engine().log.record_operator_decision(other)
         return ""
 
-    monkeypatch.setattr(resolving, "_check_earlier_decisions", not_yet)
+    monkeypatch.setattr(resolve, "_check_earlier_decisions", not_yet)
     assert harness.resolve(branch, "commit") == 4
     assert harness.operator_decisions() == [other] and "commit" not in harness.stock.calls
     assert "word" not in records.whats(branch.xid.transaction), "nobody here has given it"
@@ -279,13 +279,13 @@ def test_concurrent_commit_wins_over_abort(
 ) -> None:
     branch = harness.branch()
     commit = Proposal(branch.xid.transaction, Decision(Verdict.COMMIT, (branch,)))
-    propose = resolving._propose_abort
+    propose = resolve._propose_abort
 
     async def too_late(log: Log, transaction: TransactionId) -> Any:
         await log.propose(commit)
         return await propose(log, transaction)
 
-    monkeypatch.setattr(resolving, "_propose_abort", too_late)
+    monkeypatch.setattr(resolve, "_propose_abort", too_late)
     assert harness.resolve(branch, "abort") == 4
     assert "is committed, which cannot be undone" in capsys.readouterr().err
     assert "rollback" not in harness.stock.calls

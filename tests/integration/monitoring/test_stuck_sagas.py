@@ -11,7 +11,6 @@ import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
 from syncpoint import Coordinator, Sagas, Settings
-from syncpoint._operations.admin import sagas as stuck_sagas
 from syncpoint._operations.lra import driver
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.metrics import Metrics
@@ -228,14 +227,14 @@ async def test_waiting_sagas_are_stuck_only_when_due_without_a_worker(shop, monk
     await shop.until_sample('sagas_unfinished{function="order",state="waiting"}', 4)
     await shop.coordinator.close()
     assert not [name for name in shop.scrape() if name.startswith("sagas_unfinished")]
-    monkeypatch.setattr(stuck_sagas, "now_ms", lambda: now_ms() + 3_600_000)
+    monkeypatch.setattr("syncpoint._operations.admin.sagas.now_ms", lambda: now_ms() + 3_600_000)
     overview, needs = await shop.poll()
     assert overview["healthy"] and not needs and overview["sagas"]["total"]["waiting"] == 4
 
     sender = shop.daemon.visitor(shop.daemon.token(Role.ADMIN))
     assert (await sender.post("/api/v1/sagas/event/send", json={"event": "go"})).is_success
     assert [item["subject"] for item in (await shop.poll())[1]] == ["event"]
-    monkeypatch.setattr(stuck_sagas, "now_ms", lambda: now_ms() + 7_300_000)
+    monkeypatch.setattr("syncpoint._operations.admin.sagas.now_ms", lambda: now_ms() + 7_300_000)
     overview, needs = await shop.poll()
     assert [(item["subject"], item["kind"]) for item in needs] == [
         ("event", "no worker"),

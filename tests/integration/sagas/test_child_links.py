@@ -9,7 +9,7 @@ from urllib.parse import quote
 import pytest
 
 from syncpoint import CompensationFailed, Coordinator, Sagas
-from syncpoint._operations.cli.commands import sagas as saga_show
+from syncpoint._operations.cli.commands.sagas import show_saga
 from syncpoint._operations.server.access.tokens import Role
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.saga.child_sagas import ParentChildSagas
@@ -26,7 +26,7 @@ def journals(tmp_path):
 
 async def show(journals, capsys, saga, *, as_json=False):
     coordinator = Coordinator.from_config(journals.config)
-    assert await asyncio.to_thread(saga_show.show_saga, coordinator, saga, as_json=as_json) == 0
+    assert await asyncio.to_thread(show_saga, coordinator, saga, as_json=as_json) == 0
     return capsys.readouterr().out
 
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-from syncpoint._operations.cli.commands import sagas as saga_list
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import RunId
@@ -141,7 +140,7 @@ def test_saga_id_control_characters_are_escaped(sagas: SagasCommand, journals: J
 def test_list_reads_only_displayed_journals(
     sagas: SagasCommand, journals: JournalFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(saga_list, "MAX_ROWS", 2)
+    monkeypatch.setattr("syncpoint._operations.cli.commands.sagas.MAX_ROWS", 2)
     monkeypatch.setattr("syncpoint.saga.journal.listing.MAX_CONCURRENT_READS", 2)
     read, entries = [], SQLiteLog.entries
 

@@ -325,7 +325,7 @@ async def test_commands_show_lra_by_url(
         lra, other = await lras.begin(), await lras.begin()
         await lras.join(lra, shop.link("stock", "compensate"))
         assert await lras.cancel(lra) == "Cancelling"
-        lists = await run_json(transactions.list_transactions, everything=False, state=None)
+        lists = await run_json(transactions.print_transactions, everything=False, state=None)
         listed = {item["saga"]: item for item in lists["lras"]}
         assert listed.keys() == {lra.rpartition("/")[2], other.rpartition("/")[2]}
         (doing,) = listed[lra.rpartition("/")[2]]["doing"]

@@ -11,7 +11,7 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
-from syncpoint._console import print_json, stdout_console
+from syncpoint._console import ExitCode, print_json, stdout_console
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.participant import Checkable, Level
@@ -19,9 +19,6 @@ from syncpoint.coordinator.sanitize import escape_text
 
 from ...admin.check import CheckReport, CheckResult, run_checks
 from ...server.access.check import check_serve_config
-
-EXIT_HEALTHY = 0
-EXIT_MUST_CHANGE = 2
 
 _LEVEL_SYMBOLS = {
     Level.OK: Text("✓", "green"),
@@ -53,11 +50,11 @@ def show_role_sql(coordinator: Coordinator, *, as_json: bool) -> int:
         print_json(scripts)
     else:
         print("\n".join(scripts.values()), end="")
-    return EXIT_HEALTHY
+    return ExitCode.OK
 
 
 def _exit_code(report: CheckReport) -> int:
-    return EXIT_MUST_CHANGE if report.count(Level.MUST_CHANGE) else EXIT_HEALTHY
+    return ExitCode.INVALID if report.count(Level.MUST_CHANGE) else ExitCode.OK
 
 
 def _print_report(report: CheckReport, console: Console) -> None:

@@ -6,27 +6,21 @@ These commands do not open the participants.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
 from rich import box
 from rich.table import Table
 
-from syncpoint._console import notify, print_json, stdout_console
+from syncpoint._console import ExitCode, notify, print_json, print_line, stdout_console
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_age
 
 from ...admin.locks import LockView, force_release, list_held_locks
 from ..auditing import set_outcome
-
-EXIT_DONE = 0
-EXIT_CHANGED = 4
-EXIT_NOT_FOUND = 5
+from ..loader import open_only_log
 
 
 def list_members(coordinator: Coordinator, *, as_json: bool) -> int:
@@ -43,7 +37,7 @@ def list_members(coordinator: Coordinator, *, as_json: bool) -> int:
         for member in members:
             table.add_row(*map(str, member.values()))
         stdout_console().print(table)
-    return 0
+    return ExitCode.OK
 
 
 async def _read_members(coordinator: Coordinator) -> list[dict[str, Any]]:
@@ -64,17 +58,17 @@ async def _read_members(coordinator: Coordinator) -> list[dict[str, Any]]:
 def print_locks(coordinator: Coordinator, *, as_json: bool) -> int:
     """Print every held lock and return the exit code."""
 
-    async def look() -> list[LockView]:
-        async with _read_locks(coordinator) as (_, locks):
-            return locks
+    async def read() -> list[LockView]:
+        async with open_only_log(coordinator) as (log, members):
+            return await list_held_locks(log, members)
 
-    locks = asyncio.run(look())
+    locks = asyncio.run(read())
     if as_json:
         print_json([msgspec.to_builtins(lock) for lock in locks])
-        return EXIT_DONE
+        return ExitCode.OK
     if not locks:
         stdout_console().print("No lock is held.")
-        return EXIT_DONE
+        return ExitCode.OK
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
     for heading in ("lock", "held by", "for", "token", "waiting"):
         table.add_column(heading, overflow="fold")
@@ -85,24 +79,31 @@ def print_locks(coordinator: Coordinator, *, as_json: bool) -> int:
         )
         table.add_row(lock.name, lock.holder, held, str(lock.token), waiting or "none")
     stdout_console().print(table)
-    return EXIT_DONE
+    return ExitCode.OK
 
 
 def free_lock(coordinator: Coordinator, name: str, *, as_json: bool) -> int:
     """Force the lock's release and return the exit code."""
 
     async def act() -> tuple[int, str]:
-        async with _read_locks(coordinator) as (log, locks):
+        async with open_only_log(coordinator) as (log, members):
+            locks = await list_held_locks(log, members)
             view = next((lock for lock in locks if lock.name == name), None)
             if view is None:
                 return (
-                    EXIT_NOT_FOUND,
+                    ExitCode.NOT_FOUND,
                     f"lock {name} is not held: `syncpoint locks list` shows the held locks",
                 )
             if not await force_release(log, view):
                 set_outcome("it has changed hands")
-                return EXIT_CHANGED, f"lock {name} has just changed hands: check its new holder"
-            return EXIT_DONE, f"Lock {name} is free. {view.holder} cannot commit under it any more."
+                return (
+                    ExitCode.NEEDS_ATTENTION,
+                    f"lock {name} has just changed hands: check its new holder",
+                )
+            return (
+                ExitCode.OK,
+                f"Lock {name} is free. {view.holder} cannot commit under it any more.",
+            )
 
     code, message = asyncio.run(act())
     if as_json:
@@ -110,15 +111,5 @@ def free_lock(coordinator: Coordinator, name: str, *, as_json: bool) -> int:
     elif code:
         notify(message)
     else:
-        stdout_console().print(message, soft_wrap=True)
+        print_line(message)
     return code
-
-
-@asynccontextmanager
-async def _read_locks(coordinator: Coordinator) -> AsyncIterator[tuple[Log, list[LockView]]]:
-    log, members = open_log(coordinator.log_url)
-    await log.open()
-    try:
-        yield log, await list_held_locks(log, members)
-    finally:
-        await log.close()

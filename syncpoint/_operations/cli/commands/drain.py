@@ -15,12 +15,13 @@ from contextlib import suppress
 import msgspec
 
 from syncpoint._console import (
+    ExitCode,
     deduplicate_warnings,
     notify,
     print_json,
+    print_line,
     progress_bar,
     stderr_console,
-    stdout_console,
 )
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogUnavailable
@@ -28,9 +29,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from ...admin.collect import take_snapshot
 from ...admin.log_contents import LogContents, read_log_contents
 from ...admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState
-
-EXIT_DRAINED = 0
-EXIT_PENDING = 3
+from ..loader import open_coordinator
 
 ROUND_INTERVAL = 0.2
 REOPEN_INTERVAL = 1.0
@@ -77,12 +76,12 @@ def run_drain(
 
         with deduplicate_warnings():
             status = asyncio.run(_drain(coordinator, timeout, progress, keep_log))
-    code = EXIT_DRAINED if status.is_drained else EXIT_PENDING
+    code = ExitCode.OK if status.is_drained else ExitCode.PENDING
     if as_json:
         print_json(_to_json(status, code))
     elif status.snapshot is not None:
         for line in _summarize(status):
-            stdout_console().print(line, soft_wrap=True)
+            print_line(line)
     for line in _describe_remaining(status):
         notify(line)
     return code
@@ -114,8 +113,7 @@ async def _run_rounds(
     The coordinator stays open between rounds, because a sweeper resolves a live member's branch
     only if it has seen that branch before.
     """
-    await coordinator.open(sweep=False, tolerate_unreachable=True)
-    try:
+    async with open_coordinator(coordinator):
         while True:
             # A hanging database can stall a round; the remaining work must still be reported.
             seconds = max(deadline - time.monotonic(), coordinator.settings.scan_timeout)
@@ -130,8 +128,6 @@ async def _run_rounds(
             if status.is_drained or status.snapshot.unreachable or timed_out:
                 return
             await asyncio.sleep(ROUND_INTERVAL if status.snapshot.views else SAGA_POLL_INTERVAL)
-    finally:
-        await coordinator.close()
 
 
 def _summarize(status: _DrainStatus) -> list[str]:

@@ -1,9 +1,4 @@
-"""`syncpoint recover`: run recovery rounds until nothing more can be resolved.
-
-A live member's branch is resolved only after two rounds have seen it, so at least two rounds run
-unless the first finds nothing. Rounds continue while they make progress, or for up to `wait`
-seconds while something is in doubt.
-"""
+"""`syncpoint recover`, `resolve` and `forget`: recovery, automatic or by an operator's decision."""
 
 from __future__ import annotations
 
@@ -17,9 +12,12 @@ from rich.console import Console
 from rich.table import Table
 
 from syncpoint._console import (
+    MAX_ROWS,
+    ExitCode,
     deduplicate_warnings,
     notify,
     print_json,
+    print_line,
     progress_bar,
     stderr_console,
     stdout_console,
@@ -47,20 +45,15 @@ from ...admin.resolve import (
 )
 from ..auditing import set_outcome
 from ..identity import operator_name
+from ..loader import open_coordinator, run_with_coordinator
 from .transactions import (
-    EXIT_NOT_FOUND,
     print_server_incident,
     report_not_found,
     server_incident_json,
 )
 
-EXIT_CLEAN = 0
-EXIT_IN_DOUBT = 3
-EXIT_NEEDS_ATTENTION = 4
-
 ROUND_INTERVAL = 0.2
 RETRY_INTERVAL = 1.0
-MAX_ROWS = 50
 
 ProgressCallback = Callable[[int, int], None]
 
@@ -121,12 +114,17 @@ class RecoveryReport(msgspec.Struct):
     @property
     def exit_code(self) -> int:
         if self.needs_attention:
-            return EXIT_NEEDS_ATTENTION
-        return EXIT_CLEAN if self.clean else EXIT_IN_DOUBT
+            return ExitCode.NEEDS_ATTENTION
+        return ExitCode.OK if self.clean else ExitCode.PENDING
 
 
 def run_recover(coordinator: Coordinator, *, dry_run: bool, wait: float, as_json: bool) -> int:
-    """Recover, print the report and return the exit code."""
+    """Run recovery rounds until nothing more can be resolved; report and return the exit code.
+
+    A live member's branch is resolved only after two rounds have seen it, so at least two rounds
+    run unless the first finds nothing. Rounds continue while they make progress, or for up to
+    `wait` seconds while something is in doubt.
+    """
     bar = progress_bar(stderr_console())
     with bar:
         task = bar.add_task("recovering", total=None)
@@ -171,8 +169,7 @@ async def _run_rounds(
     only if it has seen that branch before. If a participant is unreachable, the caller must reopen
     it.
     """
-    await coordinator.open(sweep=False, tolerate_unreachable=True)
-    try:
+    async with open_coordinator(coordinator):
         rounds = 0
         while True:
             latest = await coordinator.recover(progress, dry_run=report.dry_run)
@@ -189,8 +186,6 @@ async def _run_rounds(
                 )
                 return
             await asyncio.sleep(min(RETRY_INTERVAL, remaining) if quiet else ROUND_INTERVAL)
-    finally:
-        await coordinator.close()
 
 
 async def _add_round(coordinator: Coordinator, report: RecoveryReport, latest: SweepResult) -> None:
@@ -401,65 +396,48 @@ def _to_json(report: RecoveryReport) -> dict[str, object]:
 
 # `syncpoint forget`: acknowledge incidents that an operator has dealt with.
 
-EXIT_FORGOTTEN = 0
-
 
 def run_forget(coordinator: Coordinator, transaction: str, reason: str, *, as_json: bool) -> int:
     """Acknowledge incidents and return the exit code. Raise `ConfigurationError` for a bad id."""
     if is_server_incident(transaction.strip()):
-        return _run_for_server(coordinator, transaction.strip(), parse_reason(reason), as_json)
+        return _forget_server_incident(
+            coordinator, transaction.strip(), parse_reason(reason), as_json
+        )
     transaction_id, reason = parse_id(transaction), parse_reason(reason)
-    result = asyncio.run(_forget(coordinator, transaction_id, reason))
+    result = run_with_coordinator(
+        coordinator, lambda: acknowledge(coordinator, transaction_id, reason, operator_name())
+    )
     if not result.known:
         report_not_found(transaction_id, result.status, as_json=as_json)
-        return EXIT_NOT_FOUND
-    code = EXIT_NEEDS_ATTENTION if result.left else EXIT_FORGOTTEN
+        return ExitCode.NOT_FOUND
+    code = ExitCode.NEEDS_ATTENTION if result.left else ExitCode.OK
     if as_json:
         print_json(_acknowledgement_to_json(transaction_id, result, code))
     elif result.forgotten:
         for incident in result.forgotten:
-            stdout_console().print(f"acknowledged: {format_incident(incident)}", soft_wrap=True)
+            print_line(f"acknowledged: {format_incident(incident)}")
     elif not result.left:
         message = f"transaction {transaction_id}: there is nothing to acknowledge"
-        stdout_console().print(message, soft_wrap=True)
+        print_line(message)
     for line in result.left.values():
         notify(line)
     return code
 
 
-def _run_for_server(coordinator: Coordinator, gid: str, reason: str, as_json: bool) -> int:
-    incident = asyncio.run(_forget_server_incident(coordinator, gid, reason))
-    code = EXIT_NOT_FOUND if incident is None else EXIT_FORGOTTEN
+def _forget_server_incident(coordinator: Coordinator, gid: str, reason: str, as_json: bool) -> int:
+    incident = run_with_coordinator(
+        coordinator,
+        lambda: acknowledge_server_incident(coordinator.engine().log, gid, reason, operator_name()),
+    )
+    code = ExitCode.NOT_FOUND if incident is None else ExitCode.OK
     if as_json:
         forgotten = [msgspec.to_builtins(incident)] if incident else []
         print_json({"incident": gid, "forgotten": forgotten, "exit_code": code})
     elif incident is not None:
-        stdout_console().print(f"acknowledged: {format_incident(incident)}", soft_wrap=True)
+        print_line(f"acknowledged: {format_incident(incident)}")
     if incident is None:
         notify(f"there is no incident {gid}: `syncpoint list` shows the unacknowledged ones")
     return code
-
-
-async def _forget_server_incident(
-    coordinator: Coordinator, gid: str, reason: str
-) -> Incident | None:
-    await coordinator.open(sweep=False, tolerate_unreachable=True)
-    try:
-        return await acknowledge_server_incident(
-            coordinator.engine().log, gid, reason, operator_name()
-        )
-    finally:
-        await coordinator.close()
-
-
-async def _forget(
-    coordinator: Coordinator, transaction: TransactionId, reason: str
-) -> AcknowledgeResult:
-    await coordinator.open(sweep=False, tolerate_unreachable=True)
-    try:
-        return await acknowledge(coordinator, transaction, reason, operator_name())
-    finally:
-        await coordinator.close()
 
 
 def _acknowledgement_to_json(
@@ -475,36 +453,26 @@ def _acknowledgement_to_json(
 
 # `syncpoint resolve`: apply an operator's decision to a transaction or a branch.
 
-EXIT_RESOLVED = 0
-EXIT_PENDING = 3
-EXIT_REJECTED = 4
-
 
 def run_resolve(coordinator: Coordinator, request: ResolveOrder, *, as_json: bool) -> int:
     """Apply the decision, print the result and return the exit code."""
     rejection, resolution = "", Resolution("")
     try:
-        resolution = asyncio.run(_resolve(coordinator, request))
+        resolution = run_with_coordinator(coordinator, lambda: resolve(coordinator, request))
     except ResolveRejected as error:
         rejection = one_line(error)
-    code = EXIT_REJECTED if rejection else EXIT_PENDING if resolution.left else EXIT_RESOLVED
-    set_outcome(f"refused: {rejection}" if rejection else resolution.left or resolution.said)
+    code = ExitCode.PENDING if resolution.left else ExitCode.OK
+    if rejection:
+        code = ExitCode.NEEDS_ATTENTION
+    set_outcome(f"refused: {rejection}" if rejection else resolution.left or resolution.summary)
     if as_json:
         print_json(_resolution_to_json(request, resolution, rejection, code))
-    elif resolution.said:
+    elif resolution.summary:
         prefix = "dry run, nothing was changed: " if request.dry_run else ""
-        stdout_console().print(prefix + resolution.said, soft_wrap=True)
+        print_line(prefix + resolution.summary)
     for line in filter(None, (rejection, resolution.left)):
         notify(line)
     return code
-
-
-async def _resolve(coordinator: Coordinator, request: ResolveOrder) -> Resolution:
-    await coordinator.open(sweep=False, tolerate_unreachable=True)
-    try:
-        return await resolve(coordinator, request)
-    finally:
-        await coordinator.close()
 
 
 def _resolution_to_json(
@@ -516,13 +484,13 @@ def _resolution_to_json(
         "asked": request.verb,
         "dry_run": request.dry_run,
         "refused": rejection,
-        "said": resolution.said,
+        "said": resolution.summary,
         "branches": [
             {"participant": branch.participant, "branch": branch.id}
             for branch in resolution.branches
         ],
         "left": resolution.left,
-        "ending": msgspec.to_builtins(resolution.ending),
-        "word": msgspec.to_builtins(resolution.word),
+        "ending": msgspec.to_builtins(resolution.outcome),
+        "word": msgspec.to_builtins(resolution.decision),
         "exit_code": code,
     }

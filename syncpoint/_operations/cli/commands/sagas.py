@@ -1,4 +1,7 @@
-"""`syncpoint sagas show ID`: a saga's timeline and the commands available for it."""
+"""`syncpoint sagas`: show, list, export and replay sagas, and intervene in them.
+
+Only the log is opened, not the participants.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,15 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.tree import Tree
 
-from syncpoint._console import MAX_ROWS, notify, print_json, print_json_list, stdout_console
+from syncpoint._console import (
+    MAX_ROWS,
+    ExitCode,
+    notify,
+    print_json,
+    print_json_list,
+    print_line,
+    stdout_console,
+)
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import PayloadCodecError, TransactionError, one_line
 from syncpoint.coordinator.runtime.scheduling import now_ms
@@ -45,8 +56,6 @@ from ...admin.sagas import (
     name_operation,
 )
 from ...lra.journal import extract_lra_id, select_journal
-
-# Access to saga journals for commands. Only the log is opened, not the participants.
 
 
 @asynccontextmanager
@@ -91,8 +100,6 @@ async def send_event(
 
 # `syncpoint sagas show ID`: a saga's timeline and the commands available for it.
 
-EXIT_FOUND = 0
-EXIT_NOT_FOUND = 5
 
 MAX_VALUE_LENGTH = 200
 MAX_STEPS = 100
@@ -102,9 +109,9 @@ MAX_STEPS = 100
 def show_saga(coordinator: Coordinator, saga: str, *, as_json: bool) -> int:
     """Print the saga and return the exit code. Raise `TransactionError` for a damaged journal."""
     if print_if_exists(coordinator, saga, as_json=as_json):
-        return EXIT_FOUND
+        return ExitCode.OK
     report_not_found(saga, as_json=as_json)
-    return EXIT_NOT_FOUND
+    return ExitCode.NOT_FOUND
 
 
 def print_if_exists(coordinator: Coordinator, saga: str, *, as_json: bool) -> bool:
@@ -123,7 +130,7 @@ def report_not_found(saga: str, *, as_json: bool) -> None:
     """Report that the saga does not exist, with the possible reasons."""
     reason = "it was never started, or has finished and was purged"
     if as_json:
-        print_json({"saga": saga, "why": reason, "exit_code": EXIT_NOT_FOUND})
+        print_json({"saga": saga, "why": reason, "exit_code": ExitCode.NOT_FOUND})
     notify(f"no saga {saga}: {reason}; `syncpoint sagas list --all` shows the ids")
 
 
@@ -334,14 +341,14 @@ def print_saga_list(
     """Print up to `limit` sagas and return the exit code, which is always 0."""
     if as_json:
         asyncio.run(_print_json(coordinator, selection, limit))
-        return 0
+        return ExitCode.OK
     limit = limit or MAX_ROWS
     views = asyncio.run(_read_views(coordinator, selection, limit + 1))
     print_sagas(views, stdout_console(), limit, newest_first=selection.newest_first)
     is_filtered = selection != SagaSelection(newest_first=selection.newest_first)
     if not views and is_filtered and not (selection.include_ended or selection.state):
         stdout_console().print("Only unfinished sagas were searched: add --all for the others.")
-    return 0
+    return ExitCode.OK
 
 
 async def _print_json(
@@ -426,8 +433,6 @@ def _describe_owner(view: SagaView) -> list[str]:
 
 # `syncpoint sagas export` and `syncpoint sagas replay`. Both only read the log.
 
-EXIT_PROBLEMS = 4
-
 
 async def _export(coordinator: Coordinator, path: Path) -> int:
     async with aclosing(read_log(coordinator.log_url)) as journals:
@@ -440,8 +445,8 @@ def run_export(coordinator: Coordinator, path: Path, *, as_json: bool) -> int:
     if as_json:
         print_json({"file": str(path), "sagas": count})
     else:
-        stdout_console().print(f"Unfinished sagas exported to {path}: {count}.", soft_wrap=True)
-    return 0
+        print_line(f"Unfinished sagas exported to {path}: {count}.")
+    return ExitCode.OK
 
 
 def run_replay(
@@ -450,7 +455,7 @@ def run_replay(
     """Run the check, print its report, and return the exit code."""
     report = asyncio.run(check_unfinished(coordinator, export_file))
     is_accepted = all(allow_moved and problem.kind == "moved" for problem in report.problems)
-    code = 0 if is_accepted else EXIT_PROBLEMS
+    code = ExitCode.OK if is_accepted else ExitCode.NEEDS_ATTENTION
     if as_json:
         print_json({**msgspec.to_builtins(report), "exit_code": code})
         return code

@@ -1,4 +1,4 @@
-"""`syncpoint list`: transactions that are in flight or in doubt."""
+"""`syncpoint list`, `show` and `find`: inspect transactions, and whatever needs an operator."""
 
 from __future__ import annotations
 
@@ -11,7 +11,14 @@ from rich import box
 from rich.console import Console, Group
 from rich.table import Table
 
-from syncpoint._console import MAX_ROWS, notify, print_json, print_json_list, stdout_console
+from syncpoint._console import (
+    MAX_ROWS,
+    ExitCode,
+    notify,
+    print_json,
+    print_json_list,
+    stdout_console,
+)
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import TransactionDescription
 from syncpoint.coordinator.errors import ConfigurationError, one_line
@@ -28,7 +35,6 @@ from ...admin.collect import take_snapshot
 from ...admin.detail import (
     BranchDetail,
     TransactionDetail,
-    TransactionLookup,
     describe_transaction,
     explain_missing,
     parse_id,
@@ -45,13 +51,12 @@ from ...admin.snapshot import (
     iter_all_views,
 )
 from ...lra.journal import extract_lra_id
+from ..loader import open_coordinator, run_with_coordinator
 from . import sagas
-
-# Output of restores and promotions, shared by `syncpoint recover` and `syncpoint list`.
 
 
 def print_server_incident(incident: Incident, console: Console) -> None:
-    """Print the incident with the command that acknowledges it."""
+    """Print a restore or a promotion with the command that acknowledges it."""
     for line in (
         f"{incident.participant}: {incident_kind(incident)}",
         f"  {one_line(incident.evidence)}",
@@ -64,9 +69,6 @@ def server_incident_json(incident: Incident) -> dict[str, object]:
     """Return the incident as `--json` prints it."""
     document: dict[str, object] = msgspec.to_builtins(incident)
     return document | {"kind": incident_kind(incident), "commands": [acknowledge_command(incident)]}
-
-
-# The stuck sagas and long running actions in the output of `syncpoint list`.
 
 
 class StuckSagaRow(msgspec.Struct, frozen=True):
@@ -115,7 +117,7 @@ def print_stuck_sagas(rows: Sequence[StuckSagaRow], console: Console) -> None:
         console.print(f"... and {len(rows) - MAX_ROWS} more sagas; --json shows them all")
 
 
-# `syncpoint list`: transactions that are in flight or in doubt.
+# `syncpoint list`
 
 MAX_SCANNED = 20_000
 """Maximum number of transactions to read for one table when a filter matches few of them."""
@@ -129,16 +131,16 @@ def parse_state(text: str | None) -> StateFilter | None:
         raise ConfigurationError(f"--state {text}: use one of {', '.join(StateFilter)}") from error
 
 
-def list_transactions(
+def print_transactions(
     coordinator: Coordinator, *, everything: bool, state: StateFilter | None, as_json: bool
 ) -> int:
     """Print the transactions and return the exit code, which is always 0."""
-    snapshot = asyncio.run(_list_transactions(coordinator, everything, state, as_json))
+    snapshot = asyncio.run(_print_transactions(coordinator, everything, state, as_json))
     report_unreachable(snapshot)
-    return 0
+    return ExitCode.OK
 
 
-async def _list_transactions(
+async def _print_transactions(
     coordinator: Coordinator, everything: bool, state: StateFilter | None, as_json: bool
 ) -> ClusterSnapshot:
     # A user who filters for finished transactions is usually looking for a recent one.
@@ -148,8 +150,7 @@ async def _list_transactions(
     def matches(view: TransactionView) -> bool:
         return (state is None or state.matches(view)) and (everything or not view.is_transient)
 
-    await coordinator.open(sweep=False, tolerate_unreachable=True)
-    try:
+    async with open_coordinator(coordinator):
         snapshot = await take_snapshot(coordinator, include_finished=finished_too)
         limit = None if as_json else MAX_ROWS + 1
         actions = [] if state else await sagas.list_unfinished_lras(coordinator, limit)
@@ -177,8 +178,6 @@ async def _list_transactions(
             for incident in snapshot.server_incidents:
                 print_server_incident(incident, stdout_console())
             print_stuck_sagas(stuck, stdout_console())
-    finally:
-        await coordinator.close()
     if actions and not as_json:
         sagas.print_sagas(actions, stdout_console())
     return snapshot
@@ -267,33 +266,31 @@ def _format_branches(view: TransactionView) -> list[str]:
     return [*lines, f"{view.ended} of {len(lines)} ended"] if lines else ["none known"]
 
 
-# `syncpoint show ID`: a transaction's state, its lock waits in both directions, and its next step.
-#
-# Each branch's recorded state is printed next to its actual state at the participant, followed by
-# the resource's own details. The id of a saga or a long running action is handled as by `syncpoint
-# sagas show`.
-
-EXIT_FOUND = 0
-EXIT_NOT_FOUND = 5
+# `syncpoint show`
 
 
 def show_transaction(coordinator: Coordinator, transaction: str, *, as_json: bool) -> int:
-    """Print the transaction and return the exit code. Raise `ConfigurationError` for a bad id."""
+    """Print the transaction and return the exit code. Raise `ConfigurationError` for a bad id.
+
+    The id of a saga or a long running action is handled as by `syncpoint sagas show`.
+    """
     transaction_id = parse_id(extract_lra_id(transaction))
-    lookup = asyncio.run(_load_transaction(coordinator, transaction_id))
+    lookup = run_with_coordinator(
+        coordinator, lambda: describe_transaction(coordinator, transaction_id)
+    )
     if lookup.detail is None:
         if sagas.print_if_exists(coordinator, transaction_id, as_json=as_json):
-            return EXIT_FOUND
+            return ExitCode.OK
         unreachable = lookup.snapshot.unreachable
         report_not_found(transaction_id, lookup.status, as_json=as_json, unreachable=unreachable)
         report_unreachable(lookup.snapshot)
-        return EXIT_NOT_FOUND
+        return ExitCode.NOT_FOUND
     if as_json:
         print_json(_to_json(lookup.detail, lookup.snapshot))
     else:
         _print_transaction(lookup.detail, stdout_console())
     report_unreachable(lookup.snapshot)
-    return EXIT_FOUND
+    return ExitCode.OK
 
 
 def report_not_found(
@@ -306,18 +303,8 @@ def report_not_found(
     """Report that the transaction does not exist, with the possible reasons."""
     reason = explain_missing(status, unreachable)
     if as_json:
-        print_json({"transaction": transaction, "why": reason, "exit_code": EXIT_NOT_FOUND})
+        print_json({"transaction": transaction, "why": reason, "exit_code": ExitCode.NOT_FOUND})
     notify(f"no transaction {transaction}: {reason}")
-
-
-async def _load_transaction(
-    coordinator: Coordinator, transaction: TransactionId
-) -> TransactionLookup:
-    await coordinator.open(sweep=False, tolerate_unreachable=True)
-    try:
-        return await describe_transaction(coordinator, transaction)
-    finally:
-        await coordinator.close()
 
 
 def _print_transaction(detail: TransactionDetail, console: Console) -> None:
@@ -333,7 +320,8 @@ def _print_transaction(detail: TransactionDetail, console: Console) -> None:
         "attachment": f"{detail.attachment_bytes} bytes",
         "next": detail.next.text,
     }
-    if detail.words and view.description.abort and view.description.abort.cause == "operator":
+    decisions = detail.operator_decisions
+    if decisions and view.description.abort and view.description.abort.cause == "operator":
         fields["abort reason"] = "an operator's decision"  # printed below
     lines = [f"{name:13} {value}" for name, value in fields.items()]
     waiting = detail.answers.waiting
@@ -344,7 +332,7 @@ def _print_transaction(detail: TransactionDetail, console: Console) -> None:
     lines += [f"{'waits for':13} unknown in {n}: {x}" for n, x in waiting.blockers_unknown.items()]
     lines += [f"{'blocks':13} {item.transaction}" for item in waiting.waiters if item.transaction]
     lines += [f"{'command':13} {command}" for command in detail.next.commands]
-    lines += [f"{'operator':13} {format_decision(decision)}" for decision in detail.words]
+    lines += [f"{'operator':13} {format_decision(decision)}" for decision in decisions]
     for line in lines:
         console.print(line, soft_wrap=True)
     _print_branches(detail.branches, console)
@@ -382,7 +370,7 @@ def _print_branches(branches: list[BranchDetail], console: Console) -> None:
 
 
 def _print_details(detail: TransactionDetail, console: Console) -> None:
-    for name, reason in detail.answers.told.unknown.items():
+    for name, reason in detail.answers.branch_states.unknown.items():
         console.print(f"{name} returned no details: {reason}", soft_wrap=True)
     for branch in detail.branches:
         if not branch.details:
@@ -433,8 +421,8 @@ def _to_json(detail: TransactionDetail, snapshot: ClusterSnapshot) -> dict[str, 
         "waits_for": msgspec.to_builtins(detail.answers.waiting.blockers),
         "waits_for_unknown": detail.answers.waiting.blockers_unknown,
         "cycle": msgspec.to_builtins(detail.answers.cycle),
-        "details_unknown": detail.answers.told.unknown,
-        "words": msgspec.to_builtins(detail.words),
+        "details_unknown": detail.answers.branch_states.unknown,
+        "words": msgspec.to_builtins(detail.operator_decisions),
         "next": detail.next.text,
         "acts": detail.next.actor,
         "within_seconds": detail.next.within_seconds,
@@ -443,7 +431,7 @@ def _to_json(detail: TransactionDetail, snapshot: ClusterSnapshot) -> dict[str, 
     }
 
 
-# `syncpoint find TEXT`: the transactions, sagas, actions, locks and members with an id or key.
+# `syncpoint find`
 
 _COMMANDS = {"transaction": "show", "saga": "sagas show", "action": "sagas show"}
 
@@ -461,17 +449,14 @@ def find_text(coordinator: Coordinator, text: str, *, as_json: bool) -> int:
         notify(gap)
     if not result.matches:
         notify(f"nothing found for {result.query}; searched {'; '.join(result.searched)}")
-    return EXIT_FOUND if result.matches else EXIT_NOT_FOUND
+    return ExitCode.OK if result.matches else ExitCode.NOT_FOUND
 
 
 async def _search(coordinator: Coordinator, text: str) -> SearchResult:
-    await coordinator.open(sweep=False, tolerate_unreachable=True)
-    try:
+    async with open_coordinator(coordinator):
         snapshot = await take_snapshot(coordinator)
         gaps = describe_unreachable(snapshot.unreachable)
         return await find(coordinator, text, snapshot.views, gaps)
-    finally:
-        await coordinator.close()
 
 
 def _print_matches(result: SearchResult) -> None:

@@ -208,7 +208,7 @@ def _build_response(
     ]
     decision_events = [
         TimelineEvent(item.given_ms, f"{item.verdict or 'acknowledged'}: {item.reason}", item.by)
-        for item in detail.words
+        for item in detail.operator_decisions
     ]
     began = TimelineEvent(id_time_ms(view.transaction), "it began")
     return TransactionResponse(
@@ -220,7 +220,7 @@ def _build_response(
         waits_for=waiting.blockers,
         waits_for_unknown=waiting.blockers_unknown,
         cycle=detail.answers.cycle,
-        words=detail.words,
+        words=detail.operator_decisions,
         next=detail.next,
         options=list(_available_actions(detail)),
         timeline=merge_timelines(
@@ -424,7 +424,7 @@ class TransactionActions:
         except TransactionError as error:
             raise HTTPProblem(503, str(error), "try again once it responds") from error
         self._poller.wake()
-        return ActionResult(dry_run=request.dry_run, said=resolution.said, left=resolution.left)
+        return ActionResult(dry_run=request.dry_run, said=resolution.summary, left=resolution.left)
 
     async def _forget(
         self, transaction: TransactionId, reason: str, by: str, dry_run: bool

@@ -52,7 +52,7 @@ async def test_aborted_transaction_still_running_is_reported(
                     while not (await take_snapshot(coordinator)).views:
                         await asyncio.sleep(0.01)
                 order = parse_order(transaction.id, "abort", None, "it blocks others", by="ann")
-                message = (await resolve(coordinator, order)).said
+                message = (await resolve(coordinator, order)).summary
                 assert (
                     "its owner keeps its locks until its function returns, for at most" in message
                 )

@@ -9,7 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from syncpoint._operations.cli.commands.drain import EXIT_PENDING, run_drain
+from syncpoint._console import ExitCode
+from syncpoint._operations.cli.commands.drain import run_drain
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import Branch, BranchId, MemberId, TransactionId, Xid, id_floor
 from syncpoint.coordinator.participant import ParticipantBinding
@@ -39,7 +40,7 @@ def test_drain_timeout_also_bounds_recovery_round(
         monkeypatch.setattr(asyncio, "run", runner.run)
         loop = runner.get_loop()
         began = loop.time()
-        assert run_drain(coordinator, timeout=0, as_json=True) == EXIT_PENDING
+        assert run_drain(coordinator, timeout=0, as_json=True) == ExitCode.PENDING
         assert loop.time() - began < settings.timeout_max / 2, "it was not waited for"
     report: dict[str, Any] = json.loads(capsys.readouterr().out)
     assert [entry["phase"] for entry in report["left"]] == ["rolling back"]
