@@ -61,43 +61,34 @@ def evaluate_targets(results: Sequence[BenchResult]) -> list[PerformanceTarget]:
 def _sequential_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
     many, one = _find_result(results, DATABASE_LOG, 32), _find_result(results, DATABASE_LOG, 1)
     label = f"throughput of {DATABASE_LOG} vs."
-    if many is not None:
-        yield from _evaluate(f"{label} floor, 32 clients", many.ratio_to_floor, at_least=0.7)
-        yield from _evaluate(f"{label} Narayana, 32 clients", many.ratio_to_narayana, at_least=0.85)
-    if one is not None:
-        yield from _evaluate(f"{label} Narayana, 1 client", one.ratio_to_narayana, at_least=1.0)
-    if two_way := _find_result(results, DEBIT_FIRST, 16):
-        label = "throughput of two-way transfers vs. one lock order, 16 clients"
-        yield from _evaluate(label, two_way.ratio_to_baseline, at_least=0.8)
+    yield from _evaluate(f"{label} floor, 32 clients", many.ratio_to_floor, at_least=0.7)
+    yield from _evaluate(f"{label} Narayana, 32 clients", many.ratio_to_narayana, at_least=0.85)
+    yield from _evaluate(f"{label} Narayana, 1 client", one.ratio_to_narayana, at_least=1.0)
+    two_way = _find_result(results, DEBIT_FIRST, 16)
+    label = "throughput of two-way transfers vs. one lock order, 16 clients"
+    yield from _evaluate(label, two_way.ratio_to_baseline, at_least=0.8)
 
 
 def _hot_row_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
     many = _find_result(results, DATABASE_LOG, 32)
-    if many is not None:
-        label = "throughput vs. floor, hot row, 1 ms round trip, 32 clients"
-        yield from _evaluate(label, many.ratio_to_floor, at_least=0.9)
+    label = "throughput vs. floor, hot row, 1 ms round trip, 32 clients"
+    yield from _evaluate(label, many.ratio_to_floor, at_least=0.9)
 
 
 def _parallel_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
     many, one = _find_result(results, SYNCPOINT, 32), _find_result(results, SYNCPOINT, 1)
-    if many is not None:
-        yield from _evaluate(
-            "throughput vs. best bounded baseline, 32 clients", many.ratio_to_baseline, at_least=0.9
-        )
-        yield from _evaluate(
-            "throughput vs. unbounded baseline, 32 clients", many.ratio_to_unbounded, at_least=1.1
-        )
-    if one is not None:
-        yield from _evaluate("p50 vs. baseline, 1 client", one.p50_to_baseline, at_most=1.25)
-        yield from _evaluate(
-            "log writes a transaction waits for, 1 client", one.log_writes, exactly=1.0
-        )
+    label = "throughput vs. best bounded baseline, 32 clients"
+    yield from _evaluate(label, many.ratio_to_baseline, at_least=0.9)
+    label = "throughput vs. unbounded baseline, 32 clients"
+    yield from _evaluate(label, many.ratio_to_unbounded, at_least=1.1)
+    yield from _evaluate("p50 vs. baseline, 1 client", one.p50_to_baseline, at_most=1.25)
+    label = "log writes a transaction waits for, 1 client"
+    yield from _evaluate(label, one.log_writes, exactly=1.0)
 
 
 def _log_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
     crowded = _find_result(results, LOG, 64)
-    if crowded is not None:
-        yield from _evaluate("fsyncs per decision, 64 proposers", crowded.fsyncs, at_most=0.05)
+    yield from _evaluate("fsyncs per decision, 64 proposers", crowded.fsyncs, at_most=0.05)
 
 
 def _growth_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
@@ -112,42 +103,31 @@ def _growth_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarge
 
 def _saga_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
     plain, one = _find_result(results, PLAIN, 32), _find_result(results, PLAIN, 1)
-    transactional = _find_result(results, TRANSACTIONAL, 32)
-    if plain is not None:
-        label = "throughput of saga-plain vs. hand-written journal, 32 clients"
-        yield from _evaluate(label, plain.ratio_to_journal, at_least=0.5)
-        label = "throughput of saga-plain vs. DBOS steps, 32 clients"
-        yield from _evaluate(label, plain.ratio_to_baseline, at_least=15)
-    if one is not None:
-        label = "throughput of saga-plain vs. DBOS steps, 1 client"
-        yield from _evaluate(label, one.ratio_to_baseline, at_least=5)
-    old = _find_result(results, OLD, 32)
-    if old is not None:
-        yield from _evaluate(
-            "throughput with 200,000 finished sagas", old.ratio_to_baseline, at_least=0.95
-        )
-    if transactional is not None:
-        label = "throughput of saga-transactional vs. DBOS datasources, 32 clients"
-        yield from _evaluate(label, transactional.ratio_to_baseline, at_least=15)
+    old, transactional = _find_result(results, OLD, 32), _find_result(results, TRANSACTIONAL, 32)
+    label = "throughput of saga-plain vs. hand-written journal, 32 clients"
+    yield from _evaluate(label, plain.ratio_to_journal, at_least=0.5)
+    label = "throughput of saga-plain vs. DBOS steps"
+    yield from _evaluate(f"{label}, 32 clients", plain.ratio_to_baseline, at_least=15)
+    yield from _evaluate(f"{label}, 1 client", one.ratio_to_baseline, at_least=5)
+    label = "throughput with 200,000 finished sagas"
+    yield from _evaluate(label, old.ratio_to_baseline, at_least=0.95)
+    label = "throughput of saga-transactional vs. DBOS datasources, 32 clients"
+    yield from _evaluate(label, transactional.ratio_to_baseline, at_least=15)
     for name in (BARRIER, TRANSACTIONAL):
-        many = _find_result(results, name, 32)
-        if many is not None:
-            label = f"throughput of {name} vs. hand-written journal, 32 clients"
-            yield from _evaluate(label, many.ratio_to_journal, at_least=0.35)
+        label = f"throughput of {name} vs. hand-written journal, 32 clients"
+        yield from _evaluate(label, _find_result(results, name, 32).ratio_to_journal, at_least=0.35)
 
 
 def _kafka_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:
     for name in (PREPARED, LAST_RESOURCE):
-        many = _find_result(results, name, 32)
-        if many is not None:
-            label = f"throughput of {name} vs. baseline, 32 clients"
-            yield from _evaluate(label, many.ratio_to_baseline, at_least=0.6)
+        label = f"throughput of {name} vs. baseline, 32 clients"
+        yield from _evaluate(label, _find_result(results, name, 32).ratio_to_baseline, at_least=0.6)
 
 
-def _find_result(results: Sequence[BenchResult], case: str, clients: int) -> BenchResult | None:
-    return next(
-        (result for result in results if (result.case, result.clients) == (case, clients)), None
-    )
+def _find_result(results: Sequence[BenchResult], case: str, clients: int) -> BenchResult:
+    """Return a case's result. An unmeasured case has no ratios or counts, and so no targets."""
+    matching = (result for result in results if (result.case, result.clients) == (case, clients))
+    return next(matching, BenchResult(case, clients, 0, 0, 0, 0, 0, 0, 0))
 
 
 def _evaluate(
@@ -289,9 +269,7 @@ def _print_by_clients(
 
 
 def _targets_to_json(targets: Sequence[PerformanceTarget], machine: str) -> dict[str, object]:
-    """Return the targets as a JSON line, with the result keys too so that parsers need no special
-    case.
-    """
+    """Return the targets as a JSON line, with a result's keys so that parsers treat it alike."""
     keys = ("clients", "per_second", "p50_ms", "p99_ms")
     row: dict[str, object] = {"case": _TARGETS_CASE, **dict.fromkeys(keys)}
     return {**row, "bars": msgspec.to_builtins(targets), "machine": machine}
@@ -327,8 +305,7 @@ def _sequential_table(clients: int, rows: Sequence[BenchResult]) -> Table:
         title, "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, *columns
     )
     for row, *cells in zip(rows, *columns.values(), strict=True):
-        cpu = f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}"
-        table.add_row(row.case, *_format_timings(row), cpu, *cells)
+        table.add_row(row.case, *_format_timings(row), _format_cpu(row), *cells)
     return table
 
 
@@ -342,7 +319,7 @@ def _parallel_table(clients: int, rows: Sequence[BenchResult]) -> Table:
         table.add_row(
             row.case,
             *_format_timings(row),
-            f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}",
+            _format_cpu(row),
             _format_writes(row),
             _format_float(row.fsyncs),
             _format_float(row.ratio_to_baseline),
@@ -412,7 +389,7 @@ def _sagas_table(clients: int, rows: Sequence[BenchResult]) -> Table:
         table.add_row(
             row.case,
             *_format_timings(row),
-            f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}",
+            _format_cpu(row),
             _format_float(writes),
             _format_float(row.ratio_to_journal),
             _format_float(row.ratio_to_baseline, 1),
@@ -430,7 +407,7 @@ def _kafka_table(clients: int, rows: Sequence[BenchResult]) -> Table:
         table.add_row(
             row.case,
             *_format_timings(row),
-            f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}",
+            _format_cpu(row),
             _format_writes(row),
             _format_float(row.ratio_to_baseline),
             _format_int(row.records),
@@ -448,7 +425,7 @@ def _mysql_table(clients: int, rows: Sequence[BenchResult]) -> Table:
         table.add_row(
             row.case,
             *_format_timings(row),
-            f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}",
+            _format_cpu(row),
             _format_float(row.ratio_to_baseline),
         )
     return table
@@ -469,6 +446,10 @@ def _format_timings(row: BenchResult) -> tuple[str, str, str, str]:
         f"{row.p50_ms:.2f}",
         f"{row.p99_ms:.1f}",
     )
+
+
+def _format_cpu(row: BenchResult) -> str:
+    return f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}"
 
 
 def _format_writes(row: BenchResult) -> str:

@@ -187,7 +187,7 @@ class BenchCase(Protocol):
     """One implementation of the transfer. It is opened and closed on one event loop."""
 
     changes: tuple[int, ...] = (-1, 1)
-    """The change of each database's total per transfer. Surplus entries are ignored."""
+    """The change of each database's total per transfer. Extra entries are ignored."""
     reversed_transfers: int = 0
     """The number of transfers that went from the second database to the first."""
     deadlocks: int | None = None

@@ -224,11 +224,11 @@ def _operation(endpoint: QueryEndpoint | ActionEndpoint) -> dict[str, Any]:
     content = {"application/json": {"schema": _schemas()[0][endpoint.response_type]}}
     return {
         "operationId": endpoint.name,
-        "summary": endpoint.tells,
+        "summary": endpoint.summary,
         "description": f"Needs the role `{endpoint.role}`.",
         "parameters": parameters,
         "responses": {
-            "200": {"description": endpoint.tells, "content": content},
+            "200": {"description": endpoint.summary, "content": content},
             "default": _PROBLEM,
         },
     }

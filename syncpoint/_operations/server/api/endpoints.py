@@ -89,13 +89,12 @@ class AuditQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 class QueryEndpoint(msgspec.Struct, frozen=True):
     """A read-only endpoint.
 
-    `name` is its template name and operation id, and `tells` its summary. The handler receives the
-    `target` path parameter.
+    `name` is its template name and operation id. The handler receives the `target` path parameter.
     """
 
     path: str
     name: str
-    tells: str
+    summary: str
     request_type: type[msgspec.Struct]
     response_type: type[msgspec.Struct]
     handler: Callable[[APIContext, str, Any], Awaitable[Any]]
@@ -111,7 +110,7 @@ class ActionEndpoint(msgspec.Struct, frozen=True):
 
     path: str
     name: str
-    tells: str
+    summary: str
     request_type: type[msgspec.Struct]
     response_type: type[msgspec.Struct]
     handler: Callable[[APIContext, str, Any, str], Awaitable[Any]]
@@ -230,7 +229,7 @@ QUERY_ENDPOINTS = (
     QueryEndpoint(
         "/participants",
         "participants",
-        ("Findings about the settings of participants and log"),
+        "Findings about the settings of participants and log",
         EmptyQuery,
         schemas.CheckReportResponse,
         _participants,
@@ -274,15 +273,16 @@ QUERY_ENDPOINTS = (
 )
 
 
-def _bulk_handler(
-    action: str,
-) -> Callable[[APIContext, str, BulkTransactionRequest, str], Awaitable[list[BulkTarget]]]:
+def _bulk_transaction_endpoint(verb: str, summary: str, role: Role) -> ActionEndpoint:
     async def act(
         context: APIContext, target: str, request: BulkTransactionRequest, by: str
     ) -> list[BulkTarget]:
-        return context.actions.plan_bulk(action, request, by)
+        return context.actions.plan_bulk(verb, request, by)
 
-    return act
+    path, name = f"/transactions/{verb}", f"{verb}-many"
+    return ActionEndpoint(
+        path, name, summary, BulkTransactionRequest, schemas.BulkResult, act, role
+    )
 
 
 async def _retry(
@@ -303,9 +303,9 @@ async def _forget(
     return await context.actions.forget(target, request, by)
 
 
-def _saga_handler(
-    verb: str,
-) -> Callable[[APIContext, str, ActionRequest, str], Awaitable[schemas.ActionResult]]:
+def _saga_endpoint(
+    verb: str, name: str, summary: str, request_type: type[ActionRequest], role: Role
+) -> ActionEndpoint:
     async def act(
         context: APIContext, target: str, request: ActionRequest, by: str
     ) -> schemas.ActionResult:
@@ -314,7 +314,8 @@ def _saga_handler(
         context.poller.wake()
         return done
 
-    return act
+    path = f"/sagas/{{target:path}}/{verb}"
+    return ActionEndpoint(path, name, summary, request_type, schemas.ActionResult, act, role)
 
 
 async def _send(
@@ -323,15 +324,14 @@ async def _send(
     return await send_event(context.coordinator, target, request, by)
 
 
-def _bulk_saga_handler(
-    verb: str,
-) -> Callable[[APIContext, str, BulkSagaRequest, str], Awaitable[list[BulkTarget]]]:
+def _bulk_saga_endpoint(verb: str, summary: str, role: Role) -> ActionEndpoint:
     async def act(
         context: APIContext, target: str, request: BulkSagaRequest, by: str
     ) -> list[BulkTarget]:
         return await plan_bulk_intervention(context.coordinator, verb, request, by)
 
-    return act
+    path, name = f"/sagas/{verb}", f"{verb}-sagas"
+    return ActionEndpoint(path, name, summary, BulkSagaRequest, schemas.BulkResult, act, role)
 
 
 async def _free_lock(
@@ -340,47 +340,27 @@ async def _free_lock(
     return await free_lock(context.coordinator, target, request)
 
 
-def _drain_handler(
-    *, drains: bool
-) -> Callable[[APIContext, str, ActionRequest, str], Awaitable[schemas.ActionResult]]:
+def _member_endpoint(verb: str, summary: str) -> ActionEndpoint:
     async def act(
         context: APIContext, target: str, request: ActionRequest, by: str
     ) -> schemas.ActionResult:
+        drains = verb == "drain"
         done = await send_drain_order(context.coordinator, target, request, by, drains=drains)
         context.poller.wake()
         return done
 
-    return act
+    path, name = f"/members/{{target}}/{verb}", f"{verb}-member"
+    return ActionEndpoint(
+        path, name, summary, ActionRequest, schemas.ActionResult, act, Role.OPERATOR
+    )
 
 
 ACTION_ENDPOINTS = (
-    ActionEndpoint(
-        "/transactions/retry",
-        "retry-many",
-        "Retry all matching transactions",
-        BulkTransactionRequest,
-        schemas.BulkResult,
-        _bulk_handler("retry"),
-        Role.OPERATOR,
+    _bulk_transaction_endpoint("retry", "Retry all matching transactions", Role.OPERATOR),
+    _bulk_transaction_endpoint(
+        "abort", "Propose abort for all matching transactions", Role.RESOLVER
     ),
-    ActionEndpoint(
-        "/transactions/abort",
-        "abort-many",
-        "Propose abort for all matching transactions",
-        BulkTransactionRequest,
-        schemas.BulkResult,
-        _bulk_handler("abort"),
-        Role.RESOLVER,
-    ),
-    ActionEndpoint(
-        "/transactions/forget",
-        "forget-many",
-        "Acknowledge all matching transactions",
-        BulkTransactionRequest,
-        schemas.BulkResult,
-        _bulk_handler("forget"),
-        Role.RESOLVER,
-    ),
+    _bulk_transaction_endpoint("forget", "Acknowledge all matching transactions", Role.RESOLVER),
     ActionEndpoint(
         "/transactions/{target}/retry",
         "retry",
@@ -408,114 +388,34 @@ ACTION_ENDPOINTS = (
         _forget,
         Role.RESOLVER,
     ),
-    ActionEndpoint(
-        "/sagas/retry",
-        "retry-sagas",
-        "Retry all matching sagas that have failed",
-        BulkSagaRequest,
-        schemas.BulkResult,
-        _bulk_saga_handler("retry"),
-        Role.OPERATOR,
-    ),
-    ActionEndpoint(
-        "/sagas/resume",
-        "resume-sagas",
-        "Resume all matching sagas",
-        BulkSagaRequest,
-        schemas.BulkResult,
-        _bulk_saga_handler("resume"),
-        Role.OPERATOR,
-    ),
-    ActionEndpoint(
-        "/sagas/cancel",
-        "cancel-sagas",
-        "Cancel all matching sagas",
-        BulkSagaRequest,
-        schemas.BulkResult,
-        _bulk_saga_handler("cancel"),
-        Role.RESOLVER,
-    ),
-    ActionEndpoint(
-        "/sagas/compensate",
-        "compensate-sagas",
-        "Compensate all matching sagas",
-        BulkSagaRequest,
-        schemas.BulkResult,
-        _bulk_saga_handler("compensate"),
-        Role.RESOLVER,
-    ),
-    ActionEndpoint(
-        "/sagas/{target:path}/retry",
-        "retry-saga",
-        "Retry a saga now",
-        SagaActionRequest,
-        schemas.ActionResult,
-        _saga_handler("retry"),
-        Role.OPERATOR,
-    ),
-    ActionEndpoint(
-        "/sagas/{target:path}/succeed",
+    _bulk_saga_endpoint("retry", "Retry all matching sagas that have failed", Role.OPERATOR),
+    _bulk_saga_endpoint("resume", "Resume all matching sagas", Role.OPERATOR),
+    _bulk_saga_endpoint("cancel", "Cancel all matching sagas", Role.RESOLVER),
+    _bulk_saga_endpoint("compensate", "Compensate all matching sagas", Role.RESOLVER),
+    _saga_endpoint("retry", "retry-saga", "Retry a saga now", SagaActionRequest, Role.OPERATOR),
+    _saga_endpoint(
+        "succeed",
         "succeed-step",
         "Mark a step or its compensation as succeeded",
         SucceedRequest,
-        schemas.ActionResult,
-        _saga_handler("succeed"),
         Role.RESOLVER,
     ),
-    ActionEndpoint(
-        "/sagas/{target:path}/fail",
+    _saga_endpoint(
+        "fail",
         "fail-step",
         "Mark a step or its compensation as failed",
         StepActionRequest,
-        schemas.ActionResult,
-        _saga_handler("fail"),
         Role.RESOLVER,
     ),
-    ActionEndpoint(
-        "/sagas/{target:path}/terminate",
-        "terminate-saga",
-        "Terminate a saga",
-        SagaActionRequest,
-        schemas.ActionResult,
-        _saga_handler("terminate"),
-        Role.RESOLVER,
+    _saga_endpoint(
+        "terminate", "terminate-saga", "Terminate a saga", SagaActionRequest, Role.RESOLVER
     ),
-    ActionEndpoint(
-        "/sagas/{target:path}/resume",
-        "resume-saga",
-        "Resume a parked saga",
-        ActionRequest,
-        schemas.ActionResult,
-        _saga_handler("resume"),
-        Role.OPERATOR,
+    _saga_endpoint("resume", "resume-saga", "Resume a parked saga", ActionRequest, Role.OPERATOR),
+    _saga_endpoint("cancel", "cancel-saga", "Cancel a saga", ActionRequest, Role.RESOLVER),
+    _saga_endpoint(
+        "compensate", "compensate-saga", "Compensate a parked saga", ActionRequest, Role.RESOLVER
     ),
-    ActionEndpoint(
-        "/sagas/{target:path}/cancel",
-        "cancel-saga",
-        "Cancel a saga",
-        ActionRequest,
-        schemas.ActionResult,
-        _saga_handler("cancel"),
-        Role.RESOLVER,
-    ),
-    ActionEndpoint(
-        "/sagas/{target:path}/compensate",
-        "compensate-saga",
-        "Compensate a parked saga",
-        ActionRequest,
-        schemas.ActionResult,
-        _saga_handler("compensate"),
-        Role.RESOLVER,
-    ),
-    ActionEndpoint(
-        "/sagas/{target:path}/skip",
-        "skip-saga",
-        "Skip one compensation",
-        SkipRequest,
-        schemas.ActionResult,
-        _saga_handler("skip"),
-        Role.RESOLVER,
-    ),
+    _saga_endpoint("skip", "skip-saga", "Skip one compensation", SkipRequest, Role.RESOLVER),
     ActionEndpoint(
         "/sagas/{target:path}/send",
         "send-event",
@@ -534,22 +434,6 @@ ACTION_ENDPOINTS = (
         _free_lock,
         Role.RESOLVER,
     ),
-    ActionEndpoint(
-        "/members/{target}/drain",
-        "drain-member",
-        "Drain a member",
-        ActionRequest,
-        schemas.ActionResult,
-        _drain_handler(drains=True),
-        Role.OPERATOR,
-    ),
-    ActionEndpoint(
-        "/members/{target}/resume",
-        "resume-member",
-        "Resume a drained member",
-        ActionRequest,
-        schemas.ActionResult,
-        _drain_handler(drains=False),
-        Role.OPERATOR,
-    ),
+    _member_endpoint("drain", "Drain a member"),
+    _member_endpoint("resume", "Resume a drained member"),
 )

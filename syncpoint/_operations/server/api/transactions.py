@@ -251,8 +251,7 @@ def _available_actions(detail: TransactionDetail) -> Iterator[AvailableAction]:
         label = f"{'Commit' if choice.verb == 'commit' else 'Roll back'} in {participant}"
         explanation = (
             f"resolves this branch on {participant} manually and irreversibly: compare the "
-            "databases "
-            "first"
+            "databases first"
         )
         params = {"verb": choice.verb, "branch": choice.branch}
         yield AvailableAction("resolve", label, explanation, params)
