@@ -7,6 +7,8 @@ waits for an operator. For *barriers*, see `coordinator.barrier`.
 
 from __future__ import annotations
 
+import sys
+
 if __name__ == "saga":  # Imported from a checkout by the name of release 0.1.0.
     from syncpoint.former import load_package
 
@@ -15,16 +17,15 @@ else:
     from syncpoint.coordinator.errors import CompensationFailed, SagaCompensated, StepFailed
 
     from .core.model import SagaState, State
-    from .definition.registry import (
-        ExactlyOnceStepDecorator,
-        PlainStepDecorator,
-        SagaDecorator,
-        StepKeywords,
-    )
-    from .definition.saga import SagaInvocation
-    from .definition.step import Unknown
+    from .definition.saga import SagaDecorator, SagaInvocation
+    from .definition.step import ExactlyOnceStepDecorator, PlainStepDecorator, StepKeywords, Unknown
     from .journal.listing import ListedSaga
     from .sagas import Sagas
+
+    # Release 0.3.0 pickled these two classes under module names that no longer exist.
+    sys.modules[f"{__name__}.definition.compensation"] = sys.modules[Unknown.__module__]
+    sys.modules[f"{__name__}.listing"] = sys.modules[ListedSaga.__module__]
+    sys.modules[f"{__name__}.listing.summary"] = sys.modules[ListedSaga.__module__]
 
 __all__ = [
     "CompensationFailed",

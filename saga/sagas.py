@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine
+import builtins
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from contextvars import ContextVar
-from typing import Any, TypeVar, overload
+from typing import Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 import msgspec
 
@@ -20,17 +21,17 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.locks.lock import check_seconds
-from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
+from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.transaction.context import active_transaction, ensure_no_running_loop
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.values import stored
 
 from .core.failing import FailureThreshold
-from .core.model import LOCK_STEP, ChildLinked, ChildStart, OperationKind, ParentLink
+from .core.model import LOCK_STEP, ChildLinked, ChildStart, OperationKind, ParentLink, SagaState
 from .core.service import ServiceResolver
-from .definition import context as within
+from .definition import context
 from .definition.options import (
     DEFAULT_BACKOFF,
     MAX_STEP_SECONDS,
@@ -38,11 +39,18 @@ from .definition.options import (
     UndeclaredErrors,
     check_undeclared_errors,
 )
-from .definition.registry import SagaRegistry, check_unique_saga_names
-from .definition.saga import SagaFunction
+from .definition.saga import SagaDecorator, SagaFunction
+from .definition.signature import InstanceRegistry, RecordedFunction, UserFunction
+from .definition.step import (
+    ExactlyOnceStepDecorator,
+    PlainStepDecorator,
+    StepFunction,
+    StepKeywords,
+    Unknown,
+)
 from .handles import BlockingHandle, Handle
 from .journal import codec, envelopes
-from .journal.listing import BlockingSagaListing, SagaListing
+from .journal.listing import ListedSaga, TimeBound, list_summaries, parse_cursor, select_sagas
 from .journal.retention import read_start_record
 from .journal.store import create_event, find_run, resolve_saga_id, send_event
 from .replay.context_variables import ContextVariables, find_conflict
@@ -56,163 +64,14 @@ from .worker.handle import BlockingHandleAdapter, LookupHandle, RunHandle
 from .worker.locks import SagaLock
 from .worker.step_context import StepContext, current_step
 
-# Link a saga that is about to start to the step that starts it.
-#
-# The link is written to the parent's journal first, so any process that takes over the parent knows
-# the child. If the parent is undone between the link and the start, the child is recorded as
-# `COMPENSATED` and does not run. A step that is being undone cannot start a child.
-
-
-async def link_to_parent(
-    coordinator: Coordinator, saga_id: str, run: RunId, function: str, *, detached: bool
-) -> ParentLink | None:
-    """Record a saga as a child of the running step, before the saga starts.
-
-    Returns:
-        The parent to name in the child's start record, or None if the saga is not a child.
-
-    Raises:
-        TransactionError: The step is being undone, or this process no longer runs its saga.
-        LogUnavailable: The link may or may not be recorded. The child must not start.
-    """
-    step = current_step()
-    if step is None or step.coordinator is not coordinator:
-        return None
-    # Nothing undoes a compensation, so nothing cancels the sagas that it starts.
-    detached = detached or step.operation is OperationKind.COMPENSATION
-    link = ChildLinked(step.step, saga_id, run, function, _get_start_mode(step), detached)
-    driver = _find_driver(coordinator, step.run)
-    if driver is not None and await driver.children.link(link):
-        return ParentLink(driver.children.parent.saga, step.run, step.step, detached)
-    # A background task can inherit the context of a step and outlive the whole saga.
-    if detached or (step.has_returned and (driver is None or driver.is_stopped)):
-        return None
-    raise TransactionError(
-        f"child saga {saga_id} was not started: {step.name} is being undone, or this process no "
-        f"longer runs its saga. Use {function}.detached() for a saga that must start regardless"
-    )
-
-
-def _get_start_mode(step: StepContext) -> ChildStart:
-    transaction = active_transaction()
-    if transaction is None:
-        return ChildStart.DIRECT
-    is_own = transaction is step.timeout.transaction
-    return ChildStart.WITH_STEP if is_own else ChildStart.WITH_TRANSACTION
-
-
-def _find_driver(coordinator: Coordinator, run: RunId) -> SagaDriver | None:
-    """Search every `Sagas` of the coordinator, since parent and child may belong to two."""
-    for companion in coordinator.companions:
-        engine = getattr(companion, "running", None)
-        if isinstance(engine, SagaEngine) and run in engine.drivers:
-            return engine.drivers[run]
-    return None
-
-
-# `Sagas`, the entry point for defining and running steps and sagas, and its synchronous API.
-
-T = TypeVar("T")
-
-
-class BlockingSagas(BlockingSagaListing):
-    """Thread-safe synchronous versions of the methods of `Sagas`."""
-
-    def __init__(self, sagas: Sagas, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
-        self._sagas: Sagas = sagas
-        self._wait = wait
-
-    def __call__(self, handle: Handle[Any]) -> BlockingHandle[Any]:
-        """Wrap a handle for use in a thread without an event loop.
-
-        Args:
-            handle: The asynchronous handle.
-
-        Returns:
-            A blocking handle for the same saga.
-        """
-        return BlockingHandleAdapter(handle, self._wait)
-
-    def send(
-        self, saga_id: str, event: str, value: object = None, *, key: str | None = None
-    ) -> None:
-        """Send an event to a saga and block until it is recorded.
-
-        Args:
-            saga_id: The saga's id.
-            event: The event's name.
-            value: The event's value.
-            key: An idempotency key. Events with the same name and key are delivered once.
-
-        Raises:
-            TransactionError: The same errors as for `Sagas.send`.
-        """
-        self._wait(self._sagas.send(saga_id, event, value, key=key))
-
-    def handle(self, saga_id: str) -> BlockingHandle[Any]:
-        """Get a blocking handle for a saga by id; see `Sagas.handle`.
-
-        Args:
-            saga_id: The saga's id.
-
-        Returns:
-            A handle whose methods raise `NoSuchSaga` if the saga does not exist.
-        """
-        return self(self._sagas.handle(saga_id))
-
-    @overload
-    def event(self, name: str, *, timeout: float | None = None) -> Any: ...
-
-    @overload
-    def event(self, name: str, kind: type[T], *, timeout: float | None = None) -> T: ...
-
-    @overload
-    def event(self, name: str, kind: Any, *, timeout: float | None = None) -> Any: ...
-
-    def event(self, name: str, kind: Any = Any, *, timeout: float | None = None) -> Any:
-        """Wait for an external event in a synchronous saga function; see `Sagas.event`.
-
-        Args:
-            name: The event's name.
-            kind: The type of its value. By default the value is returned as plain data.
-            timeout: Seconds to wait, or None to wait indefinitely.
-
-        Returns:
-            The event's value.
-
-        Raises:
-            TimeoutError: No event arrived within `timeout`.
-            TransactionError: The caller is not a synchronous saga function.
-        """
-        if within.is_async_saga():
-            raise TransactionError(
-                f"this saga function is a coroutine function: await sagas.event({name!r})"
-            )
-        return within.event(name, kind, timeout=timeout)
-
-    def version(self, name: str, newest: int = 1) -> int:
-        """Choose the code version in a synchronous saga function; see `Sagas.version`.
-
-        Args:
-            name: Identifies the change.
-            newest: The current version, from 1.
-
-        Returns:
-            0 if the saga had passed this point before the call was added, otherwise `newest`.
-
-        Raises:
-            ConfigurationError: An argument is invalid.
-            TransactionError: The caller is not a synchronous saga function.
-        """
-        return within.wait_for_version(name, newest)
-
-
 MAX_SAGA_ID_BYTES = 512
 
-_T = TypeVar("_T")
+P = ParamSpec("P")
+T = TypeVar("T")
+F = TypeVar("F", bound=RecordedFunction)
 
 
-class Sagas(SagaRegistry, SagaListing):
+class Sagas:
     """The sagas of one service, run on a coordinator.
 
     Define steps with `@sagas.step`, their compensations with `@STEP.compensation`, and sagas with
@@ -237,6 +96,12 @@ class Sagas(SagaRegistry, SagaListing):
         ConfigurationError: An argument is invalid.
     """
 
+    now = staticmethod(context.now)
+    random = staticmethod(context.random)
+    uuid = staticmethod(context.uuid)
+    sleep = staticmethod(context.sleep)
+    version = staticmethod(context.version)
+    progress = staticmethod(context.progress)
     idempotency_key = staticmethod(step_context.idempotency_key)
     step_key = staticmethod(step_context.step_key)
     barrier = staticmethod(step_context.barrier)
@@ -259,7 +124,7 @@ class Sagas(SagaRegistry, SagaListing):
             timeout=timeout,
             compensation_attempts=compensation_attempts,
         )
-        super().__init__(self, defaults.validate("Sagas(...)"))
+        self._defaults = defaults.validate("Sagas(...)")
         self._undeclared_errors = check_undeclared_errors(undeclared_errors, "Sagas(...)")
         if not isinstance(coordinator, Coordinator):
             raise ConfigurationError(
@@ -271,6 +136,10 @@ class Sagas(SagaRegistry, SagaListing):
             formerly,
             lambda: [participant.name for participant in coordinator.participants],
         )
+        self.steps: dict[str, StepFunction[..., Any, Any]] = {}
+        self.functions: dict[str, SagaFunction[..., Any, Any]] = {}
+        """The saga functions."""
+        self._instances = InstanceRegistry()
         self._engine: SagaEngine | None = None
         self.context_variables = ContextVariables()
         self._clock = self._system_clock = WorkerClock()
@@ -294,6 +163,242 @@ class Sagas(SagaRegistry, SagaListing):
         """The rules that decide which sagas of a log belong to this service."""
         return self._services
 
+    # Definitions.
+
+    @overload
+    def step(
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> StepFunction[P, Coroutine[None, None, T], T | Unknown]: ...
+
+    @overload
+    def step(self, function: Callable[P, T], /) -> StepFunction[P, T, T | Unknown]: ...
+
+    @overload
+    def step(
+        self,
+        function: None = None,
+        /,
+        *,
+        transactional: Literal[True],
+        **options: Unpack[StepKeywords],
+    ) -> ExactlyOnceStepDecorator: ...
+
+    @overload
+    def step(
+        self, function: None = None, /, *, barrier: Participant, **options: Unpack[StepKeywords]
+    ) -> ExactlyOnceStepDecorator: ...
+
+    @overload
+    def step(
+        self, function: None = None, /, **options: Unpack[StepKeywords]
+    ) -> PlainStepDecorator: ...
+
+    def step(self, function: Any = None, /, *, name: str | None = None, **options: Any) -> Any:
+        """Register a function as a saga step.
+
+        A plain step runs at least once, always with the same `sagas.idempotency_key()`. Unless it
+        is a pivot, retriable or harmless, a step needs a compensation, marked with
+        `@STEP.compensation`. `Sagas(...)` takes defaults for the retry and timeout options.
+
+        Network errors are failed or timed-out connections and the HTTP statuses 408, 425, 429, 502,
+        503 and 504, also as the cause of another exception. An outage of the log or of a
+        participant does not count as an attempt. Neither does a shortage of threads, memory,
+        connections or file descriptors, until it has failed a step ten times in a row. After the
+        pivot, every step is retried until it succeeds or raises one of its `errors`.
+
+        Args:
+            function: The function, if the decorator is used without parentheses.
+            name: The step's name in the journal; by default the function's. Keep the old name for a
+                function that is renamed while sagas are running. A factory that defines a step
+                several times must give each one its own name.
+            transactional: Commit the step's work on participants atomically with the record that it
+                ran.
+            barrier: The participant in whose database the step's work happens exactly once.
+            errors: Exception types that guarantee the step had no effect. They propagate to the
+                saga function unchanged. An attribute that is not plain data needs an annotation in
+                the exception's `__init__`; otherwise only its text is recorded.
+            attempts: Maximum number of attempts on any other exception. After the last one the step
+                is compensated and `StepFailed` is raised. The default is one attempt, except
+                that network errors get eight attempts, which take about a minute. Not allowed for a
+                retriable step or a plain pivot.
+            backoff: Delay in seconds before the first retry. It doubles each time, up to 30.
+                Default: 0.5.
+            timeout: Seconds allowed for each attempt, also of the compensation. A plain step has no
+                default, since some take hours. Transactional and barrier steps default to the
+                `timeout` setting.
+            pivot: Nothing is undone after this step. A plain pivot is retried until it succeeds.
+            retriable: Retry the step until it succeeds.
+            harmless: The step has nothing to undo.
+            compensation_attempts: Number of failures after which the compensation is parked. By
+                default it is retried indefinitely.
+
+        Returns:
+            The step, or a decorator that creates it.
+
+        Raises:
+            ConfigurationError: The function or the options are invalid.
+        """
+
+        def decorate(target: Any) -> StepFunction[..., Any, Any]:
+            step_options = StepOptions(**options).with_defaults(self._defaults, options)
+            definition: StepFunction[..., Any, Any] = StepFunction(
+                target,
+                step_options,
+                self._instances,
+                name,
+                lambda: (
+                    {key: step.errors for key, step in self.steps.items()}
+                    | {f"saga {key}": saga.errors for key, saga in self.functions.items()}
+                ),
+            )
+            return self._add(self.steps, definition)
+
+        return decorate if function is None else decorate(function)
+
+    @overload
+    def saga(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> SagaFunction[P, Coroutine[None, None, T], Coroutine[None, None, Handle[T]]]: ...
+
+    @overload
+    def saga(self, function: Callable[P, T], /) -> SagaFunction[P, T, BlockingHandle[T]]: ...
+
+    @overload
+    def saga(
+        self,
+        function: None = None,
+        /,
+        *,
+        name: str | None = None,
+        timeout: float | None = None,
+        errors: tuple[type[Exception], ...] = (),
+        undeclared_errors: UndeclaredErrors | None = None,
+    ) -> SagaDecorator: ...
+
+    def saga(
+        self,
+        function: Any = None,
+        /,
+        *,
+        name: str | None = None,
+        timeout: float | None = None,
+        errors: tuple[type[Exception], ...] = (),
+        undeclared_errors: UndeclaredErrors | None = None,
+    ) -> Any:
+        """Register a function as a saga: a call either completes, or all its steps are undone.
+
+        After a crash the function is replayed with the recorded outcomes of its steps. It may
+        therefore only call steps, wait (`asyncio.sleep`, `gather` and similar) and compute. A
+        synchronous function runs one step at a time.
+
+        To remove a saga function whose sagas cannot finish, keep a function of that name that
+        raises, and undo them with `syncpoint sagas compensate`.
+
+        Args:
+            function: The function, if the decorator is used without parentheses.
+            name: The saga's name in the journal; by default the function's. Keep the old name for a
+                function that is renamed while sagas are running.
+            timeout: Seconds from the saga's start, across all processes, after which it is
+                compensated. A running pivot is awaited, and if it succeeds the saga is completed
+                regardless. A parked saga is compensated when it is resumed. A changed value also
+                applies to running sagas.
+            errors: Exception types that the function raises on purpose, to compensate the saga.
+                `StepFailed`, `TimeoutError`, `CancelledError` and the declared errors that its
+                steps have raised need no entry. Any other exception is logged at ERROR and counted.
+            undeclared_errors: The response to such an exception before the pivot: `"compensate"`,
+                or `"park"` until a process with corrected code continues the saga. Default: the
+                option of `Sagas`.
+
+        Returns:
+            The saga function, or a decorator that creates it.
+
+        Raises:
+            ConfigurationError: The function cannot be a saga.
+        """
+
+        def decorate(target: Any) -> SagaFunction[..., Any, Any]:
+            action = self._undeclared_errors if undeclared_errors is None else undeclared_errors
+            definition: SagaFunction[..., Any, Any] = SagaFunction(
+                target, self._instances, self, name, timeout, errors, action
+            )
+            return self._add(self.functions, definition)
+
+        return decorate if function is None else decorate(function)
+
+    def _add(self, defined: dict[str, F], definition: F) -> F:
+        other = defined.get(definition.name)
+        if other is not None:
+            # A nested function is redefined whenever its enclosing function runs, perhaps in every
+            # test. The last definition wins, and calling an earlier one raises an error.
+            if (
+                other.qualified_name != definition.qualified_name
+                and "<locals>" not in definition.qualified_name
+            ):
+                raise ConfigurationError(
+                    f"two functions are named {definition.name}, in {other.qualified_name} and "
+                    f"{definition.qualified_name}: the journal would take one for the other; "
+                    "give one of them another name=..."
+                )
+            other.replaced_by = definition
+        defined[definition.name] = definition
+        return definition
+
+    def register(self, each: object) -> None:
+        """Register the object on which steps and sagas that are methods run in this process.
+
+        `self` is not recorded, so every process must register its own object of the class.
+
+        Args:
+            each: The object. It is used for the methods of its class and of its base classes.
+        """
+        self._instances.register(each)
+
+    def check(self) -> None:
+        """Validate all steps and saga functions.
+
+        Raises:
+            ConfigurationError: A definition is invalid. The message names the first one and the
+                fix.
+        """
+        for step in self.steps.values():
+            step.check()
+        for function in self.functions.values():
+            function.resolve_hints()
+
+    # For use in saga functions.
+
+    @overload
+    def event(self, name: str, *, timeout: float | None = None) -> Coroutine[None, None, Any]: ...
+
+    @overload
+    def event(
+        self, name: str, kind: type[T], *, timeout: float | None = None
+    ) -> Coroutine[None, None, T]: ...
+
+    @overload
+    def event(
+        self, name: str, kind: Any, *, timeout: float | None = None
+    ) -> Coroutine[None, None, Any]: ...
+
+    def event(self, name: str, kind: Any = Any, *, timeout: float | None = None) -> Any:
+        """Wait in a saga function for an external event from `Sagas.send`.
+
+        Events with the same name are delivered in the order in which they were sent, including
+        those sent before this call.
+
+        Args:
+            name: The event's name.
+            kind: The type of its value. By default the value is returned as plain data.
+            timeout: Seconds to wait, or None to wait indefinitely. `asyncio.timeout` also works.
+
+        Returns:
+            The event's value.
+
+        Raises:
+            TimeoutError: No event arrived within `timeout`.
+        """
+        return context.event(name, kind, timeout=timeout)
+
     def lock(self, *names: str, wait: float = 0.0) -> Coroutine[None, None, SagaLock]:
         """Acquire locks until the end of the saga: `lock = await sagas.lock("order/42")`.
 
@@ -314,9 +419,11 @@ class Sagas(SagaRegistry, SagaListing):
         check_seconds("wait", wait, MAX_STEP_SECONDS, minimum=0)
         return self._take_lock(list(acquire.check_names(names)), wait)
 
+    # Context variables.
+
     def context_variable(
-        self, variable: ContextVar[_T], kind: Any, *, compare: bool = True
-    ) -> ContextVar[_T]:
+        self, variable: ContextVar[T], kind: Any, *, compare: bool = True
+    ) -> ContextVar[T]:
         """Record a context variable when a saga starts, and restore it wherever the saga runs.
 
         The saga function, its steps, their compensations and its child sagas see the value, in
@@ -418,9 +525,7 @@ class Sagas(SagaRegistry, SagaListing):
             verify_asyncio()
             evictable_function.close_abandoned()
             self._system_clock.source = coordinator_engine.clock.now_ms
-            self._engine = SagaEngine(
-                self._coordinator, self, self._services, self._clock, self.context_variables
-            )
+            self._engine = SagaEngine(self._coordinator, self, self._clock)
         if self.functions:  # without saga functions this process only queries sagas
             self._engine.start()
         return self._engine
@@ -441,8 +546,50 @@ class Sagas(SagaRegistry, SagaListing):
 
     # Access to sagas by id.
 
-    def _open_listing(self) -> tuple[Journal, FailureThreshold]:
-        return self.engine().journal, FailureThreshold.from_settings(self._coordinator.settings)
+    async def list(
+        self,
+        *,
+        function: str | None = None,
+        service: str | None = None,
+        state: SagaState | str | None = None,
+        prefix: str | None = None,
+        since: TimeBound | None = None,
+        until: TimeBound | None = None,
+        include_ended: bool = True,
+        newest_first: bool = True,
+        after: ListedSaga | str | None = None,
+        limit: int = 100,
+    ) -> builtins.list[ListedSaga]:
+        """List the sagas of all services in the log that match every given filter.
+
+        Args:
+            function: The name of the saga function.
+            service: The name of the service.
+            state: A `SagaState`, "parked" or "failing".
+            prefix: The beginning of the saga id.
+            since: The earliest start: a `datetime`, an age as a `timedelta`, or text such as "2h".
+            until: The time before which the saga started, in the same forms.
+            include_ended: Include ended sagas that have not been purged. Ignored with `state`.
+            newest_first: Order by descending start time.
+            after: The last summary of the previous page, or its `run`.
+            limit: The maximum number of sagas. A shorter list is the last page.
+
+        Returns:
+            The summaries of the matching sagas.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+            LogUnavailable: The log did not respond.
+        """
+        if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
+            raise ConfigurationError(f"limit is {limit!r:.80}: give a whole number of at least 1")
+        selection = select_sagas(
+            function=function, service=service, state=state, prefix=prefix, since=since,
+            until=until, include_ended=include_ended, newest_first=newest_first,
+            after=parse_cursor(after.run if isinstance(after, ListedSaga) else after),
+        )  # fmt: skip
+        threshold = FailureThreshold.from_settings(self._coordinator.settings)
+        return await list_summaries(self.engine().journal, selection, limit, threshold)
 
     def handle(self, saga_id: str) -> Handle[Any]:
         """Get a handle for a saga by id, in any process, without its arguments or definitions.
@@ -457,7 +604,7 @@ class Sagas(SagaRegistry, SagaListing):
         Raises:
             ConfigurationError: The id is invalid.
         """
-        return LookupHandle(self.engine, self, self._services, _validate_saga_id(saga_id))
+        return LookupHandle(self, _validate_saga_id(saga_id))
 
     async def send(
         self, saga_id: str, event: str, value: object = None, *, key: str | None = None
@@ -497,7 +644,7 @@ class Sagas(SagaRegistry, SagaListing):
         if driver is not None:
             await driver.poll_journal()
 
-    # Implementation of `SagaRunner`.
+    # Starting sagas, for `SagaInvocation`.
 
     async def start(
         self,
@@ -532,9 +679,9 @@ class Sagas(SagaRegistry, SagaListing):
         if transaction is None:
             engine.engine.drain_state.ensure_not_drained(f"saga {saga.name}")
         requested_id = None if saga_id is None else _validate_saga_id(saga_id)
-        context = self.context_variables.record(saga.name)
+        variables = self.context_variables.record(saga.name)
         body = codec.SagaStartRecord(
-            arguments, digest, self._services.identity_for(saga), context=context
+            arguments, digest, self._services.identity_for(saga), context=variables
         )
         start, recorded_start = await self._begin(
             engine, saga, requested_id, body, transaction, detached=detached
@@ -550,9 +697,7 @@ class Sagas(SagaRegistry, SagaListing):
             _check_same_saga(
                 recorded_start, start, self._explain_foreign(saga, start, recorded_start)
             )
-        return RunHandle(
-            self.engine, self, saga, requested_id, start.saga, recorded_start.run, transaction
-        )
+        return RunHandle(self, saga, requested_id, start.saga, recorded_start.run, transaction)
 
     async def _begin(
         self,
@@ -574,9 +719,9 @@ class Sagas(SagaRegistry, SagaListing):
         if transaction is None:
             return start, await engine.begin(saga, start, body)
         existing = None if saga_id is None else await find_run(engine.journal, start.saga)
-        return start, self._begin_on_commit(
-            transaction, start
-        ) if existing is None else existing.start
+        if existing is not None:
+            return start, existing.start
+        return start, self._begin_on_commit(transaction, start)
 
     def _explain_foreign(
         self, saga: SagaFunction[..., Any, Any], start: SagaStart, recorded_start: SagaStart
@@ -604,7 +749,7 @@ class Sagas(SagaRegistry, SagaListing):
         encoded = transaction.start_saga(envelopes.encode_start(payloads, start))
         return envelopes.decode_start(payloads, encoded)
 
-    def wait(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the coordinator's event loop, from a thread without one.
 
         Args:
@@ -622,6 +767,209 @@ class Sagas(SagaRegistry, SagaListing):
             coroutine.close()
             raise
         return self._coordinator.blocking.run(coroutine)
+
+
+class BlockingSagas:
+    """Thread-safe synchronous versions of the methods of `Sagas`."""
+
+    def __init__(self, sagas: Sagas, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+        self._sagas = sagas
+        self._wait = wait
+
+    def __call__(self, handle: Handle[Any]) -> BlockingHandle[Any]:
+        """Wrap a handle for use in a thread without an event loop.
+
+        Args:
+            handle: The asynchronous handle.
+
+        Returns:
+            A blocking handle for the same saga.
+        """
+        return BlockingHandleAdapter(handle, self._wait)
+
+    def send(
+        self, saga_id: str, event: str, value: object = None, *, key: str | None = None
+    ) -> None:
+        """Send an event to a saga and block until it is recorded.
+
+        Args:
+            saga_id: The saga's id.
+            event: The event's name.
+            value: The event's value.
+            key: An idempotency key. Events with the same name and key are delivered once.
+
+        Raises:
+            TransactionError: The same errors as for `Sagas.send`.
+        """
+        self._wait(self._sagas.send(saga_id, event, value, key=key))
+
+    def handle(self, saga_id: str) -> BlockingHandle[Any]:
+        """Get a blocking handle for a saga by id; see `Sagas.handle`.
+
+        Args:
+            saga_id: The saga's id.
+
+        Returns:
+            A handle whose methods raise `NoSuchSaga` if the saga does not exist.
+        """
+        return self(self._sagas.handle(saga_id))
+
+    def list(
+        self,
+        *,
+        function: str | None = None,
+        service: str | None = None,
+        state: SagaState | str | None = None,
+        prefix: str | None = None,
+        since: TimeBound | None = None,
+        until: TimeBound | None = None,
+        include_ended: bool = True,
+        newest_first: bool = True,
+        after: ListedSaga | str | None = None,
+        limit: int = 100,
+    ) -> builtins.list[ListedSaga]:
+        """List the sagas that match every given filter; see `Sagas.list`.
+
+        Args:
+            function: The name of the saga function.
+            service: The name of the service.
+            state: A `SagaState`, "parked" or "failing".
+            prefix: The beginning of the saga id.
+            since: The earliest start: a `datetime`, an age as a `timedelta`, or text such as "2h".
+            until: The time before which the saga started, in the same forms.
+            include_ended: Include ended sagas that have not been purged. Ignored with `state`.
+            newest_first: Order by descending start time.
+            after: The last summary of the previous page, or its `run`.
+            limit: The maximum number of sagas. A shorter list is the last page.
+
+        Returns:
+            The summaries of the matching sagas.
+
+        Raises:
+            TransactionError: The same errors as for `Sagas.list`.
+        """
+        listing = self._sagas.list(
+            function=function, service=service, state=state, prefix=prefix, since=since,
+            until=until, include_ended=include_ended, newest_first=newest_first, after=after,
+            limit=limit,
+        )  # fmt: skip
+        summaries: builtins.list[ListedSaga] = self._wait(listing)
+        return summaries
+
+    @overload
+    def event(self, name: str, *, timeout: float | None = None) -> Any: ...
+
+    @overload
+    def event(self, name: str, kind: type[T], *, timeout: float | None = None) -> T: ...
+
+    @overload
+    def event(self, name: str, kind: Any, *, timeout: float | None = None) -> Any: ...
+
+    def event(self, name: str, kind: Any = Any, *, timeout: float | None = None) -> Any:
+        """Wait for an external event in a synchronous saga function; see `Sagas.event`.
+
+        Args:
+            name: The event's name.
+            kind: The type of its value. By default the value is returned as plain data.
+            timeout: Seconds to wait, or None to wait indefinitely.
+
+        Returns:
+            The event's value.
+
+        Raises:
+            TimeoutError: No event arrived within `timeout`.
+            TransactionError: The caller is not a synchronous saga function.
+        """
+        if context.is_async_saga():
+            raise TransactionError(
+                f"this saga function is a coroutine function: await sagas.event({name!r})"
+            )
+        return context.event(name, kind, timeout=timeout)
+
+    def version(self, name: str, newest: int = 1) -> int:
+        """Choose the code version in a synchronous saga function; see `Sagas.version`.
+
+        Args:
+            name: Identifies the change.
+            newest: The current version, from 1.
+
+        Returns:
+            0 if the saga had passed this point before the call was added, otherwise `newest`.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+            TransactionError: The caller is not a synchronous saga function.
+        """
+        return context.wait_for_version(name, newest)
+
+
+def check_unique_saga_names(companions: Iterable[object]) -> None:
+    """Raise `ConfigurationError` if two `Sagas` of one coordinator define the same saga name.
+
+    After a crash both would take the saga over, each with its own function.
+    """
+    by_name: dict[str, UserFunction] = {}
+    for sagas in companions:
+        for name, definition in sagas.functions.items() if isinstance(sagas, Sagas) else ():
+            if name in by_name:
+                raise ConfigurationError(
+                    f"two Sagas objects of one coordinator have a saga {name}, in "
+                    f"{by_name[name].qualified_name} and {definition.qualified_name}: make one "
+                    "`Sagas(coordinator)` and import it everywhere, or give one of the two another "
+                    "name=..."
+                )
+            by_name[name] = definition
+
+
+async def link_to_parent(
+    coordinator: Coordinator, saga_id: str, run: RunId, function: str, *, detached: bool
+) -> ParentLink | None:
+    """Record a saga as a child of the running step, before the saga starts.
+
+    The link is written to the parent's journal first, so any process that takes over the parent
+    knows the child. If the parent is undone between the link and the start, the child is recorded
+    as `COMPENSATED` and does not run.
+
+    Returns:
+        The parent to name in the child's start record, or None if the saga is not a child.
+
+    Raises:
+        TransactionError: The step is being undone, or this process no longer runs its saga.
+        LogUnavailable: The link may or may not be recorded. The child must not start.
+    """
+    step = current_step()
+    if step is None or step.coordinator is not coordinator:
+        return None
+    # Nothing undoes a compensation, so nothing cancels the sagas that it starts.
+    detached = detached or step.operation is OperationKind.COMPENSATION
+    link = ChildLinked(step.step, saga_id, run, function, _get_start_mode(step), detached)
+    driver = _find_driver(coordinator, step.run)
+    if driver is not None and await driver.children.link(link):
+        return ParentLink(driver.children.parent.saga, step.run, step.step, detached)
+    # A background task can inherit the context of a step and outlive the whole saga.
+    if detached or (step.has_returned and (driver is None or driver.is_stopped)):
+        return None
+    raise TransactionError(
+        f"child saga {saga_id} was not started: {step.name} is being undone, or this process no "
+        f"longer runs its saga. Use {function}.detached() for a saga that must start regardless"
+    )
+
+
+def _get_start_mode(step: StepContext) -> ChildStart:
+    transaction = active_transaction()
+    if transaction is None:
+        return ChildStart.DIRECT
+    is_own = transaction is step.timeout.transaction
+    return ChildStart.WITH_STEP if is_own else ChildStart.WITH_TRANSACTION
+
+
+def _find_driver(coordinator: Coordinator, run: RunId) -> SagaDriver | None:
+    """Search every `Sagas` of the coordinator, since parent and child may belong to two."""
+    for companion in coordinator.companions:
+        engine = getattr(companion, "running", None)
+        if isinstance(engine, SagaEngine) and run in engine.drivers:
+            return engine.drivers[run]
+    return None
 
 
 def _validate_saga_id(saga_id: object) -> str:

@@ -265,7 +265,8 @@ class TimerTracker:
     def _unrecorded(self) -> list[OpenTimer]:
         turns = {timer.origin.turn for timer in self.open.values()}
         added = {turn: {*self._current(turn)} - {*self._evidence(turn).timers} for turn in turns}
-        return [each for each in self.open.values() if each.origin.timer in added[each.origin.turn]]
+        timers = self.open.values()
+        return [timer for timer in timers if timer.origin.timer in added[timer.origin.turn]]
 
     def _missing_timers(self, fired: OpenTimer) -> Counter[TimerSpec]:
         """Return the timers that the first version of the code set in this turn, and this lacks."""

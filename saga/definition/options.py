@@ -40,39 +40,39 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
     def validate(self, step: str) -> StepOptions:
         """Return self, or raise `ConfigurationError` naming the step, the option and the fix."""
 
-        def refuse(reason: str) -> None:
+        def reject(reason: str) -> None:
             raise ConfigurationError(f"{step}: {reason}")
 
         for name in ("pivot", "retriable", "harmless", "transactional"):
             flag = getattr(self, name)
             if not isinstance(flag, bool):
-                refuse(f"{name} is {flag!r}: give True or False")
+                reject(f"{name} is {flag!r}: give True or False")
         errors: object = self.errors
         if not isinstance(errors, tuple | list):
-            refuse(f"errors is {errors!r}: give a tuple of exception classes")
+            reject(f"errors is {errors!r}: give a tuple of exception classes")
         if self.retriable and self.errors:
-            refuse("a retriable step is retried until it succeeds: no errors= can end it")
+            reject("a retriable step is retried until it succeeds: no errors= can end it")
         if self.pivot and self.retriable:
-            refuse(
+            reject(
                 "a step is a pivot or retriable: steps that can only succeed come after the pivot"
             )
         if self.pivot and self.harmless:
-            refuse("a harmless step cannot be a pivot: leave out pivot or harmless")
+            reject("a harmless step cannot be a pivot: leave out pivot or harmless")
         if self.transactional and self.barrier is not None:
-            refuse("transactional commits with the step's record, so it needs no barrier")
+            reject("transactional commits with the step's record, so it needs no barrier")
         if self.barrier is not None and not isinstance(getattr(self.barrier, "name", None), str):
-            refuse(f"barrier is {self.barrier!r}: give the participant whose database it is")
+            reject(f"barrier is {self.barrier!r}: give the participant whose database it is")
         if self._retries_indefinitely and self.attempts is not None:
             kind = "retriable step" if self.retriable else "plain pivot"
-            refuse(f"a {kind} is repeated until its outcome is known: leave out attempts")
+            reject(f"a {kind} is repeated until its outcome is known: leave out attempts")
         for name in ("attempts", "compensation_attempts"):
             number = getattr(self, name)
             if number is not None and not (type(number) is int and 1 <= number <= MAX_ATTEMPTS):
-                refuse(f"{name} is {number!r}: give 1 to {MAX_ATTEMPTS}")
+                reject(f"{name} is {number!r}: give 1 to {MAX_ATTEMPTS}")
         for name in ("backoff", "timeout"):
             seconds = getattr(self, name)
             if seconds is not None and not is_duration(seconds, MAX_STEP_SECONDS):
-                refuse(
+                reject(
                     f"{name} is {seconds!r}: give seconds above 0 and up to {MAX_STEP_SECONDS:g}"
                 )
         return self

@@ -4,18 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+    overload,
+)
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.transaction.context import active_transaction
 
-from ..handles import Handle
+from ..handles import BlockingHandle, Handle
 from ..replay.runner import FunctionRunner
 from ..replay.static_check import check_deterministic
 from ..serialization.exceptions import DeclaredErrorCodec
 from .options import MAX_SAGA_SECONDS, UndeclaredErrors, check_undeclared_errors, is_duration
 from .signature import InstanceRegistry, RecordedFunction
+
+if TYPE_CHECKING:
+    from ..sagas import Sagas
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -23,28 +36,7 @@ R = TypeVar("R", covariant=True)
 """The return type of a call: the result, or a coroutine of it for an async function."""
 H = TypeVar("H", covariant=True)
 """The return type of `start`: a handle, or a coroutine of it for an async function."""
-U = TypeVar("U")
-
-
-class SagaRunner(Protocol):
-    """The part of `Sagas` that a saga function needs to start sagas."""
-
-    async def start(
-        self,
-        saga: SagaFunction[..., Any, Any],
-        saga_id: str | None,
-        arguments: bytes,
-        digest: str,
-        *,
-        detached: bool = False,
-    ) -> Handle[Any]:
-        """Start a saga, or find the existing one with this id. None generates an id."""
-
-    def wait(self, coroutine: Coroutine[Any, Any, U]) -> U:
-        """Run a coroutine on the coordinator's event loop, from a thread without one."""
-
-    def blocking(self, handle: Handle[Any]) -> Any:
-        """Wrap a handle for use in a thread without an event loop."""
+T = TypeVar("T")
 
 
 class SagaInvocation(Generic[P, R, H]):
@@ -54,18 +46,18 @@ class SagaInvocation(Generic[P, R, H]):
         self,
         saga: SagaFunction[P, R, H],
         saga_id: str | None,
-        runner: SagaRunner,
+        sagas: Sagas,
         *,
         detached: bool = False,
     ) -> None:
         self._saga = saga
         self._id = saga_id
-        self._runner = runner
+        self._sagas = sagas
         self._detached = detached
 
     def detached(self) -> SagaInvocation[P, R, H]:
         """Return the same call as a detached child; see `SagaFunction.detached`."""
-        return SagaInvocation(self._saga, self._id, self._runner, detached=True)
+        return SagaInvocation(self._saga, self._id, self._sagas, detached=True)
 
     def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
         """Return the same call under this id; see `SagaFunction.with_id`."""
@@ -85,7 +77,7 @@ class SagaInvocation(Generic[P, R, H]):
                 )
             return await (await start()).result()
 
-        return result() if self._saga.is_coroutine else self._runner.wait(result())  # type: ignore
+        return result() if self._saga.is_coroutine else self._sagas.wait(result())  # type: ignore
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start the saga without waiting for it to end.
@@ -99,8 +91,7 @@ class SagaInvocation(Generic[P, R, H]):
         start = self._bind_start(args, kwargs)
         if self._saga.is_coroutine:
             return start()  # type: ignore[return-value]
-        handle: H = self._runner.blocking(self._runner.wait(start()))
-        return handle
+        return self._sagas.blocking(self._sagas.wait(start()))  # type: ignore[return-value]
 
     def _bind_start(self, args: Any, kwargs: Any) -> Callable[[], Coroutine[Any, Any, Handle[Any]]]:
         """Encode the arguments and return a function that starts the saga."""
@@ -112,9 +103,7 @@ class SagaInvocation(Generic[P, R, H]):
             )
         self._saga.check_not_replaced()
         arguments = self._saga.parameters.encode(args, kwargs)
-        return partial(
-            self._runner.start, self._saga, self._id, *arguments, detached=self._detached
-        )
+        return partial(self._sagas.start, self._saga, self._id, *arguments, detached=self._detached)
 
 
 class SagaFunction(RecordedFunction, Generic[P, R, H]):
@@ -126,7 +115,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         self,
         function: Any,
         instances: InstanceRegistry,
-        runner: SagaRunner,
+        sagas: Sagas,
         name: str | None = None,
         timeout: float | None = None,
         errors: tuple[type[Exception], ...] = (),
@@ -147,11 +136,11 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         self.errors = DeclaredErrorCodec(errors, self.display_name, is_saga=True)
         self.undeclared_errors = check_undeclared_errors(undeclared_errors, self.display_name)
         check_deterministic(self.function, self.display_name)
-        self._runner = runner
+        self._sagas = sagas
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the saga under a generated id and wait for its result."""
-        return SagaInvocation(self, None, self._runner)(*args, **kwargs)
+        return SagaInvocation(self, None, self._sagas)(*args, **kwargs)
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start the saga under a generated id, without waiting for it to end.
@@ -163,7 +152,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         Returns:
             The saga's handle.
         """
-        return SagaInvocation(self, None, self._runner).start(*args, **kwargs)
+        return SagaInvocation(self, None, self._sagas).start(*args, **kwargs)
 
     def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
         """Bind the saga function to an id, under which the saga runs only once.
@@ -187,7 +176,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         """
         if saga_id is None:
             raise ConfigurationError(f"{self.name}.with_id(None): give text, or leave with_id out")
-        return SagaInvocation(self, saga_id, self._runner)
+        return SagaInvocation(self, saga_id, self._sagas)
 
     def detached(self) -> SagaInvocation[P, R, H]:
         """Start this saga from a step as a child that its parent never cancels or waits for.
@@ -197,7 +186,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         Returns:
             The saga function, to call, `start()` or give an id with `with_id()`.
         """
-        return SagaInvocation(self, None, self._runner, detached=True)
+        return SagaInvocation(self, None, self._sagas, detached=True)
 
     @overload
     def __get__(self, instance: None, owner: Any = None) -> Self: ...
@@ -210,3 +199,15 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
     def __get__(self, instance: Any, owner: Any = None) -> Any:
         self._check_instance(instance)
         return self
+
+
+class SagaDecorator(Protocol):
+    """Type of `@sagas.saga(...)`."""
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap]
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> SagaFunction[P, Coroutine[None, None, T], Coroutine[None, None, Handle[T]]]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> SagaFunction[P, T, BlockingHandle[T]]: ...

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import inspect
 import types
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import (
     Any,
     Concatenate,
     Generic,
     ParamSpec,
+    Protocol,
     Self,
+    TypedDict,
     TypeVar,
     Union,
     get_args,
@@ -124,6 +126,7 @@ R = TypeVar("R", covariant=True)
 C = TypeVar("C", contravariant=True)
 """The type of the compensation's first parameter."""
 S = TypeVar("S")
+T = TypeVar("T")
 U = TypeVar("U")
 
 
@@ -257,3 +260,45 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
             *args,
             **kwargs,
         )
+
+
+# Calls are typed `Coroutine[None, None, T]`, because mypy treats `gather` of a type that contains
+# an explicit `Any` as ambiguous and loses the result type.
+
+
+class StepKeywords(TypedDict, total=False):
+    """The keyword options that every step accepts; see `Sagas.step`."""
+
+    errors: tuple[type[Exception], ...]
+    pivot: bool
+    retriable: bool
+    harmless: bool
+    attempts: int
+    backoff: float
+    timeout: float
+    compensation_attempts: int
+    name: str
+
+
+class PlainStepDecorator(Protocol):
+    """Type of `@sagas.step(...)` for a plain step, whose compensation may receive `Unknown`."""
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> StepFunction[P, Coroutine[None, None, T], T | Unknown]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> StepFunction[P, T, T | Unknown]: ...
+
+
+class ExactlyOnceStepDecorator(Protocol):
+    """Type of `@sagas.step` with `transactional=True` or `barrier=`: the result is always known."""
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, T]], /
+    ) -> StepFunction[P, Coroutine[None, None, T], T]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, T], /) -> StepFunction[P, T, T]: ...

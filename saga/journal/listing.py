@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import builtins
 import re
-from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 from msgspec.msgpack import encode
@@ -414,104 +412,3 @@ async def _summarize(journal: Journal, threshold: FailureThreshold, run: SagaRun
         started_at=_EPOCH + timedelta(milliseconds=id_time_ms(TransactionId(run.start.run))),
         ended_at=None if run.ended_ms is None else _EPOCH + timedelta(milliseconds=run.ended_ms),
     )
-
-
-class SagaListing(ABC):
-    """The listing method of `Sagas`."""
-
-    @abstractmethod
-    def _open_listing(self) -> tuple[Journal, FailureThreshold]: ...
-
-    async def list(
-        self,
-        *,
-        function: str | None = None,
-        service: str | None = None,
-        state: SagaState | str | None = None,
-        prefix: str | None = None,
-        since: TimeBound | None = None,
-        until: TimeBound | None = None,
-        include_ended: bool = True,
-        newest_first: bool = True,
-        after: ListedSaga | str | None = None,
-        limit: int = 100,
-    ) -> builtins.list[ListedSaga]:
-        """List the sagas of all services in the log that match every given filter.
-
-        Args:
-            function: The name of the saga function.
-            service: The name of the service.
-            state: A `SagaState`, "parked" or "failing".
-            prefix: The beginning of the saga id.
-            since: The earliest start: a `datetime`, an age as a `timedelta`, or text such as "2h".
-            until: The time before which the saga started, in the same forms.
-            include_ended: Include ended sagas that have not been purged. Ignored with `state`.
-            newest_first: Order by descending start time.
-            after: The last summary of the previous page, or its `run`.
-            limit: The maximum number of sagas. A shorter list is the last page.
-
-        Returns:
-            The summaries of the matching sagas.
-
-        Raises:
-            ConfigurationError: An argument is invalid.
-            LogUnavailable: The log did not respond.
-        """
-        if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
-            raise ConfigurationError(f"limit is {limit!r:.80}: give a whole number of at least 1")
-        selection = select_sagas(
-            function=function, service=service, state=state, prefix=prefix, since=since,
-            until=until, include_ended=include_ended, newest_first=newest_first,
-            after=parse_cursor(after.run if isinstance(after, ListedSaga) else after),
-        )  # fmt: skip
-        journal, threshold = self._open_listing()
-        return await list_summaries(journal, selection, limit, threshold)
-
-
-class BlockingSagaListing:
-    """The listing method of `BlockingSagas`."""
-
-    _sagas: SagaListing
-    _wait: Callable[[Coroutine[Any, Any, Any]], Any]
-
-    def list(
-        self,
-        *,
-        function: str | None = None,
-        service: str | None = None,
-        state: SagaState | str | None = None,
-        prefix: str | None = None,
-        since: TimeBound | None = None,
-        until: TimeBound | None = None,
-        include_ended: bool = True,
-        newest_first: bool = True,
-        after: ListedSaga | str | None = None,
-        limit: int = 100,
-    ) -> builtins.list[ListedSaga]:
-        """List the sagas that match every given filter; see `Sagas.list`.
-
-        Args:
-            function: The name of the saga function.
-            service: The name of the service.
-            state: A `SagaState`, "parked" or "failing".
-            prefix: The beginning of the saga id.
-            since: The earliest start: a `datetime`, an age as a `timedelta`, or text such as "2h".
-            until: The time before which the saga started, in the same forms.
-            include_ended: Include ended sagas that have not been purged. Ignored with `state`.
-            newest_first: Order by descending start time.
-            after: The last summary of the previous page, or its `run`.
-            limit: The maximum number of sagas. A shorter list is the last page.
-
-        Returns:
-            The summaries of the matching sagas.
-
-        Raises:
-            TransactionError: The same errors as for `Sagas.list`.
-        """
-        listing = self._sagas.list(
-            function=function, service=service, state=state, prefix=prefix, since=since,
-            until=until, include_ended=include_ended, newest_first=newest_first, after=after,
-            limit=limit,
-        )  # fmt: skip
-        summaries: builtins.list[ListedSaga] = self._wait(listing)
-        return summaries

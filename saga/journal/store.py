@@ -297,13 +297,13 @@ async def send_event(
         LogUnavailable: The log did not confirm within `seconds`. The event may have been sent.
     """
 
-    def judge(state: SagaJournalState) -> InterventionResult:
+    def validate(state: SagaJournalState) -> InterventionResult:
         return interventions.send(state, sent)
 
     deadline_ms = now_ms() + 1000 * seconds
     while True:
         try:
-            result = await intervene(journal, saga, judge, clock)
+            result = await intervene(journal, saga, validate, clock)
             break
         except LogUnavailable as error:
             if now_ms() > deadline_ms:

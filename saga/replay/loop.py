@@ -481,14 +481,14 @@ def _close(coroutine: Any) -> None:
 
 
 def _forbidden_method(method: str) -> Callable[..., NoReturn]:
-    def refuse(self: DeterministicLoop, *args: object, **options: object) -> NoReturn:
+    def reject(self: DeterministicLoop, *args: object, **options: object) -> NoReturn:
         raise ConfigurationError(
             f"{self.saga_function} called {method}() of its event loop: this belongs in a step. A "
             "saga function runs again after a crash, so it only calls steps; connections, "
             "threads, files and processes are for them"
         )
 
-    return refuse
+    return reject
 
 
 for _verb in dir(asyncio.AbstractEventLoop):

@@ -21,7 +21,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from hashlib import blake2b
 from random import Random
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -60,7 +60,6 @@ from ..core.model import (
     StepAbandoned,
     StepFailure,
     StepId,
-    StepPolicy,
     StepResult,
 )
 from ..log_records import log_saga
@@ -74,14 +73,14 @@ from ..serialization.exceptions import (
     unwrap_group,
 )
 from ..serialization.tracebacks import CapturedTraceback, capture_traceback
-from ..serialization.values import RecordedByNewerCode, RecordedValueCodec
+from ..serialization.values import RecordedByNewerCode
 from . import io_detection
 from .context_variables import ContextVariables, SagaContext
 from .loop import DeterministicLoop
 
 if TYPE_CHECKING:
-    from ..definition.options import UndeclaredErrors
-    from ..definition.signature import InstanceRegistry
+    from ..definition.saga import SagaFunction
+    from ..definition.step import StepFunction
 
 # Run a synchronous saga function in a thread, in lockstep with its event loop.
 #
@@ -158,38 +157,15 @@ class SyncFunctionThread:
 # Execute one saga function, live or in replay.
 
 
-class SagaDefinition(Protocol):
-    """The parts of `SagaFunction` that the runner uses."""
-
-    display_name: str
-    is_coroutine: bool
-    errors: DeclaredErrorCodec
-    undeclared_errors: UndeclaredErrors
-    instances: InstanceRegistry
-
-    @property
-    def result(self) -> RecordedValueCodec: ...
-
-    def bind(self, arguments: bytes) -> Callable[[], Any]: ...
-
-
-class StepDefinition(Protocol):
-    """The parts of `StepFunction` that the runner uses."""
-
-    name: str
-    policy: StepPolicy
-    errors: DeclaredErrorCodec
-    instances: InstanceRegistry
-
-    @property
-    def result(self) -> RecordedValueCodec: ...
-
-
 class FunctionRunner(DeterministicLoop):
     """The event loop of one saga function, driven by responses. It does not access the log."""
 
     def __init__(
-        self, saga: SagaDefinition, arguments: bytes, run: str, context: SagaContext | None = None
+        self,
+        saga: SagaFunction[..., Any, Any],
+        arguments: bytes,
+        run: str,
+        context: SagaContext | None = None,
     ) -> None:
         seed = int.from_bytes(blake2b(run.encode(), digest_size=7).digest())
         super().__init__(saga.display_name, seed)
@@ -372,7 +348,9 @@ class FunctionRunner(DeterministicLoop):
 
     # Used by the saga function.
 
-    async def call_step(self, step: StepDefinition, arguments: bytes, digest: str) -> Any:
+    async def call_step(
+        self, step: StepFunction[..., Any, Any], arguments: bytes, digest: str
+    ) -> Any:
         """Issue a step command, and return the step's result or raise its error."""
         if step.instances is not self._saga.instances:
             raise ConfigurationError(

@@ -77,7 +77,7 @@ class UnrecordedValue:
 
     def __init__(self, text: str, subject: str) -> None:
         self._text = text
-        self._why = (
+        self._reason = (
             f"{subject} was {text:.80}, of which only the text was recorded: annotate it in the "
             "__init__ of the exception, with a class that its module knows, or carry plain values"
         )
@@ -86,7 +86,7 @@ class UnrecordedValue:
         return self._text
 
     def __getattr__(self, name: str) -> NoReturn:
-        raise AttributeError(object.__getattribute__(self, "_why"))
+        raise AttributeError(object.__getattribute__(self, "_reason"))
 
 
 def to_payload(error: Exception) -> ExceptionPayload:

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextvars import Context
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId
@@ -34,13 +33,16 @@ from ..core.model import (
     WriterToken,
 )
 from ..core.next_action import may_start
-from ..core.protocol import SagaStateMachine
 from ..core.state import ChildKey, SagaJournalState
 from ..journal import codec
 from ..journal.relatives import is_child
 from ..journal.retention import read_start_record
 from ..journal.store import catch_up, find_run, get_service
 from .clock import WorkerClock
+
+if TYPE_CHECKING:
+    from .driver import SagaDriver
+    from .engine import SagaEngine
 
 # Cancel a child saga through the log, and follow it and its descendants until they have ended.
 #
@@ -216,30 +218,6 @@ MIN_POLL_INTERVAL = 0.02
 MAX_POLL_INTERVAL = 1.0
 
 
-class SupervisedDriver(Protocol):
-    """The part of the parent's or a child's `SagaDriver` that a supervisor uses."""
-
-    machine: SagaStateMachine
-    is_stopped: bool
-
-    def post(self, event: ChildReported) -> None: ...
-
-    async def poll_journal(self) -> None: ...
-
-
-class SupervisorHost(Protocol):
-    """The part of `SagaEngine` that a supervisor uses."""
-
-    engine: TransactionEngine
-    journal: Journal
-    clock: WorkerClock
-
-    @property
-    def drivers(self) -> Mapping[RunId, SupervisedDriver]: ...
-
-    async def wait_for_outcome(self, run: RunId, seconds: float) -> object: ...
-
-
 class ChildSupervisor:
     """Performs the I/O for the children of one saga, on the coordinator's event loop.
 
@@ -253,8 +231,8 @@ class ChildSupervisor:
 
     def __init__(
         self,
-        driver: SupervisedDriver,
-        engine: SupervisorHost,
+        driver: SagaDriver,
+        engine: SagaEngine,
         parent: SagaStart,
         retry: Callable[[str, Callable[[], Awaitable[None]]], Awaitable[None]],
         on_error: Callable[[BaseException], None],

@@ -378,13 +378,13 @@ class SagaDriver:
         message, reason = "it waits because this process is short of resources: %s", str(error)
         log_saga(retry_level(failures), "short", self.saga_id, self.run, message, error=reason)
 
-        def go_on() -> None:
+        def resume() -> None:
             del self._timers[ACTIVATION_RETRY]
             self._process_events(action)
 
         settings = self._host.engine.settings
         delay = exponential_delay(settings.initial_backoff, min(failures, 20), settings.max_backoff)
-        self._timers[ACTIVATION_RETRY] = asyncio.get_running_loop().call_later(delay, go_on)
+        self._timers[ACTIVATION_RETRY] = asyncio.get_running_loop().call_later(delay, resume)
 
     def _fire_timer(self, sleep: StepId) -> None:
         del self._timers[sleep]

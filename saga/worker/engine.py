@@ -15,7 +15,7 @@ import secrets
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -48,9 +48,8 @@ from ..core.model import (
     TakeoverStage,
     WriterToken,
 )
-from ..core.service import ServiceIdentity, ServiceResolver
+from ..core.service import ServiceIdentity
 from ..core.state import SagaJournalState
-from ..definition.registry import SagaRegistry
 from ..definition.saga import SagaFunction
 from ..definition.signature import RecordedFunction
 from ..journal import codec
@@ -58,7 +57,7 @@ from ..journal.envelopes import with_payload_codec
 from ..journal.retention import build_tombstone, purge_sagas, read_start_record
 from ..journal.store import append_events, read_entries, read_outline
 from ..log_records import log_saga
-from ..replay.context_variables import ContextVariables, SagaContext
+from ..replay.context_variables import SagaContext
 from .clock import WorkerClock
 from .driver import PARKED_REASON, SagaDriver
 from .executor import StepExecutor, logger
@@ -66,6 +65,9 @@ from .locks import release_ended_saga_locks
 from .ownership import REQUEST_TIMEOUT, Crashes, Ownership, find_crashes, find_owner, is_waiting
 from .stats import run_census
 from .thread_pool import SagaThreadPool
+
+if TYPE_CHECKING:
+    from ..sagas import Sagas
 
 # Leave a saga whose values were recorded by newer code to a worker that understands them.
 
@@ -163,14 +165,7 @@ class JournalInactivity(msgspec.Struct):
 class SagaEngine:
     """Drives, takes over and purges the sagas of one process, on the coordinator's event loop."""
 
-    def __init__(
-        self,
-        coordinator: Coordinator,
-        definitions: SagaRegistry,
-        services: ServiceResolver,
-        clock: WorkerClock,
-        variables: ContextVariables,
-    ) -> None:
+    def __init__(self, coordinator: Coordinator, sagas: Sagas, clock: WorkerClock) -> None:
         self.engine = coordinator.engine()
         log = self.engine.log
         if not isinstance(log, Journal):
@@ -179,13 +174,13 @@ class SagaEngine:
             )
         self.journal = with_payload_codec(log, coordinator.payloads)
         self.threads = SagaThreadPool(self.engine.settings.saga_threads)
-        self.executor = StepExecutor(coordinator, definitions, self.threads, clock, self._saga_id)
+        self.executor = StepExecutor(coordinator, sagas, self.threads, clock, self._saga_id)
         self.clock = clock
         self.drivers: dict[RunId, SagaDriver] = {}
         self._coordinator = coordinator
-        self._definitions = definitions
-        self._services = services
-        self._variables = variables
+        self._sagas = sagas
+        self._services = sagas.services
+        self._variables = sagas.context_variables
         self._liveness_wait = 0.0
         """Seconds that the current scan has waited to learn which members are alive."""
         self._waiting: dict[RunId, list[asyncio.Future[SagaFinished | None]]] = {}
@@ -216,7 +211,7 @@ class SagaEngine:
             loop.create_task(self._scan_loop()),
             loop.create_task(self._event_poll_loop()),
             loop.create_task(self._purge_loop()),
-            loop.create_task(run_census(self, self._definitions.functions)),
+            loop.create_task(run_census(self, self._sagas.functions)),
         ]
 
     async def drain(self) -> None:
@@ -283,7 +278,7 @@ class SagaEngine:
     def drive(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
         """Continue a saga in this process, given its complete journal."""
         run = saga_run.start.run
-        saga = self._definitions.functions.get(saga_run.start.definition)
+        saga = self._sagas.functions.get(saga_run.start.definition)
         if saga is None or run in self.drivers:
             return
         body = codec.decode_start(saga_run.start.body, run=run)
@@ -493,7 +488,7 @@ class SagaEngine:
         if self.explain_blocked(run, saga_run.entries) and run not in self._undecoded:
             return  # still blocked, since the journal is unchanged
         try:
-            saga = self._definitions.functions.get(saga_run.start.definition)
+            saga = self._sagas.functions.get(saga_run.start.definition)
             if saga is None:
                 await self._check_unknown_saga(saga_run, alive)
             elif await self._should_take_over(saga_run, alive, member_died=member_died):
@@ -555,7 +550,7 @@ class SagaEngine:
     ) -> None:
         """Drive a saga, unless it needs a step or a value that this process does not define."""
         steps = {step.started.name for step in state.steps_to_undo()}
-        missing = steps - self._definitions.steps.keys()
+        missing = steps - self._sagas.steps.keys()
         last = entries[-1].events[-1:] if entries else ()
         was_parked_here = self._blocked.get(saga_run.start.run, (0, ""))[1] == PARKED_REASON
         if was_parked_here and state.parked and any(isinstance(e, SagaParked) for e in last):
@@ -564,7 +559,7 @@ class SagaEngine:
         elif missing:
             reason = f"this process has no step {', '.join(sorted(missing))}"
             self._mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
-        elif reason := explain_newer_step(state, self._definitions.steps):
+        elif reason := explain_newer_step(state, self._sagas.steps):
             self._mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
         else:
             self._resume(saga_run, entries, state)

@@ -34,7 +34,7 @@ from ..definition.saga import SagaFunction
 from ..replay.context_variables import SagaContext
 from ..replay.runner import FunctionRunner
 from ..serialization.tracebacks import CapturedTraceback
-from .thread_pool import Evictable, SagaThreadPool
+from .thread_pool import SagaThreadPool
 
 # Keep suspended saga functions from the garbage collector, and close abandoned ones.
 #
@@ -42,11 +42,11 @@ from .thread_pool import Evictable, SagaThreadPool
 # its `finally` blocks fails. That affects programs that never close their coordinator. Their saga
 # functions are closed here instead: when sagas are next opened, or when the process exits.
 
-_suspended: dict[Evictable, tuple[int, asyncio.AbstractEventLoop]] = {}
+_suspended: dict[EvictableFunction, tuple[int, asyncio.AbstractEventLoop]] = {}
 """The process id and the event loop that drive each function."""
 
 
-def register(function: Evictable) -> None:
+def register(function: EvictableFunction) -> None:
     """Keep `function`, which the running event loop drives, until `unregister`."""
     loop = asyncio_compat.running_loop()
     if loop is not None:
@@ -54,7 +54,7 @@ def register(function: Evictable) -> None:
         _suspended[function] = os.getpid(), loop
 
 
-def unregister(function: Evictable) -> None:
+def unregister(function: EvictableFunction) -> None:
     """Release a function that has ended or was closed."""
     _suspended.pop(function, None)
 

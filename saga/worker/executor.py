@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 import msgspec
@@ -54,7 +54,6 @@ from syncpoint.coordinator.transaction.scope import (
 from ..core.events import CallCompleted, CallDeferred, CallStep, CheckMark, FenceStep
 from ..core.model import DeclaredError, MarkValidated, OperationKind, StepMode, StepResult
 from ..definition.options import NETWORK_ATTEMPTS
-from ..definition.registry import SagaRegistry
 from ..definition.signature import UserFunction
 from ..definition.step import StepFunction
 from ..log_records import log_saga
@@ -64,6 +63,9 @@ from ..serialization.tracebacks import capture_traceback
 from .clock import WorkerClock
 from .step_context import NULL_RESULT, AttemptTimeout, MarkerWriter, NeverAwaited, StepContext
 from .thread_pool import SagaThreadPool, StepThread
+
+if TYPE_CHECKING:
+    from ..sagas import Sagas
 
 # Run a step or a compensation as a global transaction.
 #
@@ -286,14 +288,14 @@ class StepExecutor:
     def __init__(
         self,
         coordinator: Coordinator,
-        definitions: SagaRegistry,
+        sagas: Sagas,
         threads: SagaThreadPool,
         clock: WorkerClock,
         get_saga_id: Callable[[RunId], str],
     ) -> None:
         self._get_saga_id = get_saga_id
         self._coordinator = coordinator
-        self._definitions = definitions
+        self._sagas = sagas
         self._threads = threads
         self.clock = clock
         self._in_threads: set[asyncio.Task[Any] | None] = set()
@@ -352,7 +354,7 @@ class StepExecutor:
         mark = action.mark
         assert mark.result is not None
         try:
-            result = self._definitions.steps[action.started.name].result.encode_input(mark.result)
+            result = self._sagas.steps[action.started.name].result.encode_input(mark.result)
         except Exception as error:  # the application's validators may raise anything
             return MarkValidated(
                 mark.step, mark.number, None, safe_str(error) or type(error).__name__
@@ -461,7 +463,7 @@ class StepExecutor:
         )
 
     def _get_step(self, call: CallStep) -> StepFunction[..., Any, Any]:
-        step = self._definitions.steps.get(call.started.name)
+        step = self._sagas.steps.get(call.started.name)
         if step is None:
             raise StepUnavailable(f"this process has no step {call.started.name}")
         return step

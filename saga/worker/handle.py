@@ -10,7 +10,7 @@ process, raises an error too, except in a step: that would compensate the step's
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from syncpoint.coordinator.errors import (
     CompensationFailed,
@@ -30,17 +30,17 @@ from syncpoint.coordinator.values.stored import to_plain
 from ..core import interventions
 from ..core.interventions import InterventionResult
 from ..core.model import CompensationCause, SagaFinished, SagaState
-from ..core.service import ServiceResolver
 from ..core.state import SagaJournalState
 from ..core.timeline import Timeline, read_timeline
-from ..definition.registry import SagaRegistry
 from ..definition.saga import SagaFunction
 from ..handles import Handle
 from ..journal.retention import get_purged_outcome, read_start_record
 from ..journal.store import catch_up, intervene, read_entries, resolve_saga_id
 from ..serialization.exceptions import format_declared_error
-from .engine import SagaEngine
 from .step_context import NULL_RESULT, current_step
+
+if TYPE_CHECKING:
+    from ..sagas import Sagas
 
 INITIAL_POLL_INTERVAL = 0.05
 MAX_POLL_INTERVAL = 1.0
@@ -62,16 +62,15 @@ class RunHandle:
 
     def __init__(
         self,
-        engine: Callable[[], SagaEngine],
-        definitions: SagaRegistry,
+        sagas: Sagas,
         saga: SagaFunction[..., Any, Any] | None,
         caller_id: str | None,
         saga_id: str,
         run: RunId,
         transaction: GlobalTransaction | None = None,
     ) -> None:
-        self._engine = engine
-        self._definitions = definitions
+        self._engine = sagas.engine
+        self._sagas = sagas
         self._saga = saga
         self._caller_id = caller_id or saga_id
         self._id = saga_id
@@ -151,12 +150,12 @@ class RunHandle:
             raise ConfigurationError(f"cancel({reason!r:.80}): say why: the reason is recorded")
         self._check_outside_start_transaction()
 
-        def judge(state: SagaJournalState) -> InterventionResult:
+        def validate(state: SagaJournalState) -> InterventionResult:
             action = interventions.compensate if state.parked else interventions.cancel
             return action(state, "its caller", reason)
 
         engine = self._engine()
-        result = await intervene(engine.journal, self._id, judge, engine.clock.now_ms)
+        result = await intervene(engine.journal, self._id, validate, engine.clock.now_ms)
         if result is None:
             raise self._purged_error()
         if result.is_rejected:
@@ -244,7 +243,7 @@ class RunHandle:
         """Return the exception that caused compensation, as its own class if it is declared."""
         if cause is None:
             return None
-        step = self._definitions.steps.get(cause.step)
+        step = self._sagas.steps.get(cause.step)
         if step is not None:
             return step.errors.decode(cause.value)
         if cause.value and not cause.step and self._saga is not None:
@@ -299,16 +298,8 @@ class BlockingHandleAdapter:
 class LookupHandle:
     """A `Handle` for a saga known only by its id. Each call looks the run up in the log."""
 
-    def __init__(
-        self,
-        engine: Callable[[], SagaEngine],
-        definitions: SagaRegistry,
-        services: ServiceResolver,
-        saga_id: str,
-    ) -> None:
-        self._engine = engine
-        self._definitions = definitions
-        self._services = services
+    def __init__(self, sagas: Sagas, saga_id: str) -> None:
+        self._sagas = sagas
         self._id = saga_id
 
     def __repr__(self) -> str:
@@ -335,10 +326,9 @@ class LookupHandle:
 
     async def _resolve(self) -> RunHandle:
         """Return the handle of the run that has this id. Raises `NoSuchSaga`."""
-        start = (await resolve_saga_id(self._engine().journal, self._id, self._services.name)).start
-        saga = self._definitions.functions.get(start.definition)
-        if saga is not None and self._services.explain_foreign(
-            read_start_record(start).service, saga
-        ):
+        journal, services = self._sagas.engine().journal, self._sagas.services
+        start = (await resolve_saga_id(journal, self._id, services.name)).start
+        saga = self._sagas.functions.get(start.definition)
+        if saga is not None and services.explain_foreign(read_start_record(start).service, saga):
             saga = None  # another service's function with the same name
-        return RunHandle(self._engine, self._definitions, saga, self._id, start.saga, start.run)
+        return RunHandle(self._sagas, saga, self._id, start.saga, start.run)

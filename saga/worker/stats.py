@@ -6,12 +6,10 @@ import asyncio
 import logging
 from collections.abc import Collection
 from functools import partial
-from typing import Protocol
+from typing import TYPE_CHECKING
 
-from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.stats import SagaStats, StepStats
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event
 
 from ..core.events import CallCompleted, EntryRecorded, JournalLoaded, SagaInput
@@ -32,8 +30,10 @@ from ..core.model import (
 )
 from ..journal.monitor import SagaMonitor, find_stuck, read_status, take_census
 from ..journal.store import read_summary
-from .clock import WorkerClock
 from .executor import logger
+
+if TYPE_CHECKING:
+    from .engine import SagaEngine
 
 CENSUS_DELAY_FACTOR = 10
 """The delay after a census, as a multiple of its duration."""
@@ -133,15 +133,7 @@ class SagaRecorder:
         self._stats.durations.add(seconds)
 
 
-class CensusHost(Protocol):
-    """The part of `SagaEngine` that a census uses."""
-
-    engine: TransactionEngine
-    journal: Journal
-    clock: WorkerClock
-
-
-async def run_census(host: CensusHost, functions: Collection[str]) -> None:
+async def run_census(host: SagaEngine, functions: Collection[str]) -> None:
     """Count the unfinished sagas of `functions` until cancelled, if metrics are exported."""
     engine, journal = host.engine, host.journal
     stats, monitor, clock = engine.stats.sagas, SagaMonitor(), engine.loop.time

@@ -17,10 +17,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from syncpoint.coordinator.runtime.log_setup import log_event, retry_level
 from syncpoint.coordinator.runtime.retry import Backoff, is_resource_exhaustion
+
+if TYPE_CHECKING:
+    from .evictable_function import EvictableFunction
 
 logger = logging.getLogger("syncpoint.sagas")
 
@@ -37,19 +40,12 @@ MAX_BACKOFF = 1.0
 _T = TypeVar("_T")
 
 
-class Evictable(Protocol):
-    """A saga function that occupies a thread."""
-
-    def evict(self) -> None:
-        """Release the thread."""
-
-
 class SagaThreadPool:
     """Limits the threads of synchronous steps and saga functions. Used on one event loop."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._functions: dict[Evictable, None] = {}
+        self._functions: dict[EvictableFunction, None] = {}
         """In least recently used order."""
         self._slots_in_use = 0
         self._waiters: deque[asyncio.Future[None]] = deque()
@@ -58,14 +54,14 @@ class SagaThreadPool:
 
     # For saga functions.
 
-    def reserve(self, function: Evictable) -> None:
+    def reserve(self, function: EvictableFunction) -> None:
         """Reserve a thread for a function about to run, evicting the least recently used."""
         self._functions.pop(function, None)
         while len(self._functions) >= self._limit:
             next(iter(self._functions)).evict()
         self._functions[function] = None
 
-    def release(self, function: Evictable) -> None:
+    def release(self, function: EvictableFunction) -> None:
         """Release the reservation of a function whose thread has ended."""
         self._functions.pop(function, None)
 

@@ -23,7 +23,7 @@ from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.participants.postgres import PostgreSQL
 from syncpoint.saga import Sagas
-from syncpoint.saga.definition.registry import ExactlyOnceStepDecorator, PlainStepDecorator
+from syncpoint.saga.definition.step import ExactlyOnceStepDecorator, PlainStepDecorator
 
 STEPS = 3
 POOL_SIZE = 8

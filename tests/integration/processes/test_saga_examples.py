@@ -15,7 +15,7 @@ import pytest
 from syncpoint import Coordinator, SagaCompensated, Sagas, StepFailed, Unknown
 from syncpoint.saga.core.events import FunctionReturned
 from tests.integration.howto.page import DOCS, blocks
-from tests.support.saga.manual_run import ManualRun, new_registry
+from tests.support.saga.manual_run import ManualRun, new_sagas
 
 GUIDE = (DOCS / "guides/sagas.md").read_text("utf-8")
 FIRST, LATER, DEFAULTS, UNKNOWN, _, PARALLEL, EVENTS, SYNC = blocks(GUIDE, "python")
@@ -41,7 +41,7 @@ def run_program(program: str, directory: Path) -> str:
 
 @pytest.fixture
 def examples() -> dict[str, Any]:
-    names: dict[str, Any] = {"sagas": new_registry(), "asyncio": asyncio, "__name__": "shown"}
+    names: dict[str, Any] = {"sagas": new_sagas(), "asyncio": asyncio, "__name__": "shown"}
     for block in (PARALLEL, SYNC, VERSIONED):
         run(block, names)
     names["sagas"].check()

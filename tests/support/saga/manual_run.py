@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from syncpoint import Coordinator, Sagas
 from syncpoint.saga.core.events import (
     AbandonCommand,
     CommandResponse,
@@ -16,36 +17,22 @@ from syncpoint.saga.core.events import (
     VersionResponse,
 )
 from syncpoint.saga.core.model import DeclaredError, StepAbandoned, StepFailure, StepId, StepResult
-from syncpoint.saga.definition.registry import SagaRegistry
 from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.replay.runner import FunctionRunner
 
 START_MS = 1_700_000_000_000
 
 
-class NullSagaRunner:
-    """A runner for registries whose sagas are only driven manually."""
-
-    async def start(self, saga: Any, saga_id: str | None, arguments: bytes, digest: str) -> Any:
-        raise AssertionError("nothing starts sagas here")
-
-    def wait(self, coroutine: Any) -> Any:
-        raise AssertionError("nothing starts sagas here")
-
-    def blocking(self, handle: Any) -> Any:
-        raise AssertionError("nothing starts sagas here")
-
-
-def new_registry() -> SagaRegistry:
-    """Return an empty registry for one test."""
-    return SagaRegistry(NullSagaRunner())
+def new_sagas() -> Sagas:
+    """Return a `Sagas` whose coordinator is never opened, for functions that a test drives."""
+    return Sagas(Coordinator("memory:", cluster="test"))
 
 
 class ManualRun:
     """One run. `asked` lists the latest commands as text, and `open` holds the pending ones."""
 
     def __init__(
-        self, sagas: SagaRegistry, saga: SagaFunction[..., Any, Any], *args: Any, run: str = "run"
+        self, sagas: Sagas, saga: SagaFunction[..., Any, Any], *args: Any, run: str = "run"
     ) -> None:
         data, _ = saga.parameters.encode(args, {})
         self.sagas = sagas

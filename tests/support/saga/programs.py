@@ -12,9 +12,9 @@ import msgspec
 from hypothesis import strategies as st
 
 from syncpoint.saga.definition.step import Unknown
-from tests.support.saga.manual_run import new_registry
+from tests.support.saga.manual_run import new_sagas
 
-sagas = new_registry()
+sagas = new_sagas()
 
 
 class Refusal(Exception):

@@ -10,6 +10,7 @@ from collections import deque
 from random import Random
 from typing import Any
 
+from syncpoint import Sagas
 from syncpoint.coordinator.model import MemberId
 from syncpoint.saga.core.events import (
     ActivationCompleted,
@@ -41,8 +42,7 @@ from syncpoint.saga.core.model import (
     WriterToken,
 )
 from syncpoint.saga.core.protocol import SagaStateMachine
-from syncpoint.saga.definition.registry import SagaRegistry
-from syncpoint.saga.definition.saga import SagaFunction as SagaFunction
+from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.replay.runner import FunctionRunner
 from tests.support.saga.history import START_MS
 
@@ -52,7 +52,7 @@ class SimulatedWorker:
 
     def __init__(
         self,
-        sagas: SagaRegistry,
+        sagas: Sagas,
         saga: SagaFunction[..., Any, Any],
         arguments: bytes,
         chance: Random,

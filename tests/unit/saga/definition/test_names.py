@@ -6,14 +6,16 @@ from typing import Any
 
 import pytest
 
+from syncpoint import Sagas
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.saga.definition.registry import SagaRegistry, check_unique_saga_names
-from tests.support.saga.manual_run import ManualRun, new_registry
+from syncpoint.saga.core.model import LOCK_STEP
+from syncpoint.saga.sagas import check_unique_saga_names
+from tests.support.saga.manual_run import ManualRun, new_sagas
 
 
 @pytest.fixture
-def sagas() -> SagaRegistry:
-    return new_registry()
+def sagas() -> Sagas:
+    return new_sagas()
 
 
 async def reserve(order: str) -> None: ...
@@ -22,16 +24,16 @@ async def reserve(order: str) -> None: ...
 async def release(order: str) -> None: ...
 
 
-def test_duplicate_step_name_is_rejected(sagas: SagaRegistry) -> None:
+def test_duplicate_step_name_is_rejected(sagas: Sagas) -> None:
     sagas.step(harmless=True)(reserve)
     sagas.step(harmless=True)(reserve)  # the same one again, as when a module is loaded again
     with pytest.raises(ConfigurationError, match=r"two functions are named reserve.*name="):
         sagas.step(harmless=True, name="reserve")(release)
     sagas.step(harmless=True, name="reserve again")(reserve)
-    assert list(sagas.steps) == ["reserve", "reserve again"]
+    assert list(sagas.steps) == [LOCK_STEP, "reserve", "reserve again"]
 
 
-def refund_at(sagas: SagaRegistry, bank: str) -> Any:
+def refund_at(sagas: Sagas, bank: str) -> Any:
     @sagas.step(harmless=True)
     async def refund(cents: int) -> str:
         return f"{bank} refunded {cents}"
@@ -39,7 +41,7 @@ def refund_at(sagas: SagaRegistry, bank: str) -> Any:
     return refund
 
 
-def test_replaced_step_cannot_be_called(sagas: SagaRegistry) -> None:
+def test_replaced_step_cannot_be_called(sagas: Sagas) -> None:
     visa, paypal = refund_at(sagas, "visa"), refund_at(sagas, "paypal")
 
     @sagas.saga
@@ -52,7 +54,7 @@ def test_replaced_step_cannot_be_called(sagas: SagaRegistry) -> None:
     assert "Give each a name=... of its own" in refused
 
 
-def test_replaced_saga_cannot_be_started(sagas: SagaRegistry) -> None:
+def test_replaced_saga_cannot_be_started(sagas: Sagas) -> None:
     def define() -> Any:
         @sagas.saga
         async def order() -> None: ...
@@ -65,10 +67,10 @@ def test_replaced_saga_cannot_be_started(sagas: SagaRegistry) -> None:
             call()
 
 
-def test_duplicate_saga_name_across_registries_is_rejected(sagas: SagaRegistry) -> None:
+def test_duplicate_saga_name_across_registries_is_rejected(sagas: Sagas) -> None:
     async def order() -> None: ...
 
-    others = new_registry()
+    others = new_sagas()
     sagas.saga(order)
     others.saga(name="another order")(order)
     check_unique_saga_names([sagas, others, "another companion"])

@@ -16,13 +16,13 @@ from typing import Any
 
 import pytest
 
+from syncpoint import Sagas
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.memory import Memory
 from syncpoint.saga.core.events import FunctionReturned
 from syncpoint.saga.core.model import StepMode
-from syncpoint.saga.definition.registry import SagaRegistry
 from syncpoint.saga.definition.step import Unknown
-from tests.support.saga.manual_run import ManualRun, new_registry
+from tests.support.saga.manual_run import ManualRun, new_sagas
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -43,8 +43,8 @@ class SoldOut(Exception):
 
 
 @pytest.fixture
-def sagas() -> SagaRegistry:
-    return new_registry()
+def sagas() -> Sagas:
+    return new_sagas()
 
 
 async def reserve(order: Order) -> Reservation:
@@ -72,14 +72,12 @@ async def reserve(order: Order) -> Reservation:
     ],
     ids=str,
 )
-def test_invalid_step_options_are_rejected(
-    sagas: SagaRegistry, options: dict[str, Any], why: str
-) -> None:
+def test_invalid_step_options_are_rejected(sagas: Sagas, options: dict[str, Any], why: str) -> None:
     with pytest.raises(ConfigurationError, match=rf"reserve\(\): .*{why}"):
         sagas.step(**options)(reserve)
 
 
-def test_step_options_map_to_policy(sagas: SagaRegistry) -> None:
+def test_step_options_map_to_policy(sagas: Sagas) -> None:
     policy = sagas.step(barrier=Memory("db"), attempts=3, compensation_attempts=9)(reserve).policy
     assert (policy.mode, policy.resource) == (StepMode.BARRIER, "db")
     assert (policy.attempts, policy.compensation_attempts, policy.compensatable) == (3, 9, False)
@@ -116,7 +114,7 @@ async def generating(order: Order) -> Any:
 )
 @pytest.mark.parametrize("kind", ["step", "saga"])
 def test_unrecordable_function_is_rejected(
-    sagas: SagaRegistry, kind: str, function: Any, why: str
+    sagas: Sagas, kind: str, function: Any, why: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=why):
         getattr(sagas, kind)(function)
@@ -155,14 +153,14 @@ WRITE = r"Write {}\(result: Reservation \| Unknown, order: "
     ],
 )
 def test_compensation_with_wrong_signature_is_rejected(
-    sagas: SagaRegistry, function: Callable[..., Any], why: str
+    sagas: Sagas, function: Callable[..., Any], why: str
 ) -> None:
     step: Any = sagas.step(reserve)
     with pytest.raises(ConfigurationError, match=f"{why}.*{WRITE.format(function.__name__)}"):
         step.compensation(function)
 
 
-def test_transactional_compensation_needs_no_unknown(sagas: SagaRegistry) -> None:
+def test_transactional_compensation_needs_no_unknown(sagas: Sagas) -> None:
     step = sagas.step(transactional=True)(reserve)
     assert step.compensation(without_unknown) is without_unknown
     assert step.policy.compensatable
@@ -170,14 +168,14 @@ def test_transactional_compensation_needs_no_unknown(sagas: SagaRegistry) -> Non
         step.compensation(without_unknown)
 
 
-def test_pivot_and_harmless_steps_reject_compensation(sagas: SagaRegistry) -> None:
+def test_pivot_and_harmless_steps_reject_compensation(sagas: Sagas) -> None:
     for options in ({"pivot": True}, {"harmless": True}):
         step: Any = sagas.step(**options)(reserve)  # type: ignore[call-overload]
         with pytest.raises(ConfigurationError, match="it has no compensation"):
             step.compensation(without_unknown)
 
 
-def test_step_without_compensation_is_rejected(sagas: SagaRegistry) -> None:
+def test_step_without_compensation_is_rejected(sagas: Sagas) -> None:
     step = sagas.step(reserve)
 
     @sagas.saga
@@ -189,7 +187,7 @@ def test_step_without_compensation_is_rejected(sagas: SagaRegistry) -> None:
     assert "has no compensation" in str(ManualRun(sagas, place, Order("1")).outcome)
 
 
-def test_forward_reference_is_resolved_lazily(sagas: SagaRegistry) -> None:
+def test_forward_reference_is_resolved_lazily(sagas: Sagas) -> None:
     @sagas.step(harmless=True)
     async def early(later: Later) -> None: ...  # noqa: F821
 
@@ -282,7 +280,7 @@ async def begins_a_thread() -> None:
     ],
 )
 def test_nondeterministic_saga_function_is_rejected(
-    sagas: SagaRegistry, function: Callable[..., Any], why: str
+    sagas: Sagas, function: Callable[..., Any], why: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=rf"^{function.__name__}\(\) {why}"):
         sagas.saga(function)
@@ -293,7 +291,7 @@ async def names_its_own(input: int, time: Any) -> int:
     return time.time(open)
 
 
-def test_static_check_ignores_local_names(sagas: SagaRegistry) -> None:
+def test_static_check_ignores_local_names(sagas: Sagas) -> None:
     sagas.saga(names_its_own)
 
     @sagas.saga
@@ -303,7 +301,7 @@ def test_static_check_ignores_local_names(sagas: SagaRegistry) -> None:
     later = 1
 
 
-def test_decorating_twice_is_rejected(sagas: SagaRegistry) -> None:
+def test_decorating_twice_is_rejected(sagas: Sagas) -> None:
     step, saga = sagas.step(name="one")(reserve), sagas.saga(name="all")(reserve)
     for decorate in (sagas.step, sagas.saga, step.compensation):
         for decorated, kind in ((step, "one() is a step"), (saga, "all() is a saga")):
@@ -311,7 +309,7 @@ def test_decorating_twice_is_rejected(sagas: SagaRegistry) -> None:
                 decorate(decorated)  # type: ignore[operator]
 
 
-def test_step_binds_recorded_arguments(sagas: SagaRegistry) -> None:
+def test_step_binds_recorded_arguments(sagas: Sagas) -> None:
     results: list[Any] = []
 
     @sagas.step
@@ -333,7 +331,7 @@ def test_step_binds_recorded_arguments(sagas: SagaRegistry) -> None:
 class Shop:
     """A service whose methods are steps and a saga."""
 
-    sagas = new_registry()
+    sagas = new_sagas()
 
     def __init__(self, name: str) -> None:
         self.name = name

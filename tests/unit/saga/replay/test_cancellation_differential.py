@@ -32,7 +32,7 @@ from syncpoint.saga.replay.loop import _DeterministicTask
 from syncpoint.saga.worker.evictable_function import EvictableFunction
 from syncpoint.saga.worker.thread_pool import SagaThreadPool
 from tests.support.marks import long
-from tests.support.saga.manual_run import START_MS, new_registry
+from tests.support.saga.manual_run import START_MS, new_sagas
 from tests.support.virtual_time import VirtualLoop
 
 LEAVES = ("step", "step", "step", "sleep", "fail")
@@ -148,7 +148,7 @@ def run_on_asyncio(program):
     return started
 
 
-sagas = new_registry()
+sagas = new_sagas()
 
 
 @sagas.step(harmless=True, errors=(Declined,))

@@ -17,12 +17,12 @@ from syncpoint.participants.memory import Memory
 from syncpoint.saga.core.events import FunctionRaised, FunctionReturned
 from syncpoint.saga.replay import loop
 from syncpoint.saga.replay.runner import FunctionRunner
-from tests.support.saga.manual_run import ManualRun, new_registry
+from tests.support.saga.manual_run import ManualRun, new_sagas
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
 
-sagas = new_registry()
+sagas = new_sagas()
 
 
 @sagas.step(harmless=True)

@@ -11,9 +11,9 @@ import pytest
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.saga.core.events import FunctionRaised, FunctionReturned, StepRejected, TimerElapsed
 from syncpoint.saga.core.model import CompensationCause, StepId, StepResult
-from tests.support.saga.manual_run import START_MS, ManualRun, new_registry
+from tests.support.saga.manual_run import START_MS, ManualRun, new_sagas
 
-sagas = new_registry()
+sagas = new_sagas()
 
 
 class SoldOut(Exception):

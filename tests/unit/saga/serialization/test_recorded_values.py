@@ -15,8 +15,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, SagaState, TransactionError
-from syncpoint.saga.serialization import event_values
-from syncpoint.saga.serialization import values as schemas
+from syncpoint.saga.serialization import event_values, values
 from syncpoint.testing import QUICK
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -136,7 +135,7 @@ def test_typed_event_arrives_as_it_was_sent(event_type, value):
     ],
 )
 def test_schema_check_agrees_with_pydantic(value, reason):
-    violation = schemas.explain_schema_violation(schemas.encode_schema(Approval), value)
+    violation = values.explain_schema_violation(values.encode_schema(Approval), value)
     assert reason in violation and bool(violation) == bool(reason)
 
 
