@@ -711,6 +711,7 @@ class Sagas:
     ) -> tuple[SagaStart, SagaStart]:
         """Propose a start record; return it with the record that is stored under its id."""
         run = engine.clock.dated(RunId(engine.engine.generate_id()))
+        # The link comes first, so that no child can exist that its parent's journal does not name.
         parent = await link_to_parent(
             self._coordinator, saga_id or run, run, saga.name, detached=detached
         )
@@ -993,12 +994,10 @@ def _check_same_saga(recorded_start: SagaStart, start: SagaStart, foreign_reason
     requested = codec.decode_start(start.body, run=start.run)
     if foreign_reason and existing.service and requested.service:
         raise TransactionError(
-            f"saga {start.saga} already exists, started by "
-            f"{existing.service.display_name}, and this is "
-            f"{requested.service.display_name} ({foreign_reason}): give each service a name with "
-            "Sagas(coordinator, "
-            "service=...), which gives it its own ids; if they are one service, use "
-            f"Sagas(coordinator, formerly=[{existing.service.short_name!r}])"
+            f"saga {start.saga} already exists, started by {existing.service.display_name}, and "
+            f"this is {requested.service.display_name} ({foreign_reason}): give each service a "
+            "name with Sagas(coordinator, service=...), which gives it its own ids; if they are "
+            f"one service, use Sagas(coordinator, formerly=[{existing.service.short_name!r}])"
         )
     if is_encoded(recorded_start.body):
         raise PayloadCodecError(

@@ -1,7 +1,12 @@
-"""Inputs and outputs of the saga state machine.
+"""Inputs and actions of the saga state machine, and the commands of a saga function.
 
 An input reports what happened, and an action specifies what to do next. Both are immutable values.
 The events that are stored in the journal are in `saga.core.model`.
+
+In one *activation* the saga function runs until all its tasks wait, and issues a list of commands.
+It then receives exactly one response, which starts the next activation. Responses come in journal
+order. Each carries its time in milliseconds since the epoch, which is the function's only clock.
+The first activation starts at the time in the run's id.
 """
 
 from __future__ import annotations
@@ -35,13 +40,6 @@ from .model import (
     StepResult,
     StepStarted,
 )
-
-# The commands that a saga function issues, and the responses that it receives.
-#
-# In one *activation* the function runs until all its tasks wait, and issues a sequence of commands.
-# It then receives exactly one response, which starts the next activation. Responses come in journal
-# order. Each carries its time in milliseconds since the epoch, which is the function's only clock.
-# The first activation starts at the time in the run's id.
 
 # Commands.
 
@@ -174,9 +172,7 @@ class FunctionRaised(msgspec.Struct, frozen=True, gc=False):
 FunctionOutcome = FunctionReturned | FunctionRaised
 
 
-# Inputs and outputs of the saga state machine.
-
-# Inputs.
+# Inputs of the state machine.
 
 
 class JournalLoaded(msgspec.Struct, frozen=True):
@@ -300,7 +296,7 @@ SagaInput = (
     | JournalPurged
 )
 
-# Actions.
+# Actions of the state machine.
 
 
 class StartFunction(msgspec.Struct, frozen=True, gc=False):

@@ -1,6 +1,6 @@
-"""Validate the operator actions that resolve a stuck saga: retry, succeed, fail and terminate.
+"""Validate and describe the operator actions on a stuck saga: retry, succeed, fail and terminate.
 
-As in `interventions`, each function takes the state of the whole journal and returns the events to
+As in `interventions`, each action takes the state of the whole journal and returns the events to
 append as the very next entry.
 
 Releases up to 0.2.0 skip `StepMarked`. Its entry therefore also removes the saga's owner, which
@@ -286,10 +286,7 @@ def _rejected(message: str) -> InterventionResult:
     return InterventionResult(message, is_rejected=True)
 
 
-# State the consequences of an operator action in plain sentences, for its dry run.
-#
-# The sentences hold no failure counts, times or supplied values. They stay the same while a step
-# keeps failing, so a confirmation can be checked against them.
+# Consequences of an operator action, for its dry run.
 
 MAX_LISTED_NAMES = 20
 
@@ -304,6 +301,9 @@ def describe_consequences(
     state: SagaJournalState | None, event: JournalEvent, locks: Sequence[str]
 ) -> tuple[str, ...]:
     """Return the consequences of appending an operator's event.
+
+    The sentences hold no failure counts, times or supplied values. They stay the same while a step
+    keeps failing, so a confirmation can be checked against them.
 
     Args:
         state: The saga before the event, or None if its journal cannot be read.

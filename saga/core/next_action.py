@@ -1,4 +1,4 @@
-"""Pure functions that derive a step's next action from the journal state.
+"""Pure rules that derive what happens next to a step, its child sagas and an awaited event.
 
 The state machine calls them after every event. They use no other state, so a process that takes
 over a saga continues exactly where the previous owner stopped.
@@ -183,11 +183,7 @@ def _may_have_happened(state: SagaJournalState, step: StepState) -> bool:
     return step.in_doubt and not is_irrevocable(state, step)
 
 
-# Pure rules for child sagas: when one may start, when it is stopped, and what waits for it.
-#
-# A child is cancelled only if the parent's link and the child's start record agree, and only after
-# the cause is durable in the parent's journal. Otherwise a successor could continue a parent whose
-# child is already undone. Links are optional events, which 0.2.0 ignores.
+# Child sagas.
 
 
 def may_start(state: SagaJournalState, link: ChildLinked) -> bool:
@@ -207,7 +203,12 @@ def should_record(state: SagaJournalState, link: ChildLinked) -> bool:
 def children_to_stop(
     state: SagaJournalState, step: StepState, action: NextAction, outcome: StepOutcome | None
 ) -> list[ChildLinked]:
-    """Return the attached children of a step that must be cancelled, given its next action."""
+    """Return the attached children of a step that must be cancelled, given its next action.
+
+    A child is cancelled only if the parent's link and the child's start record agree, and only
+    after the cause is durable in the parent's journal. Otherwise a successor could continue a
+    parent whose child is already undone. Links are optional events, which 0.2.0 ignores.
+    """
     links = state.children.attached.get(step.id, {}).values()
     if _discards_work(action, outcome) or (state.cause is not None and step.has_ended):
         return list(links)
@@ -234,13 +235,14 @@ def _discards_work(action: NextAction, outcome: StepOutcome | None) -> bool:
     )
 
 
-# Deliver an event to the saga function with the outcome of its first validation.
-#
-# Validation may depend on the time or generate values, so a replay does not repeat it.
+# External events.
 
 
 class EventValidations:
-    """The validation outcomes that a journal holds, by event."""
+    """The validation outcomes that a journal holds, by event.
+
+    Validation may depend on the time or generate values, so a replay does not repeat it.
+    """
 
     def __init__(self, history: Iterable[JournalEvent] = ()) -> None:
         self._outcomes: dict[SentEventId, EventValidated | EventRejected] = {

@@ -63,8 +63,6 @@ from .model import (
 )
 from .tracebacks import TracebackIndex
 
-# The child sagas that a journal records, and the order in which they are stopped. No I/O.
-
 ChildKey = tuple[StepId, str]
 """Identifies a child within its parent: the step that started it, and its saga id."""
 
@@ -155,9 +153,6 @@ class ChildStopSchedule:
     def discard_waiting(self) -> None:
         """Drop what is not yet due, because unwritten events were withdrawn."""
         self._waiting.clear()
-
-
-# The state of a saga, folded from the events of its journal.
 
 
 class StepOperation:

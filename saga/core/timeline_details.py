@@ -1,4 +1,4 @@
-"""Add waits, retry times and tracebacks to a timeline. Only the view of one saga needs them."""
+"""Add waits, retry times, tracebacks and failure groups to the timeline of a single saga."""
 
 from __future__ import annotations
 
@@ -229,7 +229,7 @@ class _WaitReader:
         return self._waits[-1]
 
 
-# Collapse the failed attempts of a step or a compensation into a few groups.
+# Groups of failed attempts.
 
 MAX_GROUPS = 5
 

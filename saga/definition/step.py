@@ -1,7 +1,7 @@
-"""The wrapper that `@sagas.step` returns. The original function is its `function` attribute.
+"""Steps and their compensations, as `@sagas.step` and `@STEP.compensation` define them.
 
-Everything that can be checked at definition time is checked then; the rest when the coordinator
-opens or the step is first called.
+A step's original function is its `function` attribute. Everything that can be checked at definition
+time is checked then; the rest when the coordinator opens or the step is first called.
 """
 
 from __future__ import annotations
@@ -34,7 +34,15 @@ from ..serialization.exceptions import DeclaredErrorCodec
 from .options import StepOptions
 from .signature import InstanceRegistry, RecordedFunction, UserFunction
 
-# Compensations: functions that undo a step, given its result and its arguments.
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+R = TypeVar("R", covariant=True)
+"""The return type of a call: the result, or a coroutine of it for an async function."""
+C = TypeVar("C", contravariant=True)
+"""The type of the compensation's first parameter."""
+S = TypeVar("S")
+T = TypeVar("T")
+U = TypeVar("U")
 
 
 class Unknown:
@@ -115,19 +123,6 @@ def _union_members(kind: Any) -> set[Any]:
 
 def _format_annotation(annotation: Any) -> str:
     return annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
-
-
-# The wrapper that `@sagas.step` returns. The original function is its `function` attribute.
-
-P = ParamSpec("P")
-Q = ParamSpec("Q")
-R = TypeVar("R", covariant=True)
-"""The return type of a call: the result, or a coroutine of it for an async function."""
-C = TypeVar("C", contravariant=True)
-"""The type of the compensation's first parameter."""
-S = TypeVar("S")
-T = TypeVar("T")
-U = TypeVar("U")
 
 
 class StepFunction(RecordedFunction, Generic[P, R, C]):

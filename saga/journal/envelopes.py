@@ -1,4 +1,4 @@
-"""Stored form of journal entries and start records under a payload codec.
+"""Apply the payload codec to journal entries and start records, between sagas and the log.
 
 The whole entry is encoded, so a new kind of event cannot leak. An outline without user data stays
 readable for processes that lack the key: they display the state and purge ended sagas.
@@ -196,9 +196,6 @@ def _purged_body(body: codec.SagaStartRecord, state: str) -> codec.SagaStartReco
     service = body.service and replace(body.service, participants=())
     context = without_values(body.context)
     return codec.SagaStartRecord(b"", body.digest, service, state, context, body.parent)
-
-
-# A `Journal` that applies the payload codec between sagas and the decision log.
 
 
 def with_payload_codec(journal: Journal, payloads: Payloads) -> Journal:

@@ -1,4 +1,8 @@
-"""The validated filter of a saga listing."""
+"""Filter and list the sagas of a log, for the dashboard, the API, the CLI and `Sagas.list`.
+
+The log cannot decode journals, but it can look for the MessagePack form of a name or an event's tag
+in them. That narrows the runs to a superset of the matches, and only those are read and tested.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ from ..core.timeline import ENCODED_NOTICE, Timeline, read_timeline
 from . import store
 from .store import get_service, outline_timeline
 
-# Parse points in time as operators type them.
+# Times, as operators type them.
 
 TimeBound = str | date | timedelta
 """A point in time, or an age."""
@@ -99,7 +103,7 @@ def _parse_text(text: str, now_ms: int) -> float | None:
     return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000
 
 
-# The validated filter of a saga listing.
+# The filter.
 
 PARKED = "parked"
 """Filter value, in addition to the saga states, for sagas that need an operator."""
@@ -113,7 +117,7 @@ MAX_FILTER_BYTES = 4096
 _STATES = {state.lower().replace("_", "-"): str(state) for state in (*SagaState, PARKED, FAILING)}
 
 
-class SagaStatus(Protocol):
+class FilterableSummary(Protocol):
     """The parts of a saga's summary that a state filter tests."""
 
     @property
@@ -201,7 +205,7 @@ def _check_text(name: str, value: object) -> str:
     )
 
 
-def is_in_state(saga: SagaStatus, state: str) -> bool:
+def is_in_state(saga: FilterableSummary, state: str) -> bool:
     """Return whether a saga matches a state filter.
 
     A parked saga matches only `parked` and, if that is its state, `FAILED_TO_COMPENSATE`.
@@ -227,13 +231,9 @@ def parse_cursor(after: str | None) -> RunId | None:
         ) from error
 
 
-# The query behind every saga listing: the dashboard, the API, the CLI and `Sagas.list`.
-#
-# The log cannot decode journals, but it can look for the MessagePack form of a name or an event's
-# tag in them. That narrows the runs to a superset of the matches, and only those are read and
-# tested.
+# The query.
 
-_Summary = TypeVar("_Summary", bound=SagaStatus)
+_Summary = TypeVar("_Summary", bound=FilterableSummary)
 
 MIN_BATCH_SIZE, MAX_BATCH_SIZE = 51, 500
 MAX_CONCURRENT_READS = 20
@@ -341,7 +341,7 @@ async def _iter_candidates(
         size = min(2 * size, MAX_BATCH_SIZE)
 
 
-# `Sagas.list`: the sagas of a log as small summaries.
+# The summaries that `Sagas.list` returns.
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 

@@ -73,7 +73,7 @@ async def find_children(
 ) -> list[Relative]:
     """Return the linked children that did start, in order. Raises `LogUnavailable`."""
 
-    async def find(link: ChildLinked) -> Relative | None:
+    async def find_child(link: ChildLinked) -> Relative | None:
         run = await find_run(journal, link.saga)
         if run is None or not is_child(run, parent_run, link):
             return None
@@ -81,7 +81,7 @@ async def find_children(
 
     children: list[Relative] = []
     for first in range(0, len(links), CONCURRENT_READS):
-        batch = await asyncio.gather(*map(find, links[first : first + CONCURRENT_READS]))
+        batch = await asyncio.gather(*map(find_child, links[first : first + CONCURRENT_READS]))
         children += filter(None, batch)
     return children
 

@@ -1,4 +1,4 @@
-"""Look up sagas, read their journals and append operator actions to them."""
+"""Look up sagas, read their journals, and append operator actions and external events to them."""
 
 from __future__ import annotations
 
@@ -203,12 +203,13 @@ async def intervene(
         result = validate(state)
         if result.event is None:
             return result
+        # The entry's number is taken if the journal has changed since the validation.
         if await append_events(journal, run.start.run, state.entries, result.events, clock):
             return result
     return None
 
 
-# Read the timeline of a saga, or as much of it as is readable without the payload codec.
+# Timelines, as far as they are readable without the payload codec.
 
 
 async def read_summary(journal: Journal, run: SagaRun) -> Timeline:
@@ -241,13 +242,7 @@ def outline_failures(outline: JournalOutline) -> list[FailingOperation]:
     )
 
 
-# Send external events, such as a payment or an approval, to a saga.
-#
-# The sender appends the event to the saga's journal, where the owning process finds it. The journal
-# also identifies duplicates, so retrying after a lost response is safe.
-#
-# The function receives events in journal order, and each receipt is recorded before its
-# consequences.
+# External events, such as a payment or an approval.
 
 MAX_KEY_CHARACTERS = 500
 RETRY_INTERVAL = 0.1
@@ -288,6 +283,10 @@ async def send_event(
     journal: Journal, saga: str, sent: EventSent, seconds: float, clock: Callable[[], int] = now_ms
 ) -> None:
     """Append an event to the journal of the saga that has this id in the log.
+
+    The owning process finds the event there. The journal also identifies duplicates, so retrying
+    after a lost response is safe. The saga function receives events in journal order, and each
+    receipt is recorded before its consequences.
 
     Raises:
         NoSuchSaga: The saga does not exist.

@@ -82,15 +82,6 @@ if TYPE_CHECKING:
     from ..definition.saga import SagaFunction
     from ..definition.step import StepFunction
 
-# Run a synchronous saga function in a thread, in lockstep with its event loop.
-#
-# The thread runs only while the loop waits for it. There is thus one step at a time and no
-# parallelism, and every guarantee for coroutine functions also applies. The function occupies a
-# thread while it runs, and if it blocks outside a step it blocks the other sagas of the process.
-#
-# Rerunning it from the start for each result would need no thread, but would run its `finally`
-# blocks every time.
-
 _T = TypeVar("_T")
 
 
@@ -106,8 +97,16 @@ class _CallResult:
 
 
 class SyncFunctionThread:
-    """Bridge between a synchronous saga function, which calls `wait`, and `loop`, which awaits
-    `run`.
+    """Runs a synchronous saga function in a thread, in lockstep with its event loop.
+
+    The thread runs only while the loop waits for it. There is thus one step at a time and no
+    parallelism, and every guarantee for coroutine functions also applies. The function occupies a
+    thread while it runs, and if it blocks outside a step it blocks the other sagas of the process.
+
+    Rerunning it from the start for each result would need no thread, but would run its `finally`
+    blocks every time.
+
+    The function calls `wait`, and `loop` awaits `run`.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, function: Callable[[], Any]) -> None:
@@ -152,9 +151,6 @@ class SyncFunctionThread:
             self._requests.put(_CallResult(self.context.run(self._function), None))
         except BaseException as error:
             self._requests.put(_CallResult(None, error))
-
-
-# Execute one saga function, live or in replay.
 
 
 class FunctionRunner(DeterministicLoop):

@@ -27,10 +27,6 @@ from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError
 
-# The functions and classes of well-known libraries that access services, databases or programs.
-#
-# Exceptions, URLs, composed SQL and the like are not listed, since a saga function may use them.
-
 _HTTP_METHODS = "request get post put patch delete head options"
 _CLIENT_NAMES = {
     "requests": f"{_HTTP_METHODS} session Session",
@@ -93,7 +89,11 @@ def import_if_known(module: str) -> None:
 
 
 class LoadedClients:
-    """The listed functions and classes of the libraries that have been imported so far."""
+    """The listed functions and classes of the libraries that have been imported so far.
+
+    These access services, databases or programs. Exceptions, URLs, composed SQL and the like are
+    not listed, since a saga function may use them.
+    """
 
     def __init__(self) -> None:
         loaded = list(_loaded_clients())
@@ -120,8 +120,6 @@ def _loaded_clients() -> Iterator[Any]:
             with suppress(AttributeError):
                 yield getattr(imported, name)
 
-
-# Scan a saga function's bytecode for calls that are not deterministic.
 
 _FUNCTIONS_BY_REPLACEMENT = {
     "sagas.now()": (

@@ -170,9 +170,8 @@ def _attributes(error: Exception) -> dict[str, Any]:
 
 def _annotations(kind: type[Exception]) -> dict[str, Any]:
     """Return the annotations of attributes and `__init__` parameters, the latter also by index."""
-    initializer = (
-        kind.__init__ if inspect.isfunction(kind.__init__) else None
-    )  # Exception takes anything
+    # The built-in `__init__` of `Exception` takes anything.
+    initializer = kind.__init__ if inspect.isfunction(kind.__init__) else None
     try:
         hints = {
             **({} if initializer is None else get_type_hints(initializer)),

@@ -1,4 +1,4 @@
-"""Encode the arguments and results of steps and sagas by their annotations.
+"""Encode the arguments and results of steps and sagas by their annotations; build JSON schemas.
 
 `coordinator.values.codec` does the work; this module adds limits, digests and messages. A live run
 gets the decoded copy, never the object itself, so it sees the same value as a replay.
@@ -42,11 +42,7 @@ from syncpoint.coordinator.values.records import (
     name_class,
 )
 
-# JSON schemas that let a sender validate the value of an event.
-#
-# The sender may not have the class that the saga function expects. The journal therefore stores the
-# type's JSON schema, from which the sender builds an equivalent type whose errors name the field.
-# Anything that the schema cannot express is accepted; the saga function does the final validation.
+# JSON schemas.
 
 MAX_SCHEMA_BYTES = 16 * 1024
 """A larger schema is not recorded."""
@@ -63,7 +59,13 @@ _FORMAT_PATTERNS = {"email": "@", "uri": ":", "uuid": "[0-9a-fA-F-]{32}"}
 
 
 def encode_schema(kind: Any) -> bytes:
-    """Return the encoded JSON schema of a recordable type; empty if unavailable or too large."""
+    """Return the encoded JSON schema of a recordable type; empty if unavailable or too large.
+
+    The sender of an event may not have the class that the saga function expects. The journal
+    therefore stores this schema, from which the sender builds an equivalent type whose errors name
+    the field. Anything that the schema cannot express is accepted; the saga function does the final
+    validation.
+    """
     try:
         schema = _pydantic_schema(kind) or msgspec.json.schema(kind, schema_hook=lambda _: {})
         _allow_combined_flags(schema, kind)
@@ -278,7 +280,7 @@ def _lax_scalar(name: str, schema: dict[str, Any]) -> Any:
     return Annotated[_SCALAR_TYPES[name], msgspec.Meta(**limits)] if limits else _SCALAR_TYPES[name]
 
 
-# Encode the arguments and results of steps and sagas by their annotations.
+# Digests and codecs.
 
 MAX_VALUE_BYTES = 64 * 1024
 

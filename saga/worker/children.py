@@ -44,13 +44,8 @@ if TYPE_CHECKING:
     from .driver import SagaDriver
     from .engine import SagaEngine
 
-# Cancel a child saga through the log, and follow it and its descendants until they have ended.
-#
-# Every operation is idempotent, so a process that takes over the parent starts again from the link.
-#
-# A linked child that does not exist is recorded as compensated, so that a previous owner cannot
-# start it late. A child that starts with its step's commit is instead looked up after that
-# decision.
+MIN_POLL_INTERVAL = 0.02
+MAX_POLL_INTERVAL = 1.0
 
 _STATES_WITHOUT_SKIPS = (SagaState.COMPLETED, SagaState.COMPENSATED)
 
@@ -69,7 +64,14 @@ class _Descendant(msgspec.Struct):
 
 
 class ChildStopper:
-    """Stops one child of a saga. Call `advance` until `is_finished`.
+    """Cancels a child and waits for it and its descendants. Call `advance` until `is_finished`.
+
+    Every operation is idempotent, so a process that takes over the parent starts again from the
+    link.
+
+    A linked child that does not exist is recorded as compensated, so that a previous owner cannot
+    start it late. A child that starts with its step's commit is instead looked up after that
+    decision.
 
     Attributes:
         skipped: The compensations that operators skipped in the sagas that have ended.
@@ -210,12 +212,6 @@ def _explain_blocked(saga: str, state: SagaJournalState) -> str:
     if state.state is SagaState.FAILED_TO_COMPENSATE:
         return f"child saga {saga} failed to compensate"
     return ""
-
-
-# The part of a saga's driver that records links to child sagas and stops those children.
-
-MIN_POLL_INTERVAL = 0.02
-MAX_POLL_INTERVAL = 1.0
 
 
 class ChildSupervisor:

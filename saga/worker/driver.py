@@ -251,9 +251,8 @@ class SagaDriver:
                     logging.WARNING, "deferred", self.saga_id, self.run, message, function=name
                 )
         self._events.append(event)
-        if not (
-            self._is_posting or ACTIVATION_RETRY in self._timers
-        ):  # otherwise it is processed later
+        # Inputs are processed one at a time; a run in progress or a retry takes this one later.
+        if not (self._is_posting or ACTIVATION_RETRY in self._timers):
             self._process_events()
 
     def _report_undeclared_error(self, entry: JournalEntry) -> None:
@@ -357,9 +356,8 @@ class SagaDriver:
         try:
             commands = function.activate(action)
         except RecordedByNewerCode as error:
-            if (
-                not self._calls
-            ):  # a step in a thread would keep running while another worker repeats it
+            # A step in a thread would keep running while another worker repeats it.
+            if not self._calls:
                 self._host.hand_over(self.run, str(error))
             self.drop(str(error))
         except TransactionError as error:
@@ -431,9 +429,7 @@ class SagaDriver:
     # Asynchronous actions.
 
     def _append_nowait(self, action: AppendEntry) -> bool:
-        """Start an append without a wrapper task. Return False if the local clock is too far
-        behind.
-        """
+        """Start an append without a wrapper task; return False if the local clock is far behind."""
         failpoint.reach("append:before", self)
         try:
             proposed = self._build_entry(action)

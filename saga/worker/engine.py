@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import secrets
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -69,43 +68,6 @@ from .thread_pool import SagaThreadPool
 if TYPE_CHECKING:
     from ..sagas import Sagas
 
-# Leave a saga whose values were recorded by newer code to a worker that understands them.
-
-
-def explain_newer_step(state: SagaJournalState, steps: Mapping[str, RecordedFunction]) -> str:
-    """Return why this code cannot call or replay a recorded step, or an empty string.
-
-    Without this check, a replay would park the saga because the step's digest differs.
-    """
-    remaining = {step.id for step in state.steps_to_undo()}
-    for step in state.steps.values():
-        definition = steps.get(step.started.name)
-        may_be_called = step.id in remaining and (
-            not step.has_ended or step.started.kind.compensatable
-        )
-        if definition is None or not (may_be_called or state.cause is None):
-            continue
-        digest = None if may_be_called else step.id.rpartition(":")[0].rpartition(":")[2]
-        reason = definition.parameters.explain_newer_call(step.started.arguments, digest)
-        if not reason and may_be_called and step.result is not None:
-            reason = definition.result.explain_newer_value(step.result)
-        if reason:
-            return reason
-    return ""
-
-
-async def release_ownership(journal: Journal, run: RunId, number: int, clock_ms: int) -> bool:
-    """Record in entry `number` that no worker owns the saga, so that another one takes it over.
-
-    Returns:
-        False if another entry has that number.
-    """
-    entry = JournalEntry(WriterToken(secrets.token_hex(8)), clock_ms, (OwnerChanged(MemberId("")),))
-    data = codec.encode_entry(entry, run=run, number=number)
-    return await journal.append(run, number, data) == data
-
-
-# Run the sagas of one open coordinator: those started here and those whose owner has died.
 
 SCAN_CONCURRENCY = 16
 POLL_DELAY_FACTOR = 10
@@ -408,10 +370,10 @@ class SagaEngine:
             }
             started_at = clock()
             with suppress(LogUnavailable):  # the scan loop reports outages
-                grown = await self.journal.runs_with_entry(waiting) if waiting else ()
+                changed = await self.journal.runs_with_entry(waiting) if waiting else ()
                 delay = next_poll_delay(clock() - started_at, EVENT_POLL_INTERVAL)
-                checks = [self.drivers[run].poll_journal() for run in grown if run in self.drivers]
-                await asyncio.gather(*checks)
+                drivers = [self.drivers[run] for run in changed if run in self.drivers]
+                await asyncio.gather(*(driver.poll_journal() for driver in drivers))
 
     async def _scan(self) -> None:
         """Scan unfinished sagas: read operators' entries, and take over those without an owner."""
@@ -423,9 +385,8 @@ class SagaEngine:
             page = await self.journal.sagas(after, PAGE_SIZE)
             alive = self.engine.known_members
             if any(saga_run.start.run not in self.drivers for saga_run in page.runs):
-                alive = (
-                    await self._list_members()
-                )  # after the read, so that a new member is not presumed dead
+                # After the read, so that a new member is not presumed dead.
+                alive = await self._list_members()
             if after is None:
                 self._alive = set(alive)
             # The first scan may come after all other members have died.
@@ -517,15 +478,13 @@ class SagaEngine:
             return
         inactivity = self._inactivity[saga_run.start.run]
         inactive_seconds = asyncio.get_running_loop().time() - inactivity.since
-        is_parked = (
-            saga_run.entries and not inactivity.owner
-        )  # its own service has already reported that
+        # Its own service has already reported a parked saga.
+        is_parked = saga_run.entries and not inactivity.owner
         if inactive_seconds > ORPHAN_WARNING_DELAY and not is_parked:
             name = saga_run.start.definition
             reason = (
-                f"no process has continued it for {inactive_seconds:.0f} s, and this "
-                "process has no saga "
-                f"{name}; if that was renamed, use @sagas.saga(name={name!r})"
+                f"no process has continued it for {inactive_seconds:.0f} s, and this process has no "
+                f"saga {name}; if that was renamed, use @sagas.saga(name={name!r})"
             )
             self._mark_blocked(saga_run.start.saga, saga_run.start.run, saga_run.entries, reason)
 
@@ -658,7 +617,9 @@ class SagaEngine:
         entries = await read_entries(self.journal, run)
         if find_owner(entries).owner != self.engine.member:
             self._handed_over[run] = len(entries), reason
-        elif await release_ownership(self.journal, run, len(entries), self.clock.now_ms()):
+            return
+        no_owner = OwnerChanged(MemberId(""))
+        if await append_events(self.journal, run, len(entries), (no_owner,), self.clock.now_ms):
             self._handed_over[run] = self._blocked[run] = len(entries) + 1, reason
 
     async def _should_take_over(
@@ -727,3 +688,25 @@ def next_poll_delay(seconds: float, interval: float) -> float:
     not take up all of the process's time.
     """
     return max(interval, min(seconds * POLL_DELAY_FACTOR, MAX_POLL_DELAY))
+
+
+def explain_newer_step(state: SagaJournalState, steps: Mapping[str, RecordedFunction]) -> str:
+    """Return why this code cannot call or replay a recorded step, or an empty string.
+
+    Without this check, a replay would park the saga because the step's digest differs.
+    """
+    remaining = {step.id for step in state.steps_to_undo()}
+    for step in state.steps.values():
+        definition = steps.get(step.started.name)
+        may_be_called = step.id in remaining and (
+            not step.has_ended or step.started.kind.compensatable
+        )
+        if definition is None or not (may_be_called or state.cause is None):
+            continue
+        digest = None if may_be_called else step.id.rpartition(":")[0].rpartition(":")[2]
+        reason = definition.parameters.explain_newer_call(step.started.arguments, digest)
+        if not reason and may_be_called and step.result is not None:
+            reason = definition.result.explain_newer_value(step.result)
+        if reason:
+            return reason
+    return ""

@@ -36,47 +36,9 @@ from ..replay.runner import FunctionRunner
 from ..serialization.tracebacks import CapturedTraceback
 from .thread_pool import SagaThreadPool
 
-# Keep suspended saga functions from the garbage collector, and close abandoned ones.
-#
-# The collector would close a coroutine in whatever context is current, where `ContextVar.reset` in
-# its `finally` blocks fails. That affects programs that never close their coordinator. Their saga
-# functions are closed here instead: when sagas are next opened, or when the process exits.
-
 _suspended: dict[EvictableFunction, tuple[int, asyncio.AbstractEventLoop]] = {}
 """The process id and the event loop that drive each function."""
 
-
-def register(function: EvictableFunction) -> None:
-    """Keep `function`, which the running event loop drives, until `unregister`."""
-    loop = asyncio_compat.running_loop()
-    if loop is not None:
-        _register_exit_handler()
-        _suspended[function] = os.getpid(), loop
-
-
-def unregister(function: EvictableFunction) -> None:
-    """Release a function that has ended or was closed."""
-    _suspended.pop(function, None)
-
-
-def close_abandoned() -> None:
-    """Close the saga functions whose event loop is closed."""
-    _close_where(lambda loop: loop.is_closed())
-
-
-def _close_where(is_abandoned: Callable[[asyncio.AbstractEventLoop], bool]) -> None:
-    pid = os.getpid()  # a forked child lacks the threads of synchronous saga functions
-    for function, (owner, loop) in _suspended.copy().items():
-        if owner == pid and is_abandoned(loop) and _suspended.pop(function, None) is not None:
-            function.evict()
-
-
-@cache
-def _register_exit_handler() -> None:
-    atexit.register(_close_where, lambda loop: not loop.is_running())
-
-
-# A saga function's execution that can be evicted from memory while it waits.
 
 MAX_SHORTAGE_RETRIES = 10
 """After this many consecutive shortages, the function itself is taken to be their cause."""
@@ -143,7 +105,7 @@ class EvictableFunction:
         """Release the function's thread and memory until its next activation."""
         runner, self._runner = self._runner, None
         self._threads.release(self)
-        unregister(self)
+        _suspended.pop(self, None)
         if runner is not None and runner.outcome is None:
             Context().run(runner.drop)
 
@@ -175,7 +137,9 @@ class EvictableFunction:
                 self._saga, self._arguments, self._run_id, self._context
             )
             self._runner.saga_id = self._saga_id
-            register(self)
+            if (loop := asyncio_compat.running_loop()) is not None:
+                _register_exit_handler()
+                _suspended[self] = os.getpid(), loop
             self._runner.can_retry_on_shortage = self.failures < MAX_SHORTAGE_RETRIES
             for previous in self._history:
                 self._deliver(self._runner, previous)
@@ -190,3 +154,26 @@ class EvictableFunction:
         return Context().run(
             runner.resume, action.key, action.response, action.clock_ms, action.defers_cancellation
         )
+
+
+def close_abandoned() -> None:
+    """Close the saga functions whose event loop is closed.
+
+    The garbage collector would close a coroutine in whatever context is current, where
+    `ContextVar.reset` in its `finally` blocks fails. That affects programs that never close their
+    coordinator. Their saga functions are kept in `_suspended` and closed from here instead: when
+    sagas are next opened, or when the process exits.
+    """
+    _close_where(lambda loop: loop.is_closed())
+
+
+def _close_where(is_abandoned: Callable[[asyncio.AbstractEventLoop], bool]) -> None:
+    pid = os.getpid()  # a forked child lacks the threads of synchronous saga functions
+    for function, (owner, loop) in _suspended.copy().items():
+        if owner == pid and is_abandoned(loop) and _suspended.pop(function, None) is not None:
+            function.evict()
+
+
+@cache
+def _register_exit_handler() -> None:
+    atexit.register(_close_where, lambda loop: not loop.is_running())

@@ -67,16 +67,6 @@ from .thread_pool import SagaThreadPool, StepThread
 if TYPE_CHECKING:
     from ..sagas import Sagas
 
-# Run a step or a compensation as a global transaction.
-#
-# An operation takes effect at most once, whichever process tries it, because its commit takes a
-# claim named after the operation and carries its result. Each *attempt* is a transaction whose id
-# is generated first and is recorded in the journal before it may prepare. The next attempt starts
-# only after `decide` has established that the previous one can never commit.
-#
-# If an `attempt` block exits without an exception, the operation has taken effect. Otherwise
-# `decide` determines whether it has, in any process and at any later time.
-
 POLL_INTERVAL = 0.05
 
 
@@ -91,6 +81,14 @@ class TransactionalOperation:
     """A transactional step or compensation, identified by its claim.
 
     Operators see its transactions with `name`, the id of the `saga` and the id of the `step`.
+
+    An operation takes effect at most once, whichever process tries it, because its commit takes a
+    claim named after the operation and carries its result. Each *attempt* is a transaction whose id
+    is generated first and is recorded in the journal before it may prepare. The next attempt starts
+    only after `decide` has established that the previous one can never commit.
+
+    If an `attempt` block exits without an exception, the operation has taken effect. Otherwise
+    `decide` determines whether it has, in any process and at any later time.
     """
 
     def __init__(
@@ -100,15 +98,6 @@ class TransactionalOperation:
         self._coordinator = coordinator
         self._claim = claim
         self.first_attempt: TransactionId | None = None
-
-    def new_attempt_id(self) -> TransactionId:
-        """Generate the transaction id for an attempt that will start soon.
-
-        Raises:
-            LogUnavailable: The local clock is too far behind.
-            TransactionError: The coordinator is closing.
-        """
-        return self._coordinator.engine().generate_id()
 
     def attempt(
         self, transaction: TransactionId, *, timeout: float | None = None
@@ -185,11 +174,8 @@ class TransactionalOperation:
             await asyncio.sleep(POLL_INTERVAL)
 
 
-# The interface through which the test kit limits the retries of steps and compensations.
-
-
 class RetryObserver(ABC):
-    """A coordinator extension that sees every failed attempt. Production code installs none."""
+    """A coordinator extension through which the test kit sees and limits failed attempts."""
 
     @abstractmethod
     def adjust_backoff(self, run: RunId, call: CallStep, seconds: float) -> float:
@@ -207,8 +193,6 @@ class RetryObserver(ABC):
     def on_function_parked(self, name: str, error: BaseException) -> None:
         """Handle a configuration error in the saga function `name`, which has parked its saga."""
 
-
-# Execute steps and compensations according to their mode, and fence attempts in progress.
 
 _ERRNOS = {
     getattr(errno, name)
@@ -544,7 +528,7 @@ class StepExecutor:
             async with operation.attempt(attempt, timeout=timeout) as transaction:
                 context.timeout.transaction = transaction
                 result = await body.run()
-                await marker.protect(result)
+                await marker.protect(result)  # before the commit stores the result
                 transaction.attach(result)
             return result
 
@@ -626,11 +610,7 @@ def no_barriers_error(name: str) -> ConfigurationError:
 
 def _get_function(call: CallStep, step: StepFunction[..., Any, Any]) -> UserFunction:
     """Return the function to call: the step or its compensation."""
-    return (
-        step
-        if call.operation is OperationKind.STEP or step.compensator is None
-        else step.compensator
-    )
+    return step if call.operation is OperationKind.STEP else step.compensator or step
 
 
 def _create_context(

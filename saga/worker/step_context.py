@@ -2,7 +2,8 @@
 
 Like the current transaction, the context is stored in a context variable.
 
-The module also defines the errors for an attempt that times out or discards a coroutine.
+The context also applies the attempt's timeout, detects discarded coroutines, and requests the
+`FormatMarker` that a result may need.
 """
 
 from __future__ import annotations
@@ -35,14 +36,14 @@ from .thread_pool import StepThread
 if TYPE_CHECKING:
     from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-# Keep releases up to 0.2.0 away from a saga before a step commits a result that they cannot read.
-#
-# A barrier row or a commit record holds the result before the journal does. A 0.2.0 worker that
-# took over at that moment would fail to decode the result and compensate the saga.
-
 
 class MarkerWriter:
-    """Writes the `FormatMarker` of one saga. Create it on the coordinator's event loop."""
+    """Writes the `FormatMarker` of one saga. Create it on the coordinator's event loop.
+
+    The marker keeps releases up to 0.2.0 away before a step commits a result that they cannot read.
+    A barrier row or a commit record holds the result before the journal does. A 0.2.0 worker that
+    took over at that moment would fail to decode the result and compensate the saga.
+    """
 
     def __init__(
         self, machine: SagaStateMachine, post: Callable[[MarkerNeeded], None], timeout: float
@@ -84,9 +85,6 @@ class MarkerWriter:
                 await self._settled.wait()
         if not self._core.journal_state.is_marker_written:
             raise LogUnavailable("the step was rolled back: the journal could not be written")
-
-
-# The context of the running step or compensation, and the API that its code can use.
 
 
 class AttemptTimeout:

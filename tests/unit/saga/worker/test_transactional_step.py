@@ -42,6 +42,9 @@ class Worker:
         )
         self.book = TransactionalOperation(self.coordinator, CLAIM)
 
+    def new_attempt_id(self) -> TransactionId:
+        return self.coordinator.engine().generate_id()
+
     async def run_attempt(self, attempt: TransactionId, value: str) -> None:
         async with self.book.attempt(attempt) as transaction:
             await self.stock.put("booked", value)
@@ -71,7 +74,7 @@ async def purge_log(worker: Worker) -> None:
 
 async def test_operation_commits_once_with_its_result(workers: tuple[Worker, Worker]) -> None:
     one, other = workers
-    first, second = one.book.new_attempt_id(), other.book.new_attempt_id()
+    first, second = one.new_attempt_id(), other.new_attempt_id()
     await one.run_attempt(first, "by one")
     with pytest.raises(TransactionAborted, match="is held by") as caught:
         await other.run_attempt(second, "by another")
@@ -86,7 +89,7 @@ async def test_next_attempt_runs_after_failure(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, other = workers
-    first, second = one.book.new_attempt_id(), other.book.new_attempt_id()
+    first, second = one.new_attempt_id(), other.new_attempt_id()
     with pytest.raises(LookupError):
         async with one.book.attempt(first):
             await one.stock.put("booked", "by one")
@@ -100,7 +103,7 @@ async def test_takeover_aborts_stalled_attempt(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, other = workers
-    first, second = one.book.new_attempt_id(), other.book.new_attempt_id()
+    first, second = one.new_attempt_id(), other.new_attempt_id()
     with pytest.raises(TransactionAborted):
         async with one.book.attempt(first) as transaction:
             await one.stock.put("slept", "by one")
@@ -113,7 +116,7 @@ async def test_takeover_aborts_stalled_attempt(
 @pytest.mark.parametrize("stands", [True, False])
 async def test_unknown_outcome_is_resolved(workers: tuple[Worker, Worker], stands: bool) -> None:
     one, other = workers
-    attempt = one.book.new_attempt_id()
+    attempt = one.new_attempt_id()
     if stands:
         cut = lose_answer(one.coordinator, "propose", times=1_000)
     else:
@@ -129,7 +132,7 @@ async def test_unknown_outcome_is_resolved(workers: tuple[Worker, Worker], stand
 
 async def test_claim_gives_outcome_after_record_is_purged(workers: tuple[Worker, Worker]) -> None:
     one, other = workers
-    never, done = one.book.new_attempt_id(), one.book.new_attempt_id()
+    never, done = one.new_attempt_id(), one.new_attempt_id()
     await one.run_attempt(done, "by one")
     await purge_log(one)
     assert (await one.coordinator.engine().log.read(done)).record is None
@@ -141,7 +144,7 @@ async def test_claim_gives_outcome_after_record_is_purged(workers: tuple[Worker,
 async def test_attempt_below_horizon_never_commits(workers: tuple[Worker, Worker]) -> None:
     """The attempt stalls before its decision until the log's horizon has passed it."""
     one, other = workers
-    attempt = one.book.new_attempt_id()
+    attempt = one.new_attempt_id()
     with pytest.raises(OutcomeUnknown):
         async with one.book.attempt(attempt):
             await one.stock.put("booked", "by one")
@@ -166,7 +169,7 @@ async def test_prepare_waits_until_attempt_is_recorded(
         named.set()
 
     async with (
-        one.book.attempt(one.book.new_attempt_id()) as transaction,
+        one.book.attempt(one.new_attempt_id()) as transaction,
         asyncio.TaskGroup() as group,
     ):
         transaction.before_commit(started)
@@ -177,7 +180,7 @@ async def test_prepare_waits_until_attempt_is_recorded(
     async def overtaken() -> None:
         raise LookupError("another worker has taken over")
 
-    attempt = one.book.new_attempt_id()
+    attempt = one.new_attempt_id()
     with pytest.raises(LookupError):
         async with one.book.attempt(attempt) as transaction:
             transaction.before_commit(overtaken)
@@ -190,7 +193,7 @@ async def test_decide_waits_for_last_resource(
     workers: tuple[Worker, Worker], answer: Verdict
 ) -> None:
     one, other = workers
-    engine, attempt = one.coordinator.engine(), one.book.new_attempt_id()
+    engine, attempt = one.coordinator.engine(), one.new_attempt_id()
     xid = Xid(engine.identity.id, engine.member, attempt, BranchId("1" * 16))
     delegated = Decision(Verdict.DELEGATED, (), Branch(xid, "elsewhere"))
     await engine.log.propose(Proposal(attempt, delegated, (CLAIM,), b"by one"))
@@ -206,7 +209,7 @@ async def test_attempt_is_joinable_and_independent_of_outer_transaction(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, _ = workers
-    attempt = one.book.new_attempt_id()
+    attempt = one.new_attempt_id()
 
     @one.coordinator.transactional
     async def sell() -> None:
@@ -226,7 +229,7 @@ async def test_sync_attempt_runs_in_its_thread(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, other = workers
-    attempt = one.book.new_attempt_id()
+    attempt = one.new_attempt_id()
 
     def work() -> None:
         with one.book.attempt_blocking(attempt) as transaction:
