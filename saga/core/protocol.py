@@ -386,9 +386,8 @@ class SagaStateMachine:
             if self.phase is SagaPhase.FORWARD:
                 self._handle_command(issued, steps)
         self._outcome, self._traceback = event.outcome, event.traceback
-        if (
-            not self._immediate_responses
-        ):  # a version or a rejection is delivered within the activation
+        # A version or a rejection is delivered within the activation.
+        if not self._immediate_responses:
             self._verify_timers(
                 exceeds_journal=event.outcome is not None and not self.journal_state.open
             )
@@ -475,10 +474,8 @@ class SagaStateMachine:
                 self._record(event)
 
     def _handle_version_command(self, key: StepId, name: str, newest: int) -> None:
-        expected, number = (
-            self._peek_function_event(),
-            0,
-        )  # 0: older code passed this point without asking
+        expected = self._peek_function_event()
+        number = 0  # older code passed this point without asking
         if isinstance(expected, VersionChosen) and expected.key == key:
             self._history.popleft()
             number = expected.number
@@ -779,9 +776,8 @@ class SagaStateMachine:
         ):
             self._release()  # without a reason, so that this process may take the saga again
             return
-        if _has_only_external_events(
-            event.entry
-        ):  # an event's sender does not check whether the saga is parked
+        # An event's sender does not check whether the saga is parked.
+        if _has_only_external_events(event.entry):
             self._pending[:0] = appended
         if self._pending and (
             event.entry.token == self._token or _has_only_external_events(event.entry)

@@ -324,9 +324,8 @@ class _TimelineBuilder:
             case EventAwaited(_, name, schema):
                 self._schemas.setdefault(name, set()).add(schema)
             case EventValidated(sent, value) if SECRET.encode() in value:
-                self._events[sent].value = _decode_for_display(
-                    value
-                )  # only this form marks the secrets
+                # Only this form marks the secrets.
+                self._events[sent].value = _decode_for_display(value)
             case EventReceived(_, sent):
                 self._events[sent].state = "received"
             case EventRejected(sent, reason):

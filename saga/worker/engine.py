@@ -483,8 +483,8 @@ class SagaEngine:
         if inactive_seconds > ORPHAN_WARNING_DELAY and not is_parked:
             name = saga_run.start.definition
             reason = (
-                f"no process has continued it for {inactive_seconds:.0f} s, and this process has no "
-                f"saga {name}; if that was renamed, use @sagas.saga(name={name!r})"
+                f"no process has continued it for {inactive_seconds:.0f} s, and this process has "
+                f"no saga {name}; if that was renamed, use @sagas.saga(name={name!r})"
             )
             self._mark_blocked(saga_run.start.saga, saga_run.start.run, saga_run.entries, reason)
 
