@@ -47,7 +47,7 @@ from ..log.base import (
     Recorded,
     tag_id,
 )
-from ..log.check import TIMEOUT, TOLERANCE_MS, read_server_clocks
+from ..log.check import CLOCK_TIMEOUT, TOLERANCE_MS, read_server_clocks
 from ..members.base import DrainOrder, Heartbeat, InFlightTransaction, Membership
 from ..model import (
     Branch,
@@ -152,7 +152,7 @@ class CheckedClock:
                 self._offsets[f"log\0{number}"] = server_ms - started * 1000
 
         async def read_participant(source: ClockSource) -> None:
-            async with asyncio.timeout(TIMEOUT):
+            async with asyncio.timeout(CLOCK_TIMEOUT):
                 self._offsets[source.name] = await source.read_clock() - started * 1000
 
         await asyncio.gather(read_log(), *map(read_participant, sources), return_exceptions=True)

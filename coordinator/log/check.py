@@ -65,7 +65,7 @@ def check_unfinished(
         )
 
 
-_CLOCK_TIMEOUT = 1.0
+CLOCK_TIMEOUT = 1.0
 TOLERANCE_MS = 10_000
 """A smaller difference between clocks may be the delay of the response, and is ignored."""
 
@@ -84,7 +84,7 @@ async def read_server_clocks(location: object) -> list[int]:
         from ..stores.etcd.endpoint import read_clock
 
         requests = [
-            read_clock(location, endpoint, _CLOCK_TIMEOUT) for endpoint in location.endpoints
+            read_clock(location, endpoint, CLOCK_TIMEOUT) for endpoint in location.endpoints
         ]
     results = await asyncio.gather(*requests, return_exceptions=True)
     return [result for result in results if isinstance(result, int)]
@@ -93,6 +93,6 @@ async def read_server_clocks(location: object) -> list[int]:
 async def _read_postgresql_clock(location: PostgresURL) -> int:
     from ..stores.postgresql.session import StoreSession
 
-    with closing(await StoreSession.open(location, _CLOCK_TIMEOUT)) as session:
+    with closing(await StoreSession.open(location, CLOCK_TIMEOUT)) as session:
         query = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"
-        return int((await session.query(query, _CLOCK_TIMEOUT))[-1][0][0])
+        return int((await session.query(query, CLOCK_TIMEOUT))[-1][0][0])
