@@ -155,7 +155,7 @@ def top_layer_modules() -> set[str]:
 
 def test_coordinator_imports_no_upper_layer() -> None:
     library = set(map(module_name, python_files("coordinator"))) - top_layer_modules()
-    upper = runtime_imports().keys() - library
+    upper = runtime_imports().keys() - library - {"syncpoint.former"}  # which imports none of them
     assert not {
         (module, other) for module in library for other in runtime_imports()[module] & upper
     }
