@@ -152,6 +152,7 @@ class LibpqConnection:
                 self._unreachable_error = unreachable_error
                 managed.deferred_begin, managed.has_begun = self, False
                 del managed.pgconn  # from now on, a user who reads it causes BEGIN
+                self.managed = managed  # last, because other threads may use it immediately
                 return managed
             async with lock:
                 self._check_not_ended()
@@ -165,7 +166,8 @@ class LibpqConnection:
                     session = await self._replace(session)
                     reply = await self._send_begin(session, self.begin_timeout)
                 self._check_begun(session, reply)
-                return self._create_connection(session)
+                self.managed = self._create_connection(session)
+                return self.managed
         except BaseException:
             self.release_nowait()
             raise
@@ -224,10 +226,10 @@ class LibpqConnection:
         session.needs_reset = session.reset_plan is not None
 
     def _create_connection(self, session: ServerConnection) -> AnyManagedConnection:
-        self.managed = self._connection_class(session, self._context)
-        if isinstance(self.managed, ManagedSyncConnection):
+        managed = self._connection_class(session, self._context)
+        if isinstance(managed, ManagedSyncConnection):
             session.channel.detach()  # the user's thread polls the socket from now on
-        return self.managed
+        return managed
 
     def _check_not_ended(self) -> None:
         if self._ended:

@@ -17,6 +17,7 @@ import pytest
 from psycopg.rows import dict_row
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
+from syncpoint.participants.postgres.connection.channel import SocketChannel
 from syncpoint.participants.postgres.participant import BlockingPostgreSQL
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_clock import clock_held
@@ -137,6 +138,19 @@ def test_threads_of_one_transaction_share_branch(bank: Bank) -> None:
         assert len({id(connection) for _, connection in results}) == 1
         transfer(bank)
     assert bank.balances() == (99, 101)
+
+
+def test_connection_is_hidden_from_other_threads_until_it_is_set_up(bank, monkeypatch):
+    visible, detach = [], SocketChannel.detach
+
+    def look_then_detach(channel):
+        visible.extend(entry.managed for entry in bank.accounts._manager._entries.values())
+        detach(channel)
+
+    with bank.coordinator.blocking.transaction(), monkeypatch.context() as patch:
+        patch.setattr(SocketChannel, "detach", look_then_detach)
+        bank.accounts.blocking.connection()
+    assert set(visible) == {None}
 
 
 def test_expired_connection_and_cursors_are_rejected(bank: Bank) -> None:
