@@ -93,6 +93,8 @@ class PublicAPI(griffe.Extension):
             mod.exports = _order_exports(mod.path)
 
     def on_class(self, *, cls: griffe.Class, **_: Any) -> None:
+        if cls.name == "AnswerLost":  # documented under its current name, `ResponseLost`
+            cls.docstring = None
         _expand_static_methods(cls)
         hidden = set(INTERNAL.get(cls.name, ()))
         if cls.name in NOT_INSTANTIATED:
