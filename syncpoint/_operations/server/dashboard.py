@@ -29,7 +29,7 @@ from syncpoint.saga.journal.listing import PARKED
 
 from ..admin.saga_values import parse_step_result
 from ..admin.snapshot import TransactionViewState
-from .access.origins import get_csrf_token
+from .access.csrf import get_csrf_token
 from .access.pages import (
     create_template_environment,
     get_raw_path,

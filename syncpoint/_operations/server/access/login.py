@@ -14,7 +14,7 @@ from syncpoint.coordinator.runtime.log_setup import log_event
 
 from ..errors import HTTPProblem
 from .authenticator import Authenticator
-from .origins import read_form
+from .csrf import read_form
 from .pages import (
     STYLESHEET_PATH,
     get_root_path,

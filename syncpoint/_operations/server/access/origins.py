@@ -1,21 +1,17 @@
-"""Where a request comes from: its `Host` header, its site and the client's address."""
+"""Validation of the `Host` header, and of the client's address behind a proxy."""
 
 from __future__ import annotations
 
-import hmac
 import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
-from urllib.parse import parse_qsl
-
-from starlette.datastructures import Headers
-from starlette.requests import Request
-from starlette.types import Message, Receive, Scope
+from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.config import parse_proxy_networks
 
-from ..errors import HTTPProblem
+if TYPE_CHECKING:  # `syncpoint check` uses this module without the server extra
+    from starlette.datastructures import Headers
 
 # The `Host` header
 
@@ -89,98 +85,6 @@ def is_allowed_host(host: str, loopback: bool, allowed: Collection[str]) -> bool
     """
     name = parse_host_name(host)
     return name in allowed or is_loopback_host(name) or not (loopback or allowed)
-
-
-# Cross-site request forgery (CSRF)
-
-CSRF_HEADER = "x-csrf-token"
-CSRF_FIELD = "csrf"
-SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
-
-
-def get_csrf_token(request: Request) -> str:
-    """Return the token for the `csrf` form field or the `X-CSRF-Token` header.
-
-    It is empty without a session, since such requests cannot be forged.
-    """
-    token: str = request.scope["state"].get("csrf", "")
-    return token
-
-
-async def read_form(request: Request) -> dict[str, str]:
-    """Parse a URL-encoded form. For a repeated field, the last value wins."""
-    body = (await request.body()).decode("utf-8", "replace")
-    return dict(parse_qsl(body, keep_blank_values=True))
-
-
-def check_origin(method: str, headers: Headers, known: Collection[str]) -> None:
-    """Raise `HTTPProblem` for an unsafe cross-origin request.
-
-    Browsers report this in `Sec-Fetch-Site`, which proxies do not alter. Old browsers, and all
-    browsers without TLS, send only `Origin`. That is compared with `Host`, which a proxy may have
-    changed, and with the daemon's `known` authorities.
-    """
-    site, origin = headers.get("sec-fetch-site"), headers.get("origin")
-    if (
-        method in SAFE_METHODS
-        or site in ("same-origin", "none")
-        or (site is None and origin is None)
-    ):
-        return
-    if site is not None or origin is None:
-        raise HTTPProblem(403, _CROSS_ORIGIN, "send it from a page of the daemon")
-    origin_authority = normalize_authority(origin) if "://" in origin else ""
-    if origin.lower().startswith("http:") and not is_loopback_host(
-        parse_host_name(origin_authority)
-    ):
-        raise HTTPProblem(
-            403,
-            "this came from a page without TLS, where a token can be intercepted",
-            "enable TLS on the proxy, and open the page with https",
-        )
-    if not origin_authority or (
-        origin_authority != normalize_authority(headers.get("host", ""))
-        and origin_authority not in known
-    ):
-        fix = "send it from a page of the daemon"
-        if origin_authority:
-            fix += (
-                f"; if this is one, behind a proxy, add {origin_authority!r} to `hosts` of the "
-                "table [serve]"
-            )
-        raise HTTPProblem(403, _CROSS_ORIGIN, fix)
-
-
-async def check_csrf_token(scope: Scope, receive: Receive) -> Receive:
-    """Verify the CSRF token, or raise `HTTPProblem`; return the `receive` to use afterwards."""
-    expected = scope["state"].get("csrf", "")
-    if not expected or scope["method"] in SAFE_METHODS:
-        return receive
-    submitted = Headers(scope=scope).get(CSRF_HEADER)
-    if submitted is None:
-        request = Request(scope, receive)
-        submitted = (await read_form(request)).get(CSRF_FIELD, "")
-        receive = _replay_body(await request.body(), receive)
-    if not hmac.compare_digest(submitted.encode(), expected.encode()):
-        raise HTTPProblem(
-            403,
-            "this was not sent by a page of this session, so nothing was done",
-            "load the page again, and send it from there",
-        )
-    return receive
-
-
-_CROSS_ORIGIN = "this was sent by a page of another origin, so nothing was done"
-
-
-def _replay_body(body: bytes, receive: Receive) -> Receive:
-    """Return a `receive` that first replays an already consumed body."""
-    pending: list[Message] = [{"type": "http.request", "body": body, "more_body": False}]
-
-    async def next_message() -> Message:
-        return pending.pop() if pending else await receive()
-
-    return next_message
 
 
 # The client's address behind a proxy

@@ -15,7 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from syncpoint.coordinator.sanitize import escape_text
 
 from ..errors import HTTPProblem
-from .origins import check_csrf_token, get_csrf_token
+from .csrf import check_csrf_token, get_csrf_token
 from .tokens import Principal, Role
 
 STYLESHEET_PATH = "/login.css"

@@ -17,7 +17,7 @@ from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.sanitize import escape_json
 
 from ...admin.find import SearchResult
-from ..access.origins import read_form
+from ..access.csrf import read_form
 from ..access.pages import get_root_path, require_principal, route
 from ..access.tokens import Principal, Role
 from ..dashboard import STATIC_DIR, Dashboard

@@ -12,8 +12,8 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
 from syncpoint._operations.server.access import authenticator, limits
+from syncpoint._operations.server.access.csrf import get_csrf_token, read_form
 from syncpoint._operations.server.access.limits import INITIAL_LOGIN_DELAY
-from syncpoint._operations.server.access.origins import get_csrf_token, read_form
 from syncpoint._operations.server.access.pages import require_principal, route
 from syncpoint._operations.server.access.tokens import Role
 from tests.support.coordinator.server_app import TERMINAL, ServerHarness
