@@ -29,7 +29,8 @@ from ..log.base import (
     UndecodableRecord,
     scan_all_records,
 )
-from ..members.base import Heartbeat, wait_for_member_failure
+from ..members.base import Heartbeat
+from ..members.watch import wait_for_member_failure
 from ..model import Branch, BranchOutcomeKind, MemberId, Outcome, Phase, TransactionId, Xid
 from ..participant import Participant
 from ..runtime.log_setup import log_branch, log_event, log_transaction

@@ -13,19 +13,16 @@ drained member still begins nested transactions, saga steps and calls from other
 
 from __future__ import annotations
 
-import asyncio
 import re
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 import msgspec
 
-from ..errors import LogUnavailable, ProtocolError
+from ..errors import ProtocolError
 from ..model import BranchSession, MemberId, TransactionId
 
 MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
-POLL_SECONDS = 0.25
 
 
 class SagaCounters(msgspec.Struct, omit_defaults=True):
@@ -195,24 +192,3 @@ def check_can_join(member: MemberId, joined: MemberId | None) -> None:
         raise ProtocolError(f"member {joined} has joined already")
     if not MEMBER_ID_PATTERN.fullmatch(member):
         raise ProtocolError(f"{member!r} is not a member's id: sixteen hexadecimal digits")
-
-
-async def wait_for_member_failure(
-    list_alive: Callable[[], Awaitable[Collection[MemberId]]], alive: set[MemberId], seconds: float
-) -> None:
-    """Return when a member in `alive` disappears, or after `seconds`.
-
-    `list_alive` returns the current members. New members are added to `alive`. Recovery uses this
-    to start a sweep as soon as a member fails.
-    """
-    clock = asyncio.get_running_loop().time
-    deadline = clock() + seconds
-    while True:
-        await asyncio.sleep(max(min(deadline - clock(), POLL_SECONDS), 0))
-        if clock() >= deadline:
-            return
-        with suppress(LogUnavailable):
-            current = set(await list_alive())
-            if alive - current:
-                return
-            alive |= current

@@ -28,7 +28,8 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
-from syncpoint.coordinator.members.base import Heartbeat, wait_for_member_failure
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.watch import wait_for_member_failure
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,

@@ -21,7 +21,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
-from syncpoint.coordinator.members.base import wait_for_member_failure
+from syncpoint.coordinator.members.watch import wait_for_member_failure
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
