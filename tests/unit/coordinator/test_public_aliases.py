@@ -122,6 +122,8 @@ def test_renamed_exception_can_be_pickled(error: Exception) -> None:
     [
         ("syncpoint.saga.model", "syncpoint", "State"),
         ("syncpoint.saga.compensation", "syncpoint", "Unknown"),
+        ("syncpoint.saga.definition.compensation", "syncpoint", "Unknown"),
+        ("syncpoint.saga.listing.summary", "syncpoint", "ListedSaga"),
         ("syncpoint.participants.postgres.replies", "syncpoint.postgres", "DatabaseUnavailable"),
         (
             "syncpoint.participants.postgres.twophase.responses",
