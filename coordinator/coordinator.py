@@ -40,7 +40,6 @@ from .transaction.context import (
     wrong_context_manager,
 )
 from .transaction.decorator import CallLocks, F, TransactionalOptions, decorate
-from .transaction.hooks import CoordinatorExtension
 from .transaction.idempotency import check_key
 from .transaction.labels import (
     MAX_SERVICE_CHARACTERS,
@@ -53,6 +52,7 @@ from .transaction.labels import (
     get_block_name,
 )
 from .transaction.scope import TransactionOptions, TransactionScope
+from .transaction.transaction import CoordinatorExtension
 from .transaction.unawaited import WARNING_HOOK
 from .urls.sources import URLSource
 

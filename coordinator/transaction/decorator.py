@@ -43,10 +43,10 @@ from .context import (
 )
 from .fingerprint import CallFingerprinter
 from .fingerprint_codec import CallFingerprint
-from .hooks import RetryCallbacks
 from .idempotency import ResultCodec, check_key
 from .labels import Labels, check_labels, format_function_name
 from .scope import BlockingTransactionScope, LoopHost, TransactionOptions, TransactionScope
+from .transaction import RetryCallbacks
 
 TTL_MARGIN_SECONDS = 5.0
 """Added to the transaction's timeout to get the lock's TTL, so that the lock outlasts it."""

@@ -40,9 +40,8 @@ from .context import (
     wrong_context_manager,
 )
 from .fingerprint_codec import CallFingerprint, encode_fingerprint
-from .hooks import JoinExit, JoinObserver
 from .labels import MAX_LABELS
-from .transaction import GRACE_SECONDS, GlobalTransaction
+from .transaction import GRACE_SECONDS, GlobalTransaction, JoinExit, JoinObserver
 
 _T = TypeVar("_T")
 

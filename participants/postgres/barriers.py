@@ -13,12 +13,7 @@ import itertools
 import time
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import (
-    AbstractContextManager,
-    ExitStack,
-    asynccontextmanager,
-    contextmanager,
-)
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -58,7 +53,6 @@ from .managed.external import check_idle
 from .resource_manager import PostgresResourceManager
 from .sql import barrier_table
 from .sql.barrier_table import ENDED_INSIDE_BLOCK, TABLE, BarrierStatus, BarrierTable
-from .sql.replication import AWAIT_STANDBYS, UNCONFIRMED
 from .sql.responses import (
     SETUP_SQLSTATES,
     UNDEFINED_OBJECT,
@@ -69,6 +63,7 @@ from .sql.responses import (
     is_replication_warning,
     is_retryable,
 )
+from .sql.statements import AWAIT_STANDBYS, UNCONFIRMED
 
 CLOSE_TIMEOUT = 1.0
 """Seconds for which `close` waits for a running operation before it raises."""

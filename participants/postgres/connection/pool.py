@@ -19,8 +19,8 @@ import psycopg
 from syncpoint.coordinator.engine.limiter import WaitQueue
 from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 
-from ..sql.replication import LABEL
 from ..sql.responses import DatabaseUnavailable, ServerUnresponsive, is_connection_limit
+from ..sql.statements import LABEL
 from .capacity import ConnectionCapacity
 from .server_connection import ServerConnection
 

@@ -23,7 +23,7 @@ from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.model import LogLocation
 from syncpoint.coordinator.transaction.decorator import is_stale_plan_error
 
-from ..sql import replication, statements
+from ..sql import statements
 from ..sql.responses import (
     DatabaseUnavailable,
     PostgresReply,
@@ -34,8 +34,14 @@ from ..sql.responses import (
 from ..sql.statements import PostgresServerInfo
 from . import capacity, psycopg_compat
 from .channel import ExchangeTimeout, SocketChannel
-from .reset import ResetStep, SessionResetPlan, baseline_query, start_recording, stop_recording
-from .statement_tracking import StatementCache
+from .reset import (
+    ResetStep,
+    SessionResetPlan,
+    StatementCache,
+    baseline_query,
+    start_recording,
+    stop_recording,
+)
 
 _T = TypeVar("_T")
 
@@ -156,7 +162,7 @@ class ServerConnection:
         start_recording(raw)
         try:
             await session.identify()
-            if session.server_info.synchronous_commit not in replication.REPLICATED:
+            if session.server_info.synchronous_commit not in statements.REPLICATED:
                 await session._execute_or_raise(statements.REPLICATE_SESSION)
             session.channel.detach()  # `configure` uses psycopg's own socket handling
             if session.is_pooled:
@@ -166,9 +172,9 @@ class ServerConnection:
             setup_statements = stop_recording(raw)
             session.statement_cache.limits = raw.prepare_threshold, raw.prepared_max
             await session._verify_psycopg()
-            reply = await session._execute_or_raise(replication.READ_SETTINGS)
+            reply = await session._execute_or_raise(statements.READ_SETTINGS)
             if reply.rows:
-                session.reports_cancelled_wait = replication.reports_cancelled_wait(*reply.rows[0])
+                session.reports_cancelled_wait = statements.reports_cancelled_wait(*reply.rows[0])
             reply = await session._execute_or_raise(
                 baseline_query(setup_statements, session.is_pooled)
             )
@@ -333,9 +339,9 @@ class ServerConnection:
         statement = self.tag + statement
         if self.checks_settings and self.is_pooled:
             begin = () if was_pinned else (statements.PIN_BACKEND,)
-            first = (*begin, *replication.SHOW_SETTINGS, statements.COMMIT)
+            first = (*begin, *statements.SHOW_SETTINGS, statements.COMMIT)
         elif self.checks_settings:
-            show_level, show_mode = replication.SHOW_SETTINGS
+            show_level, show_mode = statements.SHOW_SETTINGS
             first, statement = (statement, show_level), show_mode
         done = partial(self._on_results, on_reply, seconds)
         self.channel.send(statement, done, seconds, loop, first)
@@ -383,7 +389,7 @@ class ServerConnection:
         for result in results:
             if result.ntuples:
                 shown.append(str(result.get_value(0, 0) or b"", "ascii"))
-        reports = len(shown) == 2 and replication.reports_cancelled_wait(*shown)
+        reports = len(shown) == 2 and statements.reports_cancelled_wait(*shown)
         if self.is_pooled:
             self.reports_cancelled_wait = reports
             return results

@@ -33,9 +33,8 @@ from ..connection.factory import (
     find_incompatibility,
 )
 from ..sql import barrier_table, fence_table
-from ..sql.replication import REPLICATED
 from ..sql.responses import DatabaseUnavailable
-from ..sql.statements import BeginOptions
+from ..sql.statements import REPLICATED, BeginOptions
 from ..twophase.completion import COMPLETION_CONNECTIONS
 from ..twophase.slots import RESERVE_FRACTION
 from ..twophase.unprepared import ENABLE_PREPARE, RECOMMENDED_SLOTS

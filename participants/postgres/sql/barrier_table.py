@@ -19,7 +19,7 @@ from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.stores.postgresql.ddl import READ_WRITE, Grant, TableGroup
 from syncpoint.coordinator.stores.postgresql.sql import INCARNATION
 
-from .replication import AWAIT_STANDBYS, LABEL, SHOW_WARNINGS
+from .statements import AWAIT_STANDBYS, LABEL, SHOW_WARNINGS
 
 TABLE = "syncpoint_barrier"
 

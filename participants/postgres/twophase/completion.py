@@ -41,7 +41,7 @@ from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 from ..connection.driver_session import AnySession
 from ..connection.pool import PostgresPool
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
-from ..sql import replication, statements
+from ..sql import statements
 from ..sql.incarnations import IncarnationTracker
 from ..sql.responses import (
     INSUFFICIENT_PRIVILEGE,
@@ -212,18 +212,18 @@ class BranchCompleter:
     async def confirm_replication(self, connection: ServerConnection) -> None:
         """Wait until the synchronous standbys have all that is visible on the identified server."""
         reply = await connection.execute(
-            replication.confirm(statements.same_server(connection.server_info))
+            statements.confirm(statements.same_server(connection.server_info))
         )
         if is_configuration_error(reply.sqlstate):
             raise ConfigurationError(
                 f"{self._name} cannot confirm replication: {reply}. Fix: grant the role that right"
             )
         if not reply.succeeded:
-            raise DatabaseUnavailable(f"{self._name}: {replication.UNCONFIRMED}: {reply}")
+            raise DatabaseUnavailable(f"{self._name}: {statements.UNCONFIRMED}: {reply}")
         if not reply.rows:
             await self.identify(connection)
         if reply.replication_unconfirmed or not reply.rows:
-            raise DatabaseUnavailable(f"{self._name}: {replication.UNCONFIRMED}")
+            raise DatabaseUnavailable(f"{self._name}: {statements.UNCONFIRMED}")
 
     def commit_nowait(self, branch: Branch) -> SendRequest | None:
         """Return a function that sends COMMIT PREPARED on an idle connection, or None.
@@ -606,7 +606,7 @@ async def confirm_commit(
 
     if not await completer.query_until_known(token, xid, ask):
         raise DatabaseUnavailable(
-            f"{name}: {replication.UNCONFIRMED}, and the server may have crashed or been "
+            f"{name}: {statements.UNCONFIRMED}, and the server may have crashed or been "
             "replaced since"
         )
 

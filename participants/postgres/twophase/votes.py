@@ -35,9 +35,8 @@ from ..managed.base import RAW_COMMIT as RAW_COMMIT
 from ..managed.base import BranchContext
 from ..managed.base import raw_commit_reason as raw_commit_reason
 from ..sql import statements
-from ..sql.replication import UNCONFIRMED
 from ..sql.responses import DatabaseUnavailable, PostgresReply, is_retryable
-from ..sql.statements import PostgresBranchToken, PostgresServerInfo, PrecommitState
+from ..sql.statements import UNCONFIRMED, PostgresBranchToken, PostgresServerInfo, PrecommitState
 
 _ONE_PHASE_HINT = (
     "do that work in a short transaction without other participants or an idempotency key"

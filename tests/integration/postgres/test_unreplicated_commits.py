@@ -11,7 +11,7 @@ import pytest
 from syncpoint.coordinator.barrier import OperationAlreadyFinished
 from syncpoint.coordinator.model import FINISHED, Verdict
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.sql import replication
+from syncpoint.participants.postgres.sql import statements
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.participants.postgres.barriers import ROW, take
 from tests.support.participants.postgres.branches import (
@@ -118,9 +118,9 @@ async def test_commit_prepared_notices_configuration_reload(database, setting, p
 async def test_confirmation_terminates_abandoned_confirmation(
     quiet, database: str, monkeypatch
 ) -> None:
-    limit = f"'{replication.ABANDONED_SECONDS} s'"
-    impatient = replication.AWAIT_STANDBYS.replace(limit, "'0 s'")
-    monkeypatch.setattr(replication, "AWAIT_STANDBYS", impatient)
+    limit = f"'{statements.ABANDONED_SECONDS} s'"
+    impatient = statements.AWAIT_STANDBYS.replace(limit, "'0 s'")
+    monkeypatch.setattr(statements, "AWAIT_STANDBYS", impatient)
     branch, _ = await vote_after(quiet, UPDATE)
     await quiet.commit(branch)
     async with missing_standby(database):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from syncpoint.participants.postgres.sql.replication import LABEL
+from syncpoint.participants.postgres.sql.statements import LABEL
 from tests.support.servers.postgres import query
 
 
