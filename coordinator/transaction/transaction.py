@@ -10,6 +10,10 @@ lock. Only the caller gets it, since a statement may quote user data.
 
 A thread's body cannot be cancelled, so its connections are cut and it stays inside its transaction
 until it leaves the scope. Otherwise the rest of its work would commit in a new transaction.
+
+Its callbacks run around its end, in the task or thread of its body.
+They correspond to Jakarta's `Synchronization`: `before_commit` sends pending work, and
+`after_end` receives the outcome. In a synchronous transaction both are plain calls.
 """
 
 from __future__ import annotations
@@ -71,10 +75,7 @@ if TYPE_CHECKING:
     from ..engine.driver import TransactionDriver
     from ..engine.engine import TransactionEngine
 
-# Callbacks that run around the end of a transaction, in the task or thread of its body.
-#
-# They correspond to Jakarta's `Synchronization`: `before_commit` sends pending work, and
-# `after_end` receives the outcome. In a synchronous transaction both are plain calls.
+# Callbacks around the end of a transaction.
 
 logger = logging.getLogger("syncpoint.transactional")
 
@@ -201,7 +202,7 @@ class TransactionHooks:
         log_event(logger, logging.ERROR, "call-failed", message, *fields.values(), **fields)
 
 
-# `GlobalTransaction`: the handle that user code holds and that participants enlist in.
+# The transaction.
 
 _T = TypeVar("_T")
 

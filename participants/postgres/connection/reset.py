@@ -12,6 +12,9 @@ A custom setting from `configure` is preserved only if its name appears in a sta
 or in the source of a function that such a statement calls. Sequence state is not reset if any
 sequence has a CACHE above 1, because its cached numbers would be lost. After SQL's PREPARE the
 session is closed.
+
+The statements that users run on a session are tracked, for its reset and for timeout messages.
+Those that would end the transaction are found at the same time, before they are sent.
 """
 
 from __future__ import annotations
@@ -263,9 +266,7 @@ def stop_recording(connection: BaseConnection[Any]) -> list[bytes]:
     return recorder.texts
 
 
-# Track the statements that users run on a session, for its reset and for timeout messages.
-#
-# Statements that would end the transaction are found here too, before they are sent.
+# Statement tracking.
 
 MAX_KNOWN_TEXTS = 200
 MAX_SCANNED_ROWS = 100

@@ -2,6 +2,15 @@
 
 They are sent as plain text, because PostgreSQL accepts no bind parameters in them. A gid is safe to
 quote because only names in the format of `Xid` are accepted.
+
+Some statements confirm that the synchronous standbys have everything that the primary shows.
+A commit becomes visible when its wait for a standby is cancelled or its session ends. WAL is
+replicated in order, so a later commit whose wait completes confirms all earlier ones.
+
+The participant confirms before it acknowledges such a commit, completes a branch that is gone, or
+uses an existing barrier row. The outbox relay need not: its PREPARE, or its marker's commit,
+follows the rows in the WAL. If the role hides warnings, every COMMIT PREPARED costs one more
+round trip.
 """
 
 from __future__ import annotations
@@ -19,15 +28,7 @@ from syncpoint.coordinator.stores.postgresql.sql import INCARNATION
 
 from .responses import PostgresReply
 
-# SQL that confirms that the synchronous standbys have everything that is visible on the primary.
-#
-# A commit becomes visible when its wait for a standby is cancelled or its session ends. WAL is
-# replicated in order, so a later commit whose wait completes confirms all earlier ones.
-#
-# The participant confirms before it acknowledges such a commit, completes a branch that is gone, or
-# uses an existing barrier row. The outbox relay need not: its PREPARE, or its marker's commit,
-# follows the rows in the WAL. If the role hides warnings, every COMMIT PREPARED costs one more
-# round trip.
+# Confirmation by synchronous standbys.
 
 UNCONFIRMED = "committed, but no synchronous standby has confirmed it"
 
@@ -75,7 +76,7 @@ def confirm(same_server: str) -> bytes:
     return f"{LABEL}{AWAIT_STANDBYS}; SELECT 1 WHERE {same_server}".encode()
 
 
-# SQL statements of the commit protocol, and the types of their results.
+# The commit protocol.
 
 # Identifies the server in one round trip; sent once on every new connection.
 _SERVER_INFO = """
