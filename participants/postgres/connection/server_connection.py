@@ -124,7 +124,7 @@ class ServerConnection:
         self.is_pooled = False
         """True behind a pooler such as PgBouncer, where the backend may change per transaction."""
         self.reports_cancelled_wait = False
-        """See `replication.reports_cancelled_wait`; behind a pooler, of the last statement."""
+        """See `statements.reports_cancelled_wait`; behind a pooler, of the last statement."""
         self.checks_settings = False
         """Set this to update `reports_cancelled_wait` in the round trip of the next statement.
 
