@@ -57,19 +57,19 @@ def create(
 
     One table serves every Kafka participant of a database.
     """
-    from syncpoint.participants.kafka import outbox as outbox_table
+    from syncpoint.participants.kafka.outbox import DEFINITION, TABLE
 
     from .loader import load_coordinator
 
     _, outbox = _find_outbox(load_coordinator(config, application), name)
     if only_print:
-        return print_table_sql(outbox_table.DEFINITION)
+        return print_table_sql(DEFINITION)
     from syncpoint.coordinator.schema.postgresql import PostgresSchema  # needs psycopg
 
     schema = next(iter(outbox.schemas()), None)  # an adapter need not have that interface
     created = asyncio.run((schema if isinstance(schema, PostgresSchema) else outbox).create())
     result = "Created" if created else "Already exists:"
-    message = f"{result} table {outbox_table.TABLE} in {outbox.database.name}."
+    message = f"{result} table {TABLE} in {outbox.database.name}."
     print_line(message)
     return ExitCode.OK
 
