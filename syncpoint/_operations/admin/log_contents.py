@@ -11,8 +11,7 @@ from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import KEY_SPACE, Log
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.log.kv.log import KeyValueLog
-from syncpoint.coordinator.log.paxos import PaxosLog
-from syncpoint.coordinator.log.postgresql import PostgreSQLLog
+from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.saga.journal.codec import is_lra
 
@@ -89,9 +88,11 @@ async def read_log_contents(coordinator: Coordinator) -> LogContents:
 
 
 def _log_databases(log: Log) -> tuple[PostgresURL, ...]:
-    if isinstance(log, PaxosLog):
-        return log.location.databases
-    return (log.location,) if isinstance(log, PostgreSQLLog) else ()
+    # The classes of these logs import psycopg, which is optional.
+    location = log.location if isinstance(log, KeyValueLog) else None
+    if isinstance(location, PaxosURL):
+        return location.databases
+    return (location,) if isinstance(location, PostgresURL) else ()
 
 
 async def _read_identity(database: PostgresURL, timeout: float) -> str | None:
