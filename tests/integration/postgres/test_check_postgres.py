@@ -234,7 +234,8 @@ def test_required_functions_match_statements() -> None:
     called = set(re.findall(r"\b(pg_\w+)\(", Path(statements.__file__).read_text()))
     called |= set(re.findall(r"\b(pg_\w+)\(", statements.INCARNATION))
     behind_views = {"pg_prepared_xact", "pg_stat_get_activity"}
-    assert set(check.REQUIRED_FUNCTIONS) == called | behind_views
+    only_with_standbys = {"pg_logical_emit_message"}
+    assert set(check.REQUIRED_FUNCTIONS) == (called | behind_views) - only_with_standbys
 
 
 async def test_check_counts_branches_by_owner(fresh: str) -> None:

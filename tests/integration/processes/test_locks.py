@@ -29,6 +29,7 @@ def test_holder_death_is_certain_only_on_its_own_machine(is_local, monkeypatch):
         shelf = MemoryStoreState()
         watcher, holder = await join(shelf, WATCHER), await join(shelf, HOLDER)
         await holder.register_holder(3600)
+        monkeypatch.undo()  # the watcher compares the holder's identity with its real one
         holder._keepalive_task.cancel()
         await asyncio.sleep(5)
         assert (await watcher.find_holder(HOLDER) is None) == (is_local and bool(namespace))
