@@ -49,6 +49,7 @@ from ..log.base import (
 )
 from ..log.check import CLOCK_TIMEOUT, TOLERANCE_MS, read_server_clocks
 from ..members.base import DrainOrder, Heartbeat, InFlightTransaction, Membership
+from ..members.duties import Duties
 from ..model import (
     Branch,
     BranchOutcome,
@@ -330,6 +331,7 @@ class TransactionEngine:
         self.is_daemon = False
         """True if this process only recovers for others and starts no transactions."""
         self.drain_state = DrainState(member)
+        self.duties = Duties()
         self.drivers: dict[TransactionId, TransactionDriver] = {}
         self._remote_prepared: dict[TransactionId, tuple[float, float]] = {}
         self._unrecorded: dict[TransactionId, TransactionStateMachine] = {}
@@ -615,7 +617,10 @@ class TransactionEngine:
 
     async def read_members(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         """Read the live members' heartbeats, and apply any drain order addressed to this member."""
-        self.known_members = await self.members.alive(promptly=promptly)
+        alive = await self.members.alive(promptly=promptly)
+        if self.known_members.keys() - alive.keys():
+            self.duties.notify()
+        self.known_members = alive
         self._members_read_at = self.loop.time()
         self.names.observe(self.known_members)
         if self.drain_state.update(self.known_members):
@@ -657,8 +662,7 @@ class TransactionEngine:
             self.limiter.max_slots = self._max_concurrency()
             try:
                 await self.members.send_heartbeat(self._build_heartbeat())
-                if not self.runs_recovery:  # sweeps refresh the members themselves
-                    await self.live_member_ids()
+                await self.live_member_ids()
                 self._heartbeat_error, failures = None, 0
             except LOG_ACCESS_ERRORS as error:
                 if isinstance(error, ConfigurationError):
