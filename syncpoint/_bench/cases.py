@@ -33,29 +33,43 @@ DATABASE_LOG = "syncpoint-database-log"
 FILE_LOG = "syncpoint-file-log"
 SQLALCHEMY_PSYCOPG = "syncpoint-sqlalchemy-psycopg"
 SQLALCHEMY_ASYNCPG = "syncpoint-sqlalchemy-asyncpg"
+TWO_COMMITS = "two-commits"
+TWO_COMMITS_PSYCOPG = "two-commits-sqlalchemy-psycopg"
+TWO_COMMITS_ASYNCPG = "two-commits-sqlalchemy-asyncpg"
 UNBOUNDED = "by-hand-unbounded"
 SYNCPOINT = "syncpoint-sqlite"
 ORDERED, DEBIT_FIRST = "two-way-ordered", "two-way-debit-first"
+_ORM = ("sqlalchemy", "greenlet")
 
 
-def _create_sqlalchemy_case(driver: str) -> BenchCase:
-    from syncpoint._bench.transfers.sqlalchemy_case import SQLAlchemyCase
+def _create_sqlalchemy_case(driver: str, *, atomic: bool = True) -> BenchCase:
+    from syncpoint._bench.transfers.sqlalchemy_case import SQLAlchemyBaseline, SQLAlchemyCase
 
-    return SQLAlchemyCase(driver)
+    return SQLAlchemyCase(driver) if atomic else SQLAlchemyBaseline(driver)
 
 
 SEQUENTIAL_CASES: dict[str, Callable[[], BenchCase]] = {
+    TWO_COMMITS: syncpoint_case.TwoCommitsBaseline,
     FLOOR: syncpoint_case.FloorBaseline,
     DATABASE_LOG: syncpoint_case.DatabaseLogCase,
     FILE_LOG: syncpoint_case.FileLogCase,
+    TWO_COMMITS_PSYCOPG: lambda: _create_sqlalchemy_case("psycopg", atomic=False),
     SQLALCHEMY_PSYCOPG: lambda: _create_sqlalchemy_case("psycopg"),
+    TWO_COMMITS_ASYNCPG: lambda: _create_sqlalchemy_case("asyncpg", atomic=False),
     SQLALCHEMY_ASYNCPG: lambda: _create_sqlalchemy_case("asyncpg"),
 }
 """Cases that update one database after the other."""
 
+SAME_STACK = {
+    **dict.fromkeys((TWO_COMMITS, FLOOR, DATABASE_LOG, FILE_LOG), TWO_COMMITS),
+    **dict.fromkeys((TWO_COMMITS_PSYCOPG, SQLALCHEMY_PSYCOPG), TWO_COMMITS_PSYCOPG),
+    **dict.fromkeys((TWO_COMMITS_ASYNCPG, SQLALCHEMY_ASYNCPG), TWO_COMMITS_ASYNCPG),
+}
+"""For each sequential case, the one that uses the same libraries with two plain commits."""
+
 REQUIRED_PACKAGES = {
-    SQLALCHEMY_PSYCOPG: ("sqlalchemy", "greenlet"),
-    SQLALCHEMY_ASYNCPG: ("sqlalchemy", "greenlet", "asyncpg"),
+    **dict.fromkeys((TWO_COMMITS_PSYCOPG, SQLALCHEMY_PSYCOPG), _ORM),
+    **dict.fromkeys((TWO_COMMITS_ASYNCPG, SQLALCHEMY_ASYNCPG), (*_ORM, "asyncpg")),
 }
 """Optional packages, by the case that is skipped without them."""
 
@@ -83,7 +97,7 @@ TRANSFER_CASES = (*SEQUENTIAL_CASES, *PARALLEL_CASES, NARAYANA, *TWO_WAY_CASES)
 """All transfer cases, including the one that runs in Java."""
 
 MYSQL_CASES = {
-    flavor: {kind: f"{flavor}-{kind}" for kind in (FLOOR, DATABASE_LOG, FILE_LOG)}
+    flavor: {kind: f"{flavor}-{kind}" for kind in (TWO_COMMITS, FLOOR, DATABASE_LOG, FILE_LOG)}
     for flavor in FLAVORS
 }
 """The case names of the parts `mysql` and `mariadb`, by the sequential case that each mirrors."""

@@ -155,13 +155,14 @@ _CPU_HEADING = "CPU ms\napp/servers"
 
 _NOTE_ON_SEQUENTIAL = """\
 A transfer updates one row in each database and commits both atomically.
-floor: the baseline, a crash-safe commit written by hand on psycopg in five messages
+two-commits*: the baseline, the same libraries with two plain commits, which are not atomic
+floor: a crash-safe commit written by hand on psycopg in five messages
 syncpoint-database-log, -file-log: psycopg, with the decision log in the second database or SQLite
 syncpoint-sqlalchemy-*: SQLAlchemy sessions on that driver, with the log in the second database
 narayana: the Java transaction manager of WildFly, with its journal
 per second (throughput), p50 and p99 (latency): medians of the rounds; spread: lowest and highest
 CPU ms: CPU time per transfer, of the application / of both database servers
-vs. floor, vs. Narayana: relative throughput, higher is better; medians of the per-round ratios"""
+vs. plain (two-commits on the same libraries), vs. floor, vs. Narayana: relative throughput"""
 
 _NOTE_ON_PARALLEL = """\
 by-hand-N: two-phase commit without a log, which is not crash-safe, and at most N at a time
@@ -169,19 +170,21 @@ per second (throughput), p50 and p99 (latency): medians of the rounds; spread: l
 CPU ms: CPU time per transfer, of the application / of both database servers
 log writes: writes that a transaction waits for + batched background writes
 vs. best, vs. unbounded: throughput relative to the fastest bounded by-hand case (or the unbounded
-one, if no limit applies), and to by-hand-unbounded; medians of the per-round ratios"""
+one, if no limit applies), and to by-hand-unbounded"""
 
 _NOTE_ON_TWO_WAY = """\
 *-debit-first deadlocks across the databases; *-ordered runs the same transfers in one lock order
 slowest: the longest call, with its retries; victims: total of all rounds and warm-ups"""
 
 _NOTE_ON_MYSQL = """\
-*-floor: the baseline, crash-safe XA written by hand on aiomysql and psycopg in five messages
+*-two-commits: the baseline, aiomysql and psycopg with two plain commits, which are not atomic
+*-floor: crash-safe XA written by hand on aiomysql and psycopg in five messages
 *-database-log, *-file-log: the same drivers, with the decision log in PostgreSQL or SQLite
 CPU ms: CPU time per transfer, of the application / of both database servers
-vs. floor: throughput relative to the baseline on the same server; median of the per-round ratios"""
+vs. plain, vs. floor: throughput relative to *-two-commits and to *-floor on the same server"""
 
 _NOTE_ON_SAGAS = """\
+*-postgresql: the log is in the first database instead of SQLite
 CPU ms: CPU time per saga, of this process / of the database server
 log writes: write transactions per saga; many sagas share one
 vs. journal: throughput relative to the hand-written journal; vs. DBOS: relative to DBOS steps, or
@@ -293,14 +296,15 @@ def _sequential_table(clients: int, rows: Sequence[BenchResult]) -> Table:
         title += ", one hot row"
     if rows[0].rtt_ms is not None:
         title += f", {rows[0].rtt_ms:g} ms round trip"
-    columns = {"vs.\nfloor": [_format_float(row.ratio_to_floor) for row in rows]}
+    columns = {"vs.\nplain": [_format_float(row.ratio_to_two_commits) for row in rows]}
+    columns["vs.\nfloor"] = [_format_float(row.ratio_to_floor) for row in rows]
     if two_way:
         columns = {"vs.\nordered": [_format_float(row.ratio_to_baseline) for row in rows]}
         columns["slowest\nms"] = [f"{row.max_ms:,.0f}" for row in rows]
     if any(row.ratio_to_narayana for row in rows):
-        columns["vs.\nNarayana"] = [_format_float(row.ratio_to_narayana) for row in rows]
+        columns["vs. Na-\nrayana"] = [_format_float(row.ratio_to_narayana) for row in rows]
     if two_way or rows[0].hot_row:
-        columns["deadlock\nvictims"] = [_format_int(row.deadlocks) for row in rows]
+        columns["vic-\ntims"] = [_format_int(row.deadlocks) for row in rows]
     table = _create_table(
         title, "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, *columns
     )
@@ -419,13 +423,15 @@ def _kafka_table(clients: int, rows: Sequence[BenchResult]) -> Table:
 def _mysql_table(clients: int, rows: Sequence[BenchResult]) -> Table:
     table = _create_table(
         f"Transfers from MySQL or MariaDB to PostgreSQL, {_pluralize(clients, 'client')}",
-        "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, "vs.\nfloor",
+        "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, "vs.\nplain",
+        "vs.\nfloor",
     )  # fmt: skip
     for row in rows:
         table.add_row(
             row.case,
             *_format_timings(row),
             _format_cpu(row),
+            _format_float(row.ratio_to_two_commits),
             _format_float(row.ratio_to_baseline),
         )
     return table

@@ -1,8 +1,8 @@
 """The rounds of a benchmark, and the medians, spreads and ratios over them.
 
 The order of the cases rotates each round, so that after-effects of a case and background load
-affect all cases equally. A ratio is the median of the per-round ratios. The cases of one round run
-close together in time, so changes in the machine's load cancel out.
+affect all cases equally. A ratio is the quotient of two medians, so that it agrees with the printed
+rates.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ class BenchResult(msgspec.Struct, frozen=True, omit_defaults=True):
     memory_more_mb: float | None = None
     ratio_to_unbounded: float | None = None
     ratio_to_narayana: float | None = None
+    ratio_to_two_commits: float | None = None
+    """For sequential transfers: throughput relative to the same libraries with plain commits."""
     ratio_to_floor: float | None = None
     """For sequential transfers: throughput relative to the hand-written crash-safe sequence."""
     ratio_to_journal: float | None = None
@@ -112,7 +114,7 @@ def find_fastest(names: Sequence[str], measured: Mapping[str, Rounds]) -> str | 
 
 
 def throughput_ratio(measured: Rounds, baseline: Rounds) -> float | None:
-    """Return the median of the per-round throughput ratios."""
+    """Return the ratio of the median throughputs."""
     return _median_ratio(
         [measurement.per_second for measurement in measured],
         [measurement.per_second for measurement in baseline],
@@ -120,7 +122,7 @@ def throughput_ratio(measured: Rounds, baseline: Rounds) -> float | None:
 
 
 def p50_ratio(measured: Rounds, baseline: Rounds) -> float | None:
-    """Return the median of the per-round p50 ratios."""
+    """Return the ratio of the median p50 latencies."""
     return _median_ratio(
         [measurement.p50_ms for measurement in measured],
         [measurement.p50_ms for measurement in baseline],
@@ -141,8 +143,9 @@ def extra_memory(measured: Rounds, baseline: Rounds) -> float | None:
 
 
 def _median_ratio(measured: Sequence[float], baseline: Sequence[float]) -> float | None:
-    # After an interruption, one case may have one round more than the other.
-    return _median([a / b for a, b in zip(measured, baseline, strict=False)], digits=3)
+    if not measured or not baseline:
+        return None
+    return round(statistics.median(measured) / statistics.median(baseline), 3)
 
 
 def _median(values: Sequence[float | None], digits: int = 4) -> float | None:

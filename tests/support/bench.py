@@ -13,10 +13,13 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 
 SECONDS = 0.05
 SEQUENTIAL = (
+    "two-commits",
     "floor",
     "syncpoint-database-log",
     "syncpoint-file-log",
+    "two-commits-sqlalchemy-psycopg",
     "syncpoint-sqlalchemy-psycopg",
+    "two-commits-sqlalchemy-asyncpg",
     "syncpoint-sqlalchemy-asyncpg",
 )
 

@@ -7,13 +7,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from importlib.util import find_spec
 
-from syncpoint._bench.cases import FLOOR, MYSQL_CASES
-from syncpoint._bench.stats import (
-    BenchPart,
-    BenchResult,
-    Rounds,
-    compare,
-)
+from msgspec.structs import replace
+
+from syncpoint._bench.cases import FLOOR, MYSQL_CASES, TWO_COMMITS
+from syncpoint._bench.stats import BenchPart, BenchResult, Rounds, compare, throughput_ratio
 from syncpoint._bench.workload import (
     ACCOUNTS,
     BALANCE,
@@ -71,7 +68,9 @@ class MySQLBenchmark(BenchPart):
         )
 
     def _compare(self, result: BenchResult, measured: Mapping[str, Rounds]) -> BenchResult:
-        return compare(result, measured, MYSQL_CASES[self._server.flavor][FLOOR])
+        names = MYSQL_CASES[self._server.flavor]
+        ratio = throughput_ratio(measured[result.case], measured[names[TWO_COMMITS]])
+        return compare(replace(result, ratio_to_two_commits=ratio), measured, names[FLOOR])
 
 
 def measure_transfers(

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import aiomysql
 from psycopg import AsyncConnection
 
-from syncpoint._bench.cases import DATABASE_LOG, FILE_LOG, FLOOR
+from syncpoint._bench.cases import DATABASE_LOG, FILE_LOG, FLOOR, TWO_COMMITS
 from syncpoint._bench.transfers.syncpoint_case import CREATE_DECISIONS, DatabaseLogCase, FileLogCase
 from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase
 from syncpoint.mysql import MySQL
@@ -27,10 +27,13 @@ class XAFloorBaseline(BenchCase):
     MySQL prepares, and PostgreSQL commits the decision together with its update.
     """
 
+    _autocommit = True
+
     async def open(self, urls: Sequence[str], clients: int) -> None:
         self._stack = AsyncExitStack()
         self._idle = [await self._connect(*urls) for _ in range(clients)]
         await self._idle[0][1].execute(CREATE_DECISIONS)
+        await self._idle[0][1].commit()
 
     async def transfer(self, source: int, target: int) -> None:
         cursor, postgres = self._idle.pop()
@@ -47,13 +50,27 @@ class XAFloorBaseline(BenchCase):
         await self._stack.aclose()
 
     async def _connect(self, mysql_url: str, postgres_url: str) -> tuple[Any, AsyncConnection[Any]]:
-        url = urlsplit(mysql_url)
+        url, autocommit = urlsplit(mysql_url), self._autocommit
         mysql = await aiomysql.connect(
-            url.hostname, url.username, url.password, url.path[1:], url.port, autocommit=True
+            url.hostname, url.username, url.password, url.path[1:], url.port, autocommit=autocommit
         )
         self._stack.callback(mysql.close)
-        postgres = await AsyncConnection.connect(postgres_url, autocommit=True)
+        postgres = await AsyncConnection.connect(postgres_url, autocommit=autocommit)
         return await mysql.cursor(), await self._stack.enter_async_context(postgres)
+
+
+class MySQLTwoCommitsBaseline(XAFloorBaseline):
+    """The transfer without Syncpoint. A crash between the commits loses money."""
+
+    _autocommit = False
+
+    async def transfer(self, source: int, target: int) -> None:
+        cursor, postgres = self._idle.pop()
+        await cursor.execute(UPDATE_BALANCE, (-1, source))
+        await postgres.execute(UPDATE_BALANCE, (1, target))
+        await cursor.connection.commit()
+        await postgres.commit()
+        self._idle.append((cursor, postgres))
 
 
 async def _execute_all(cursor: Any, statements: str) -> None:
@@ -83,6 +100,7 @@ class MySQLDatabaseLogCase(MySQLFileLogCase, DatabaseLogCase):
 
 
 CASES: dict[str, Callable[[], BenchCase]] = {
+    TWO_COMMITS: MySQLTwoCommitsBaseline,
     FLOOR: XAFloorBaseline,
     DATABASE_LOG: MySQLDatabaseLogCase,
     FILE_LOG: MySQLFileLogCase,

@@ -9,13 +9,7 @@ from msgspec.structs import replace
 
 from syncpoint._bench.sagas import cases, dbos_cases
 from syncpoint._bench.sagas.cases import STEPS, SagaCase
-from syncpoint._bench.stats import (
-    BenchPart,
-    BenchResult,
-    Rounds,
-    compare,
-    throughput_ratio,
-)
+from syncpoint._bench.stats import BenchPart, BenchResult, Rounds, compare, throughput_ratio
 from syncpoint._bench.workload import BenchDatabases, Measurement, create_database, measure
 from syncpoint._console import notify
 
@@ -25,6 +19,8 @@ PLAIN, BARRIER, TRANSACTIONAL = "saga-plain", "saga-barrier", "saga-transactiona
 DBOS, DATASOURCE = "saga-dbos", "saga-dbos-datasource"
 EMPTY, DBOS_EMPTY = "saga-plain-empty", "saga-dbos-empty"
 OLD = "saga-plain-old"
+IN_DATABASE = "-postgresql"
+"""Suffix of the cases whose log is in the first database."""
 FINISHED_SAGAS = 200_000
 """The number of finished sagas in the log of the case `OLD`."""
 
@@ -35,6 +31,9 @@ SAGA_CASES: dict[str, Callable[[], SagaCase]] = {
     OLD: lambda: cases.PlainStepsCase(ended=FINISHED_SAGAS),
     BARRIER: cases.BarrierStepsCase,
     TRANSACTIONAL: cases.TransactionalStepsCase,
+    PLAIN + IN_DATABASE: lambda: cases.PlainStepsCase(database_log=True),
+    BARRIER + IN_DATABASE: lambda: cases.BarrierStepsCase(database_log=True),
+    TRANSACTIONAL + IN_DATABASE: lambda: cases.TransactionalStepsCase(database_log=True),
     DBOS: dbos_cases.DBOSStepsCase,
     DATASOURCE: dbos_cases.DBOSDatasourceCase,
     EMPTY: lambda: cases.PlainStepsCase(does_nothing=True),
@@ -84,4 +83,4 @@ class SagaBenchmark(BenchPart):
         if journal_rounds := measured.get(JOURNAL):
             ratio = throughput_ratio(measured[result.case], journal_rounds)
             result = replace(result, ratio_to_journal=ratio)
-        return compare(result, measured, BASELINES.get(result.case, DBOS))
+        return compare(result, measured, BASELINES.get(result.case.removesuffix(IN_DATABASE), DBOS))

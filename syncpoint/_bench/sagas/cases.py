@@ -18,6 +18,7 @@ from psycopg import AsyncConnection
 from syncpoint._bench.baseline_journal import GroupCommitJournal
 from syncpoint._bench.sagas.prefill import prefill_sagas
 from syncpoint._bench.transfers.baselines import Connection
+from syncpoint._bench.transfers.syncpoint_case import temporary_log
 from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, LogUsage, LogUsageCounter
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -99,12 +100,16 @@ class JournalBaseline(SagaCase):
 class PlainStepsCase(SagaCase):
     """Syncpoint saga with plain steps, default settings and a log in a new file.
 
-    The log is prefilled with `ended` finished sagas.
+    The log is prefilled with `ended` finished sagas. With `database_log` it is in the first
+    database instead, and its usage is not counted.
     """
 
-    def __init__(self, *, does_nothing: bool = False, ended: int = 0) -> None:
+    def __init__(
+        self, *, does_nothing: bool = False, ended: int = 0, database_log: bool = False
+    ) -> None:
         super().__init__(does_nothing=does_nothing)
         self._finished = ended
+        self._database_log = database_log
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls, clients)
@@ -114,22 +119,22 @@ class PlainStepsCase(SagaCase):
         if self._finished:
             await prefill_sagas(Path(directory) / "syncpoint.db", self._finished)
         self.participants = [PostgreSQL(f"part{n}", url) for n, url in enumerate(urls)]
-        coordinator = Coordinator(
-            f"sqlite:///{directory}/syncpoint.db", cluster="bench", participants=self.participants
-        )
+        url = f"sqlite:///{directory}/syncpoint.db"
+        if self._database_log:
+            url = await self._stack.enter_async_context(temporary_log(urls[0]))
+        coordinator = Coordinator(url, cluster="bench", participants=self.participants)
         self.sagas = Sagas(coordinator)
         self._buy = self._define()
         await self._stack.enter_async_context(coordinator)
         await self.prepare()
         log = coordinator.engine().log
-        assert isinstance(log, SQLiteLog)
-        self._counter = LogUsageCounter(log)
+        self._counter = LogUsageCounter(log) if isinstance(log, SQLiteLog) else None
 
     async def transfer(self, source: int, target: int) -> None:
         await self._buy(source)
 
-    def log_usage(self) -> LogUsage:
-        return self._counter.usage()
+    def log_usage(self) -> LogUsage | None:
+        return None if self._counter is None else self._counter.usage()
 
     async def prepare(self) -> None:
         """Create the tables that the steps need."""

@@ -31,6 +31,8 @@ Connection = AsyncConnection[Any]
 class HandwrittenCase(BenchCase):
     """Base class with connections and a concurrency limit. Subclasses implement `_run_transfer`."""
 
+    _autocommit = True
+
     def __init__(self, max_concurrency: int | None) -> None:
         self._max_concurrency = max_concurrency
 
@@ -54,7 +56,7 @@ class HandwrittenCase(BenchCase):
 
     async def _connect(self, url: str) -> Connection:
         return await self._stack.enter_async_context(
-            await AsyncConnection.connect(url, autocommit=True)
+            await AsyncConnection.connect(url, autocommit=self._autocommit)
         )
 
 

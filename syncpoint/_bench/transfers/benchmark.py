@@ -13,6 +13,7 @@ from syncpoint._bench.cases import (
     ORDERED,
     PARALLEL_CASES,
     REQUIRED_PACKAGES,
+    SAME_STACK,
     SEQUENTIAL,
     SEQUENTIAL_CASES,
     TRANSFER_GROUPS,
@@ -110,6 +111,8 @@ class TransferBenchmark(BenchPart):
         baseline = find_fastest([ORDERED] if name in TWO_WAY_CASES else candidates, measured)
         result = compare(result, measured, baseline)
         unbounded, peer, floor = (measured.get(case) for case in (UNBOUNDED, NARAYANA, FLOOR))
+        if plain := measured.get(SAME_STACK.get(name, "")):
+            result = replace(result, ratio_to_two_commits=throughput_ratio(rounds, plain))
         if floor and name in TRANSFER_GROUPS[SEQUENTIAL]:
             result = replace(result, ratio_to_floor=throughput_ratio(rounds, floor))
         if unbounded and name not in SEQUENTIAL_CASES | TWO_WAY_CASES:

@@ -2,17 +2,43 @@
 
 from __future__ import annotations
 
-from sqlalchemy import make_url, text
-from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+from collections.abc import Sequence
 
-from syncpoint._bench.transfers.syncpoint_case import DatabaseLogCase
-from syncpoint._bench.workload import UPDATE_BALANCE
+from sqlalchemy import make_url, text
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
+
+from syncpoint._bench.transfers.syncpoint_case import POOL_SIZE, DatabaseLogCase
+from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase
 from syncpoint.participants.postgres import PostgreSQL
 
-POOL_SIZE = 20
-"""As in Syncpoint's own pool. SQLAlchemy's default of 5 would reconnect constantly under load."""
-
 _UPDATE_BALANCE = text(UPDATE_BALANCE % (":amount", ":account"))
+
+
+def _create_engine(url: str, driver: str) -> AsyncEngine:
+    engine_url = make_url(url).set(drivername=f"postgresql+{driver}")
+    return create_async_engine(engine_url, pool_size=POOL_SIZE, max_overflow=0)
+
+
+class SQLAlchemyBaseline(BenchCase):
+    """Two sessions on `driver` with plain commits, without Syncpoint."""
+
+    def __init__(self, driver: str) -> None:
+        self._driver = driver
+
+    async def open(self, urls: Sequence[str], clients: int) -> None:
+        self._engines = [_create_engine(url, self._driver) for url in urls]
+
+    async def transfer(self, source: int, target: int) -> None:
+        accounts, ledger = self._engines
+        async with AsyncSession(accounts) as first, AsyncSession(ledger) as second:
+            await first.execute(_UPDATE_BALANCE, {"amount": -1, "account": source})
+            await second.execute(_UPDATE_BALANCE, {"amount": 1, "account": target})
+            await first.commit()
+            await second.commit()
+
+    async def close(self) -> None:
+        for engine in self._engines:
+            await engine.dispose()
 
 
 class SQLAlchemyCase(DatabaseLogCase):
@@ -29,8 +55,7 @@ class SQLAlchemyCase(DatabaseLogCase):
             await engine.dispose()
 
     def _create_participant(self, name: str, url: str) -> PostgreSQL:
-        engine_url = make_url(url).set(drivername=f"postgresql+{self._driver}")
-        engine = create_async_engine(engine_url, pool_size=POOL_SIZE, max_overflow=0)
+        engine = _create_engine(url, self._driver)
         self._engines.append(engine)
         return PostgreSQL(name, engine, pool_size=POOL_SIZE)
 

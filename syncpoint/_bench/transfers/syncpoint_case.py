@@ -1,4 +1,4 @@
-"""The benchmark's transfers with Syncpoint, and the floor that they are compared with.
+"""The benchmark's transfers with Syncpoint, and the baselines that they are compared with.
 
 `SyncpointCase` updates both databases in parallel. The other cases are written as in the README,
 one database after the other, with Syncpoint's default settings. `FloorBaseline` is the least that
@@ -12,8 +12,8 @@ import random
 import secrets
 import tempfile
 import uuid
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 
 from msgspec.structs import replace
 from psycopg import AsyncConnection
@@ -105,6 +105,24 @@ class SyncpointCase(BenchCase):
 
 CREATE_DECISIONS = "DROP TABLE IF EXISTS decision; CREATE TABLE decision (id uuid PRIMARY KEY)"
 TWO_WAY_ACCOUNTS = 50
+POOL_SIZE = 20
+"""As in Syncpoint's own pool. SQLAlchemy's default of 5 would reconnect constantly under load."""
+
+
+class TwoCommitsBaseline(HandwrittenCase):
+    """The transfer on psycopg without Syncpoint. A crash between the commits loses money."""
+
+    _autocommit = False
+
+    def __init__(self) -> None:
+        super().__init__(POOL_SIZE)
+
+    async def _run_transfer(self, connections: list[Connection], source: int, target: int) -> None:
+        first, second = connections
+        await first.execute(UPDATE_BALANCE, (-1, source))
+        await second.execute(UPDATE_BALANCE, (1, target))
+        await first.commit()
+        await second.commit()
 
 
 class FloorBaseline(HandwrittenCase):
@@ -145,19 +163,27 @@ class FileLogCase(SyncpointCase):
         await self._update_balance(second, 1, target)
 
 
+@asynccontextmanager
+async def temporary_log(database: str) -> AsyncIterator[str]:
+    """Yield the URL of a new log in `database`, and then drop it."""
+    schema = f"bench_{secrets.token_hex(4)}"
+    yield f"{database}?schema={schema}"
+    # Otherwise autovacuum would process the log while later cases are measured.
+    async with await AsyncConnection.connect(database) as connection:
+        await connection.execute(f"DROP SCHEMA IF EXISTS {schema} CASCADE".encode())
+
+
 class DatabaseLogCase(FileLogCase):
     """Syncpoint on psycopg, with the decision log in the second database."""
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
-        self._log_database, self._schema = urls[1], f"bench_{secrets.token_hex(4)}"
-        self._log = f"{self._log_database}?schema={self._schema}"
+        self._log_stack = AsyncExitStack()
+        self._log = await self._log_stack.enter_async_context(temporary_log(urls[1]))
         await super().open(urls, clients)
 
     async def close(self) -> None:
         await super().close()
-        # Otherwise autovacuum would process the log while later cases are measured.
-        async with await AsyncConnection.connect(self._log_database) as connection:
-            await connection.execute(f"DROP SCHEMA {self._schema} CASCADE".encode())
+        await self._log_stack.aclose()
 
 
 class TwoWayCase(DatabaseLogCase):

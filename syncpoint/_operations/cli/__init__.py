@@ -450,10 +450,10 @@ def bench(
     ] = "1,8,32,64",
     rounds: Annotated[
         int, typer.Option(min=1, max=1000, help="Number of rounds; the results are their medians.")
-    ] = 5,
+    ] = 7,
     seconds: Annotated[
         float, typer.Option(min=0.05, max=3600, help="Duration of one measurement.")
-    ] = 3.0,
+    ] = 2.0,
     only: Annotated[
         str | None,
         typer.Option(
@@ -490,19 +490,21 @@ def bench(
     """Measure transfers across two databases against hand-written baselines on the same servers.
 
     Starts its own two servers. The sequential transfers update one database after the other, on
-    psycopg and through SQLAlchemy. Their baseline is the floor: a crash-safe commit written by hand
-    in five messages. If Java 17 and Maven are installed, Narayana runs the same transfers.
+    psycopg and through SQLAlchemy. Their baseline is the same libraries with two plain commits.
+    Beside it are the floor, a crash-safe commit written by hand in five messages, and Narayana, if
+    Java 17 and Maven are installed.
     The two-way transfers deadlock across the databases; their baseline locks in one order.
 
     Further parts measure transfers that use both databases in parallel; the decision log alone;
     several coordinators on one log; a log with a million finished transactions; three-step sagas
-    against hand-written loops and, if installed, DBOS; transfers from a database to Kafka; and,
-    with the `mysql` extra, transfers from MySQL to PostgreSQL against hand-written XA.
+    on a SQLite and a PostgreSQL log, against hand-written loops and, if installed, DBOS; transfers
+    from a database to Kafka; and, with the `mysql` extra, transfers from MySQL to PostgreSQL
+    against plain commits and hand-written XA.
 
     `--log postgresql` or `--log etcd` compares that log with a file and with the baselines: for
     transfers, for the log alone, and with several coordinators.
 
-    A full run takes 45 minutes; `--only sequential --clients 1,32 --rounds 1` takes about two.
+    A full run takes about an hour; `--only sequential --clients 1,32 --rounds 1` takes about two.
     Ctrl-C stops it and prints the results so far. `docs/performance.md` explains each figure.
 
     `--rtt` delays the databases, but not Kafka or etcd. Its proxy shares the machine's cores, and

@@ -26,7 +26,7 @@ from syncpoint._bench.transfers.baselines import (
     SingleDatabaseBaseline,
     TwoPhaseBaseline,
 )
-from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
+from syncpoint._bench.transfers.syncpoint_case import SyncpointCase, TwoCommitsBaseline
 from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, BenchDatabases, measure
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import TransactionError
@@ -289,6 +289,7 @@ def test_bench_detects_faulty_case(wrong: str, databases: BenchDatabases) -> Non
         TwoPhaseBaseline(2),
         BestEffortBaseline(2),
         SingleDatabaseBaseline(2),
+        TwoCommitsBaseline(),
         SyncpointCase(2),
     ],
     ids=lambda case: type(case).__name__,

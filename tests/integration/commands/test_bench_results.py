@@ -40,11 +40,11 @@ def test_summary_has_median_and_range() -> None:
     assert (summary.rounds, summary.log_writes, summary.fsyncs) == (3, None, None)
 
 
-def test_ratio_is_computed_per_round() -> None:
-    # The machine was twice as fast in the second round, for both.
-    assert throughput_ratio(rounds(90, 180, 110), rounds(100, 200, 100)) == 0.9
+def test_ratio_agrees_with_printed_rates() -> None:
+    # The median of the per-round ratios would be 0.67.
+    assert throughput_ratio(rounds(190, 335, 150), rounds(280, 500, 458)) == round(190 / 458, 3)
     assert p50_ratio(rounds(1, p50_ms=3), rounds(1, p50_ms=2)) == 1.5
-    assert throughput_ratio(rounds(90, 180), rounds(100)) == 0.9
+    assert throughput_ratio(rounds(90, 180), rounds(100)) == 1.35
     assert throughput_ratio([], rounds(100)) is None
 
 
@@ -218,7 +218,7 @@ def test_widest_tables_fit_without_truncation(capsys: pytest.CaptureFixture[str]
     wide = {"per_second": 9999.9, "per_second_lowest": 9999.9, "per_second_highest": 9999.9}
     times = {"p50_ms": 999.99, "p99_ms": 9999.9, "cpu_ms": 99.99, "servers_cpu_ms": 99.99}
     compared = {"ratio_to_baseline": 0.99, "ratio_to_unbounded": 1.11, "memory_more_mb": -19.9}
-    compared |= {"ratio_to_floor": 0.99, "ratio_to_narayana": 1.11}
+    compared |= {"ratio_to_floor": 0.99, "ratio_to_narayana": 1.11, "ratio_to_two_commits": 0.99}
     written = {"log_writes": 1.0, "lazy_writes": 0.99, "fsyncs": 1.99, "memory_mb": 999.9}
     arrived = {"records": 123_456, "late_records": 123_456}
     everything = {**wide, **times, **compared, **written, **arrived}

@@ -19,6 +19,7 @@ from tests.support.marks import long
 __all__ = ["keep_heap_frozen"]
 
 SYNCPOINT_CASES = ["saga-plain", "saga-plain-old", "saga-barrier", "saga-transactional"]
+DATABASE_LOG_CASES = [f"saga-{kind}-postgresql" for kind in ("plain", "barrier", "transactional")]
 BASELINE_CASES = ["saga-by-hand", "saga-by-hand-journal"]
 
 
@@ -51,14 +52,14 @@ def check_targets(bars: dict[str, Any]) -> None:
 def test_saga_bench_measures_every_case(
     clients: int, databases: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    names = [*BASELINE_CASES, *SYNCPOINT_CASES]
+    names = [*BASELINE_CASES, *SYNCPOINT_CASES, *DATABASE_LOG_CASES]
     rows = bench(capsys, "--clients", str(clients), "--only", ",".join(names))
     if clients == 32:  # the targets apply to this number
         check_targets(rows.pop())
     assert [row["case"] for row in rows] == names
     for row in rows:
         assert row["per_second"] > 0 and row["ratio_to_journal"] > 0
-        assert ("log_writes" in row) is (row["case"] not in BASELINE_CASES)
+        assert ("log_writes" in row) is (row["case"] in SYNCPOINT_CASES)
 
 
 @pytest.mark.long

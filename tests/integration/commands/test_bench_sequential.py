@@ -44,7 +44,14 @@ def test_bench_compares_sequential_cases_with_floor(capsys: pytest.CaptureFixtur
     assert errors == "" and tuple(row["case"] for row in rows) == SEQUENTIAL
     for row in rows:
         assert row["baseline"] == "floor" and row["ratio_to_baseline"] == row["ratio_to_floor"]
-    assert rows[0]["ratio_to_floor"] == 1
+    rates = {row["case"]: row["per_second"] for row in rows}
+    for row in rows:
+        _, orm, driver = row["case"].partition("-sqlalchemy")
+        plain = rates[f"two-commits{orm}{driver}"]
+        # The rates are rounded to 0.1, and the ratio to 0.001.
+        lowest, highest = ((row["per_second"] + d) / (plain - d) for d in (-0.05, 0.05))
+        assert lowest - 0.001 <= row["ratio_to_two_commits"] <= highest + 0.001
+    assert rows[1]["ratio_to_floor"] == 1
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,8 @@ from tests.support.servers.postgres import query
 
 __all__ = ["databases", "keep_heap_frozen", "reuse_test_servers"]
 
-CASES = [f"{FLAVOR}-{kind}" for kind in ("floor", "syncpoint-database-log", "syncpoint-file-log")]
+KINDS = ("two-commits", "floor", "syncpoint-database-log", "syncpoint-file-log")
+CASES = [f"{FLAVOR}-{kind}" for kind in KINDS]
 
 
 @pytest.mark.long
@@ -27,8 +28,10 @@ CASES = [f"{FLAVOR}-{kind}" for kind in ("floor", "syncpoint-database-log", "syn
 def test_bench_table_compares_cases_with_xa_floor(capsys: pytest.CaptureFixture[str]) -> None:
     assert bench("--only", FLAVOR, "--clients", "2") == 0
     output, errors = capsys.readouterr()
-    rows = dict(re.findall(r"^ (\S+) +\d.* (\d+\.\d\d)$", output, re.M))
-    assert errors == "" and list(rows) == CASES and rows[CASES[0]] == "1.00"
+    names, plain, floor = zip(
+        *re.findall(r"^ (\S+) +\d.* (\d+\.\d\d) +(\d+\.\d\d)$", output, re.M), strict=True
+    )
+    assert errors == "" and list(names) == CASES and plain[0] == floor[1] == "1.00"
     assert "both databases in parallel" not in output
 
 
@@ -37,7 +40,7 @@ def test_bench_table_compares_cases_with_xa_floor(capsys: pytest.CaptureFixture[
 def test_bench_delays_round_trips_to_both_servers(capsys: pytest.CaptureFixture[str]) -> None:
     assert bench("--only", FLAVOR, "--clients", "1", "--rtt", "20", "--json") == 0
     rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert [(row["case"], row["baseline"]) for row in rows] == [(case, CASES[0]) for case in CASES]
+    assert [(row["case"], row["baseline"]) for row in rows] == [(case, CASES[1]) for case in CASES]
     # A lower bound, which holds under any load: no transfer has under five round trips.
     assert all(row["p50_ms"] >= 5 * 20 for row in rows)
 
