@@ -247,12 +247,15 @@ class SagaStart(msgspec.Struct, frozen=True, gc=False):
         run: The id of this run.
         definition: The name of the saga function, by which workers find the runs they can execute.
         body: The writer's version, the arguments and a checksum. Opaque to the log.
+        due_ms: Marks the new run as waiting until then, unless it starts with an entry or through a
+            delegated decision. It is not part of the record, so a start that is read has 0.
     """
 
     saga: str
     run: RunId
     definition: str
     body: bytes = b""
+    due_ms: int = 0
 
     @property
     def claim(self) -> Claim:

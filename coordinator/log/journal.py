@@ -16,6 +16,9 @@ Every implementation guarantees the following, and `tests/integration/conformanc
 * Bodies and entries are opaque bytes. Their encoder must add a checksum to detect corruption, as
   `coordinator.log.codec` does.
 
+A run can be *marked* as waiting until a due time, so that workers need not look at it. The next
+entry removes the mark. A mark is only a hint: without it, a worker reads the journal.
+
 A transaction can also start sagas, through `Proposal.sagas`. They start with its commit or, for a
 delegated decision, once the last resource has committed.
 
@@ -25,7 +28,7 @@ attempt finds the saga.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Protocol, runtime_checkable
 
 import msgspec
@@ -36,6 +39,14 @@ from .codec import TRANSACTION_BYTES, pack_transaction, unpack_transaction
 
 ID_LIMIT = (1 << 8 * TRANSACTION_BYTES) - 1
 """A number above every run id."""
+
+INDEFINITELY = (1 << 63) - 1
+"""The due time of a run that only a new entry makes runnable."""
+
+
+def clamp_due(due_ms: int) -> int:
+    """Return the nearest due time that a log can store."""
+    return min(max(due_ms, 0), INDEFINITELY)
 
 
 class RunSearch(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,11 +155,28 @@ class SagaRun(msgspec.Struct, frozen=True):
     Attributes:
         entries: The number of entries, which is also the number of the next one.
         ended_ms: When the run ended, by the clock of the last writer. None while it is in progress.
+        due_ms: The time until which it is marked as waiting, or 0.
     """
 
     start: SagaStart
     entries: int = 0
     ended_ms: int | None = None
+    due_ms: int = 0
+
+    @classmethod
+    def from_start(
+        cls, start: SagaStart, first: bytes | None = None, ended_ms: int | None = None
+    ) -> SagaRun:
+        """Return the run that `Journal.start_saga` creates from these arguments."""
+        record = msgspec.structs.replace(start, due_ms=0) if start.due_ms else start
+        if first is None:
+            return cls(record, due_ms=clamp_due(start.due_ms))
+        return cls(record, 1, ended_ms)
+
+    @property
+    def position(self) -> tuple[int, RunId]:
+        """The sort key of runnable runs."""
+        return self.due_ms, self.start.run
 
     @property
     def is_forgotten(self) -> bool:
@@ -223,6 +251,36 @@ class Journal(Protocol):
         """Return the first `limit` runs that match; fewer only if there are no more.
 
         Unlike the other methods, this may take several transactions, so that it delays no writer.
+        """
+
+    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
+        """Mark a run as waiting until `due_ms`, which may be `INDEFINITELY`; 0 removes the mark.
+
+        Returns False, and changes nothing, unless the run is in progress with that many entries.
+        """
+
+    async def runnable_sagas(
+        self,
+        now_ms: int,
+        after: SagaRun | None,
+        limit: int,
+        *,
+        definitions: Collection[str] | None = None,
+    ) -> Sequence[SagaRun]:
+        """Return runs in progress that are unmarked or due; fewer than `limit` only at the end.
+
+        They are ordered by `SagaRun.position`, and follow `after`. The cost does not depend on the
+        runs that still wait. This may take several transactions.
+        """
+
+    async def count_waiting(self, now_ms: int) -> int:
+        """Return the number of runs that are marked as waiting beyond `now_ms`."""
+
+    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
+        """Bring the marks of about `limit` runs up to date with what releases before 0.4.0 wrote.
+
+        Until then, `runnable_sagas` may omit a run that such a release started or appended to.
+        Returns the next value of `after`, or None when the pass is complete.
         """
 
     async def oldest_run(self) -> RunId | None:

@@ -6,7 +6,7 @@ Each call is one atomic step of a `LogState`. Nothing survives the process.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from ..config import Settings
 from ..errors import LogUnavailable
@@ -162,6 +162,26 @@ class MemoryLog:
 
     async def search_sagas(self, search: RunSearch, limit: int) -> Sequence[SagaRun]:
         return self._require_open().sagas.search(search, limit)
+
+    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
+        return self._require_open().sagas.mark_waiting(run, entries, due_ms)
+
+    async def runnable_sagas(
+        self,
+        now_ms: int,
+        after: SagaRun | None,
+        limit: int,
+        *,
+        definitions: Collection[str] | None = None,
+    ) -> Sequence[SagaRun]:
+        return self._require_open().sagas.runnable(now_ms, after, limit, definitions)
+
+    async def count_waiting(self, now_ms: int) -> int:
+        return self._require_open().sagas.count_waiting(now_ms)
+
+    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
+        self._require_open()
+        return None
 
     async def oldest_run(self) -> RunId | None:
         return self._require_open().sagas.oldest()

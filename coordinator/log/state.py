@@ -6,7 +6,7 @@ every other implementation with it. Each method is one atomic step.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
@@ -43,6 +43,7 @@ from .journal import (
     TombstoneFactory,
     check_entry,
     check_start,
+    clamp_due,
     id_to_number,
 )
 from .rows import record_from_proposal
@@ -55,10 +56,11 @@ class _StoredRun(msgspec.Struct):
     awaits: TransactionId | None = None
     entries: list[bytes] = []
     ended_ms: int | None = None
+    due_ms: int = 0
 
     @property
     def summary(self) -> SagaRun:
-        return SagaRun(self.start, len(self.entries), self.ended_ms)
+        return SagaRun(self.start, len(self.entries), self.ended_ms, self.due_ms)
 
 
 class JournalState:
@@ -85,7 +87,7 @@ class JournalState:
             existing = self._add(start)
             if first is not None:
                 existing.entries.append(first)
-                existing.ended_ms = ended_ms
+                existing.ended_ms, existing.due_ms = ended_ms, 0
         if existing.awaits is not None:
             raise undecided_start_error(start.saga, existing.awaits)
         return existing.summary
@@ -95,7 +97,9 @@ class JournalState:
         return None if run is None else self._runs[run]
 
     def _add(self, start: SagaStart, awaits: TransactionId | None = None) -> _StoredRun:
-        added = self._runs[start.run] = _StoredRun(start, awaits)
+        new = SagaRun.from_start(start)
+        added = _StoredRun(new.start, awaits, due_ms=0 if awaits else new.due_ms)
+        self._runs[start.run] = added
         self._ids[start.saga] = start.run
         return added
 
@@ -114,7 +118,7 @@ class JournalState:
         if number > len(stored.entries) or stored.ended_ms is not None:
             raise out_of_sequence_error(number, stored.summary)
         stored.entries.append(entry)
-        stored.ended_ms = ended_ms
+        stored.ended_ms, stored.due_ms = ended_ms, 0
         return entry
 
     def _get_started(self, run: RunId) -> _StoredRun | None:
@@ -156,6 +160,30 @@ class JournalState:
             and search.matches_entries(stored.entries)
         )
         return tuple(islice(matching, limit))
+
+    def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
+        stored = self._get_started(run)
+        if stored is None or stored.ended_ms is not None or len(stored.entries) != entries:
+            return False
+        stored.due_ms = clamp_due(due_ms)
+        return True
+
+    def runnable(
+        self, now_ms: int, after: SagaRun | None, limit: int, definitions: Collection[str] | None
+    ) -> Sequence[SagaRun]:
+        runs = (
+            stored.summary
+            for run, stored in self._runs.items()
+            if stored.due_ms <= now_ms
+            and stored.awaits is None
+            and stored.ended_ms is None
+            and (definitions is None or stored.start.definition in definitions)
+            and (after is None or (stored.due_ms, run) > after.position)
+        )
+        return tuple(sorted(runs, key=lambda run: run.position)[:limit])
+
+    def count_waiting(self, now_ms: int) -> int:
+        return sum(stored.due_ms > now_ms for stored in self._runs.values())
 
     def oldest(self) -> RunId | None:
         return min(self._runs, default=None)

@@ -246,7 +246,7 @@ def _evaluate_compare(compare: Compare, pair: KeyValue | None) -> bool:
 _ID_TABLES = (
     "record", "left", "claimed", "attempted", "run", "entry", "going", "ended", "awaiting",
 )  # fmt: skip
-BUCKET_DIGITS = {**dict.fromkeys(_ID_TABLES, 9), "ending": 11, "gone": 11}
+BUCKET_DIGITS = {**dict.fromkeys(_ID_TABLES, 9), "ending": 11, "gone": 11, "due": 11}
 """Timestamp digits that name a bucket. It spans 4 seconds for ids, and otherwise 17 minutes.
 
 They are part of the stored key names in ZooKeeper and Consul."""

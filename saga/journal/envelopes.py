@@ -6,7 +6,7 @@ readable for processes that lack the key: they display the state and purge ended
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -256,6 +256,26 @@ class EncodedJournal:
     async def search_sagas(self, search: RunSearch, limit: int) -> Sequence[SagaRun]:
         """Search the stored form of the journals, and decode the start records found."""
         return tuple(map(self._decode_run, await self._journal.search_sagas(search, limit)))
+
+    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
+        return await self._journal.mark_waiting(run, entries, due_ms)
+
+    async def runnable_sagas(
+        self,
+        now_ms: int,
+        after: SagaRun | None,
+        limit: int,
+        *,
+        definitions: Collection[str] | None = None,
+    ) -> Sequence[SagaRun]:
+        runs = await self._journal.runnable_sagas(now_ms, after, limit, definitions=definitions)
+        return tuple(map(self._decode_run, runs))
+
+    async def count_waiting(self, now_ms: int) -> int:
+        return await self._journal.count_waiting(now_ms)
+
+    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
+        return await self._journal.reconcile_marks(after, limit)
 
     async def oldest_run(self) -> RunId | None:
         return await self._journal.oldest_run()

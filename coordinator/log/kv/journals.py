@@ -6,6 +6,10 @@ exist. `ended/RUN` holds the end time of an ended run, and the index `ending/TIM
 by it. A run with neither `going/` nor `ended/` waits for the outcome of a last resource, and is
 indexed by `awaiting/TRANSACTION RUN`.
 
+`going/RUN` is empty unless the run is marked as waiting; then it holds the due time and the length
+of the journal. `due/TIME RUN` indexes the runs in progress by that time, or by 0, and holds the
+name of the function. Releases before 0.4.0 ignore both, and `reconcile_marks` catches up with them.
+
 Where a range delete is not atomic, a run is purged in two steps. The first deletes the run and
 writes its tombstone. The second deletes its entries and claims, and last `ending/`, by which any
 process finds an interrupted purge and completes it.
@@ -13,15 +17,26 @@ process finds an interrupted purge and completes it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import msgspec
 
 from ...errors import LogFull
 from ...model import RunId, SagaStart, TransactionId
-from ...stores.operations import Compare, Delete, Get, GetResult, KeyValue, KVTransaction, Put
+from ...stores.operations import (
+    Compare,
+    CompareOperator,
+    CompareTarget,
+    Delete,
+    Get,
+    GetResult,
+    KeyValue,
+    KVTransaction,
+    Put,
+)
+from ..base import PAGE_SIZE
 from ..codec import TRANSACTION_BYTES, unpack_transaction
-from ..journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory
+from ..journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory, clamp_due
 from ..rows import pack_id
 from ..state import out_of_sequence_error, run_conflict_error, undecided_start_error
 from . import tombstones
@@ -32,6 +47,7 @@ from .store import (
     is_absent,
     is_id,
     is_present,
+    is_unchanged,
     prefix_range,
     successor,
 )
@@ -83,10 +99,12 @@ def build_starts(
         if not set(keys) & set(taken):
             value = encode_run(start.saga, start.definition, start.body, awaits)
             changes += [Put(keys[0], run), Put(keys[1], value)]
+            due_ms = 0 if awaits else clamp_due(start.due_ms)
             if awaits:
                 changes.append(Put(layout.awaiting.key(awaits + run), start.saga.encode()))
             else:
-                changes.append(Put(layout.active_runs.key(run), b""))
+                changes.append(Put(layout.active_runs.key(run), encode_mark(due_ms, 0)))
+            changes.append(Put(due_key(run, due_ms, layout), start.definition.encode()))
         taken += (*keys, tombstone)
     return [is_absent(key) for key in dict.fromkeys(taken)], changes
 
@@ -126,18 +144,19 @@ def build_resolution(
 async def start(
     store: LogStore, start: SagaStart, first: bytes | None, ended_ms: int | None
 ) -> SagaRun:
-    free, changes = build_starts([start], b"", store.layout)
+    new = SagaRun.from_start(start, first, ended_ms)
+    free, changes = build_starts([start if first is None else new.start], b"", store.layout)
     id = pack_id(start.run)
     if first is not None:
         changes.append(Put(entry_key(id, 0, store.layout), first))
         if ended_ms is not None:
-            going = store.layout.active_runs.key(id)
-            changes = [put for put in changes if put.key != going]
+            going = store.layout.active_runs.key(id), due_key(id, 0, store.layout)
+            changes = [put for put in changes if put.key not in going]
             changes += build_end_puts(id, ended_ms, store.layout)
     while True:
         (outcome,) = await store.write(KVTransaction(tuple(free), tuple(changes)))
         if outcome.succeeded:
-            return SagaRun(start) if first is None else SagaRun(start, 1, ended_ms)
+            return new
         saga, run, tombstone = await store.read_keys(*_start_keys(start, store.layout))
         if saga is None and tombstone is not None:
             return tombstones.decode(start.saga, tombstone.value)
@@ -164,12 +183,13 @@ async def append(
 ) -> bytes | None:
     layout, id = store.layout, pack_id(run)
     key = entry_key(id, number, layout)
-    compares = [is_present(layout.active_runs.key(id)), is_absent(key)]
+    compares = [is_unmarked(layout.active_runs.key(id)), is_absent(key)]
     if number:
         compares.append(is_present(entry_key(id, number - 1, layout)))
     changes: list[Put | Delete] = [Put(key, entry)]
     if ended_ms is not None:
-        changes += [Delete(layout.active_runs.key(id)), *build_end_puts(id, ended_ms, layout)]
+        changes += [Delete(layout.active_runs.key(id)), Delete(due_key(id, 0, layout))]
+        changes += build_end_puts(id, ended_ms, layout)
     while True:
         (outcome,) = await store.write(KVTransaction(tuple(compares), tuple(changes)))
         if outcome.succeeded:
@@ -183,6 +203,8 @@ async def append(
         summary = states[0][0]
         if number > summary.entries or summary.ended_ms is not None:
             raise out_of_sequence_error(number, summary)
+        if summary.due_ms:  # the mark goes first, so that an interruption loses only a hint
+            await mark_waiting(store, run, number, 0)
 
 
 def build_end_puts(run: bytes, ended_ms: int, layout: Keyspace) -> tuple[Put, Put]:
@@ -208,12 +230,8 @@ async def entries(store: LogStore, run: RunId, first: int, limit: int) -> Sequen
 
 async def runs_with_entry(store: LogStore, runs: Mapping[RunId, int]) -> Sequence[RunId]:
     keys = {run: entry_key(pack_id(run), number, store.layout) for run, number in runs.items()}
-    names, batch_size, grown_runs = [*keys], store.limits.operations, list[RunId]()
-    for first in range(0, len(names), batch_size):
-        batch = names[first : first + batch_size]
-        answers = await store.read(*(Get(keys[run], keys_only=True) for run in batch))
-        grown_runs += [run for run, result in zip(batch, answers, strict=True) if result.pairs]
-    return tuple(grown_runs)
+    present = await _find_present(store, [*keys.values()])
+    return tuple(run for run, key in keys.items() if key in present)
 
 
 def entry_key(run: bytes, number: int, layout: Keyspace) -> bytes:
@@ -321,7 +339,150 @@ async def _build_tombstones(
     return puts
 
 
+# Due times.
+
+
+def due_key(run: bytes, due_ms: int, layout: Keyspace) -> bytes:
+    """Return the key of a run in the index by due time."""
+    return layout.due.key(due_ms.to_bytes(_TIME_BYTES, "big") + run)
+
+
+def encode_mark(due_ms: int, entries: int) -> bytes:
+    """Encode the value of `going/RUN`."""
+    mark = due_ms.to_bytes(_TIME_BYTES, "big") + entries.to_bytes(_NUMBER_BYTES, "big")
+    return mark if due_ms else b""
+
+
+def decode_mark(value: bytes) -> tuple[int, int]:
+    """Reverse `encode_mark`."""
+    return int.from_bytes(value[:_TIME_BYTES], "big"), int.from_bytes(value[_TIME_BYTES:], "big")
+
+
+def is_unmarked(going: bytes) -> Compare:
+    """Build the condition that the run with this key is in progress, and not marked as waiting."""
+    return Compare(going, CompareTarget.VALUE, CompareOperator.EQUAL, b"")
+
+
+async def mark_waiting(store: LogStore, run: RunId, entries: int, due_ms: int) -> bool:
+    layout, id = store.layout, pack_id(run)
+    length = [is_absent(entry_key(id, entries, layout))]
+    if entries:
+        length.append(is_present(entry_key(id, entries - 1, layout)))
+    while True:
+        going, record = await store.read_keys(layout.active_runs.key(id), layout.runs.key(id))
+        if going is None or record is None:
+            return False
+        move = _build_move(going, record, clamp_due(due_ms), entries, layout)
+        (outcome,) = await store.write(KVTransaction((*move.compares, *length), move.then))
+        if outcome.succeeded:
+            return True
+        if [going] == await store.read_keys(going.key):
+            return False
+
+
+def _build_move(
+    going: KeyValue, record: KeyValue, due_ms: int, entries: int, layout: Keyspace
+) -> KVTransaction:
+    """Build the write that replaces the mark in `going`, and moves the run in the index."""
+    run = layout.active_runs.name(going.key)
+    old, new = due_key(run, decode_mark(going.value)[0], layout), due_key(run, due_ms, layout)
+    changes = (
+        Put(going.key, encode_mark(due_ms, entries)),
+        Put(new, decode_run(record.value).definition.encode()),
+        *(() if old == new else (Delete(old),)),
+    )
+    return KVTransaction((is_unchanged(going.key, going),), changes)
+
+
+async def runnable(
+    store: LogStore,
+    now_ms: int,
+    after: SagaRun | None,
+    limit: int,
+    definitions: Collection[str] | None,
+) -> Sequence[SagaRun]:
+    layout, runs = store.layout, list[SagaRun]()
+    names = None if definitions is None else {name.encode() for name in definitions}
+    start, end = layout.due.start, due_key(b"", now_ms + 1, layout)
+    if after is not None:
+        start = due_key(successor(pack_id(after.start.run)), after.due_ms, layout)
+    while start < end and len(runs) < limit:
+        listing = await store.read_range(Get(start, end, max(limit, PAGE_SIZE)))
+        keys = [pair.key for pair in listing.pairs if names is None or pair.value in names]
+        while keys and (room := limit - len(runs)):
+            runs += await _read_indexed(store, keys[:room])
+            del keys[:room]
+        start = listing.pairs[-1].key + b"\0" if listing.more else end
+    return tuple(runs)
+
+
+async def _read_indexed(store: LogStore, keys: Sequence[bytes]) -> list[SagaRun]:
+    """Return the runs in progress that have these keys in `due/`, and delete obsolete keys."""
+    layout, runs, obsolete = store.layout, [], []
+    ids = {key: id for key in keys if is_id(id := layout.due.name(key)[_TIME_BYTES:])}
+    found = {pack_id(item[0].start.run): item for item in await read_runs(store, [*ids.values()])}
+    for key, id in ids.items():
+        run, awaits = found.get(id, (None, b""))
+        if run is None:
+            obsolete.append(KVTransaction((is_absent(layout.runs.key(id)),), (Delete(key),)))
+        elif run.ended_ms is not None:
+            obsolete.append(KVTransaction((is_present(layout.ended.key(id)),), (Delete(key),)))
+        elif not awaits and key == due_key(id, run.due_ms, layout):
+            runs.append(run)
+    await store.write_all(obsolete, adds=False)
+    return runs
+
+
+async def count_waiting(store: LogStore, now_ms: int) -> int:
+    later = Get(due_key(b"", now_ms + 1, store.layout), store.layout.due.end, count_only=True)
+    return (await store.read_range(later)).count
+
+
+async def reconcile_marks(store: LogStore, after: RunId | None, limit: int) -> RunId | None:
+    layout, active = store.layout, store.layout.active_runs
+    start = active.start if after is None else active.key(successor(pack_id(after)))
+    listing = await store.read_range(Get(start, active.end, limit))
+    going = {id: pair for pair in listing.pairs if is_id(id := active.name(pair.key))}
+    marks = {id: decode_mark(pair.value) for id, pair in going.items()}
+    index = {id: due_key(id, due_ms, layout) for id, (due_ms, _) in marks.items()}
+    following = {id: entry_key(id, n, layout) for id, (due_ms, n) in marks.items() if due_ms}
+    present = await _find_present(store, [*index.values(), *following.values()])
+    wrong = [id for id in going if index[id] not in present or following.get(id) in present]
+    for first in range(0, len(wrong), _LAST_ENTRIES_PER_READ):
+        batch = wrong[first : first + _LAST_ENTRIES_PER_READ]
+        records = zip(batch, await store.read_keys(*map(layout.runs.key, batch)), strict=True)
+        await store.write_all(
+            [_build_move(going[id], record, 0, 0, layout) for id, record in records if record]
+        )
+    if listing.more and going:
+        return _run_id(max(going))
+    await _delete_obsolete_due_keys(store)
+    return None
+
+
+async def _delete_obsolete_due_keys(store: LogStore) -> None:
+    """Delete the index keys of the runs that an older release has ended."""
+    due, active = store.layout.due, store.layout.active_runs
+    counts = await store.read(Get(*due, count_only=True), Get(*active, count_only=True))
+    start, more = due.start, counts[0].count != counts[1].count
+    while more:
+        listing = await store.read_range(Get(start, due.end, PAGE_SIZE, keys_only=True))
+        going = {pair.key: active.key(pair.key[-TRANSACTION_BYTES:]) for pair in listing.pairs}
+        present = await _find_present(store, [*going.values()])
+        await _read_indexed(store, [key for key in going if going[key] not in present])
+        start, more = max(going, default=start) + b"\0", listing.more
+
+
 # Reading the state of runs.
+
+
+async def _find_present(store: LogStore, keys: Sequence[bytes]) -> set[bytes]:
+    """Return those of the keys that exist."""
+    present, size = set[bytes](), store.limits.operations
+    for first in range(0, len(keys), size):
+        gets = (Get(key, keys_only=True) for key in keys[first : first + size])
+        present.update(pair.key for result in await store.read(*gets) for pair in result.pairs)
+    return present
 
 
 async def read_runs(store: LogStore, runs: Sequence[bytes]) -> list[tuple[SagaRun, bytes]]:
@@ -354,8 +515,9 @@ def _decode_run_state(
         value = _decoder.decode(pair.value)
         start = SagaStart(value.saga, _run_id(run), value.definition, value.body)
         ended_ms = int.from_bytes(ended.pairs[0].value, "big") if ended.pairs else None
+        due_ms, _ = decode_mark(going.pairs[0].value if going.pairs else b"")
         yield (
-            SagaRun(start, entries.count, ended_ms),
+            SagaRun(start, entries.count, ended_ms, due_ms),
             b"" if going.pairs or ended.pairs else value.awaits,
         )
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import os
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, TypeVar
 
@@ -397,6 +397,27 @@ class KeyValueLog(ABC):
     async def search_sagas(self, search: RunSearch, limit: int) -> Sequence[SagaRun]:
         store = self._require_open()
         return await collect(store, iter_candidates(store, search), search, limit)
+
+    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
+        return await self._run_write(
+            journals.mark_waiting(self._require_open(), run, entries, due_ms)
+        )
+
+    async def runnable_sagas(
+        self,
+        now_ms: int,
+        after: SagaRun | None,
+        limit: int,
+        *,
+        definitions: Collection[str] | None = None,
+    ) -> Sequence[SagaRun]:
+        return await journals.runnable(self._require_open(), now_ms, after, limit, definitions)
+
+    async def count_waiting(self, now_ms: int) -> int:
+        return await journals.count_waiting(self._require_open(), now_ms)
+
+    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
+        return await journals.reconcile_marks(self._require_open(), after, limit)
 
     async def oldest_run(self) -> RunId | None:
         return await journals.oldest(self._require_open())

@@ -127,7 +127,8 @@ class PendingProposal:
         self.duplicates: list[PendingProposal] = []
         """Later proposals for the same id that arrived before this one was sent."""
         limits = store.limits
-        is_too_wide = self.operations > limits.operations // 2
+        # Keys in `due/` do not count, so that every proposal of an earlier release still fits.
+        is_too_wide = self.operations - len(encoded.sagas) > limits.operations // 2
         # Keys that are only compared take operations too.
         self.operations = max(self.operations, limits.count_operations(self.step))
         if self.bytes > limits.value_bytes or is_too_wide or not limits.fits(self.operations):

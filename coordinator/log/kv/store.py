@@ -14,7 +14,7 @@ The keys below the prefix:
     record/, left/          decisions and their incomplete branches
     claim/, attempt/        idempotency keys with their results, and their attempts
     claimed/, attempted/    the same, indexed by age
-    saga/, run/, entry/, going/, ended/, ending/, awaiting/    sagas; see `journals`
+    saga/, run/, entry/, going/, ended/, ending/, awaiting/, due/    sagas; see `journals`
     forgotten/, gone/, id-count    ids of purged sagas; see `tombstones`
     resource/, past/, incident/, word/    JSON, with the content of SQLite's tables of these names
     member/, holder/        live processes, and those that took a lock; see `coordinator.members`
@@ -104,6 +104,7 @@ class Keyspace:
         self.ended = prefix_range(prefix + b"/ended/")
         self.runs_by_end_time = prefix_range(prefix + b"/ending/")
         self.awaiting = prefix_range(prefix + b"/awaiting/")
+        self.due = prefix_range(prefix + b"/due/")
         self.tombstones = prefix_range(prefix + b"/forgotten/")
         self.tombstones_by_age = prefix_range(prefix + b"/gone/")
         self.resources = prefix_range(prefix + b"/resource/")
@@ -114,7 +115,7 @@ class Keyspace:
             self.records, self.pending, self.claims, self.claims_by_age, self.attempts,
             self.attempts_by_age, self.sagas, self.runs, self.entries, self.active_runs, self.ended,
             self.runs_by_end_time, self.awaiting, self.tombstones, self.tombstones_by_age,
-            self.resources, self.metadata, self.incidents, self.operator_decisions,
+            self.resources, self.metadata, self.incidents, self.operator_decisions, self.due,
         )  # fmt: skip
         """The ranges that `syncpoint log copy` copies."""
 

@@ -356,8 +356,9 @@ def _prepare(connection: apsw.Connection, path: Path) -> LogIdentity:
         if result != "ok":
             raise damaged_log_error(path, str(result))
     connection.execute(schema.METADATA_TABLE)
-    if not connection.table_exists("main", "saga_id"):
-        connection.execute(f"BEGIN IMMEDIATE; {schema.TOMBSTONE_TABLE} COMMIT")
+    for table, statements in (("saga_id", schema.TOMBSTONE_TABLE), ("saga_due", schema.DUE_TABLE)):
+        if not connection.table_exists("main", table):
+            connection.execute(f"BEGIN IMMEDIATE; {statements} COMMIT")
     if connection.pragma("page_count") - connection.pragma("freelist_count") <= MAX_PAGES_TO_INDEX:
         connection.execute(schema.FINISHED_INDEX)
     return read_identity(connection, path)

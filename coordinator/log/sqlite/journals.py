@@ -7,14 +7,23 @@ A `RunSearch` is evaluated a window of runs at a time.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Collection, Mapping, Sequence
 
 import apsw
 
 from ...model import RunId, SagaStart, TransactionId
 from ..base import ClaimHeld
 from ..codec import pack_transaction, unpack_transaction
-from ..journal import STEP_CLAIM_SPACE, RunSearch, SagaPage, SagaRun, TombstoneFactory, pack_number
+from ..journal import (
+    STEP_CLAIM_SPACE,
+    RunSearch,
+    SagaPage,
+    SagaRun,
+    TombstoneFactory,
+    clamp_due,
+    pack_number,
+)
 from ..state import out_of_sequence_error, run_conflict_error, undecided_start_error
 
 WINDOW_RUNS = 5_000
@@ -68,7 +77,22 @@ def _order(search: RunSearch) -> str:
 
 _SELECT_RUNS = """
 SELECT run, id, definition, body, ended_ms,
-    (SELECT ifnull(max(number) + 1, 0) FROM entry WHERE entry.run = saga.run) FROM saga
+    (SELECT ifnull(max(number) + 1, 0) FROM entry WHERE entry.run = saga.run),
+    ifnull((SELECT due_ms FROM saga_due WHERE saga_due.run = saga.run), 0) FROM saga
+"""
+_RUNNABLE = """
+JOIN (
+    SELECT due_ms, run FROM saga_due AS due
+    WHERE (due_ms, run) > (?1, ?2) AND due_ms <= ?3
+        AND (?4 = 'null' OR definition IN (SELECT value FROM json_each(?4)))
+        AND (SELECT awaits IS NULL FROM saga WHERE saga.run = due.run)
+    ORDER BY due_ms, run LIMIT ?5
+) AS page USING (run) ORDER BY page.due_ms, run
+"""
+_MARK = """
+UPDATE saga_due SET due_ms = ?3
+WHERE run = ?1 AND (SELECT awaits IS NULL FROM saga WHERE run = ?1)
+    AND ?2 = (SELECT ifnull(max(number) + 1, 0) FROM entry WHERE run = ?1)
 """
 _INSERT = "INSERT INTO saga VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
 
@@ -93,11 +117,10 @@ class SQLiteJournals:
     def start(self, start: SagaStart, first: bytes | None, ended_ms: int | None) -> SagaRun:
         ended_ms = None if first is None else ended_ms
         if self._insert(start, awaits=None, ended_ms=ended_ms):
-            if first is None:
-                return SagaRun(start)
-            entry = (pack_run(start.run), 0, first)
-            self._connection.execute("INSERT INTO entry VALUES (?, ?, ?)", entry)
-            return SagaRun(start, 1, ended_ms)
+            if first is not None:
+                entry = (pack_run(start.run), 0, first)
+                self._connection.execute("INSERT INTO entry VALUES (?, ?, ?)", entry)
+            return SagaRun.from_start(start, first, ended_ms)
         rows = self._connection.execute("SELECT awaits FROM saga WHERE id = ?", (start.saga,))
         awaited = [transaction for (transaction,) in rows]
         if not awaited:
@@ -114,13 +137,16 @@ class SQLiteJournals:
         run = pack_run(start.run)
         values = (run, start.saga, start.definition, start.body, awaits, ended_ms)
         self._connection.execute(_INSERT, values)
-        return self._connection.changes() == 1
+        is_new = self._connection.changes() == 1
+        if is_new and start.due_ms:
+            self.mark_waiting(run, 0, start.due_ms)
+        return is_new
 
     def _select_runs(self, clause: str, values: tuple[str | bytes | int, ...]) -> list[SagaRun]:
         rows = self._connection.execute(f"{_SELECT_RUNS} {clause}", values)
         return [
-            SagaRun(SagaStart(saga, _unpack_run(run), definition, body), entries, ended_ms)
-            for run, saga, definition, body, ended_ms, entries in rows
+            SagaRun(SagaStart(saga, _unpack_run(run), definition, body), entries, ended_ms, due_ms)
+            for run, saga, definition, body, ended_ms, entries, due_ms in rows
         ]
 
     def append(self, run: bytes, number: int, entry: bytes, ended_ms: int | None) -> bytes | None:
@@ -173,6 +199,21 @@ class SQLiteJournals:
             *build_clause(search if end is None else search.through(end), limit)
         )
         return runs, None if end is None else search.after(end)
+
+    def mark_waiting(self, run: bytes, entries: int, due_ms: int) -> bool:
+        self._connection.execute(_MARK, (run, entries, clamp_due(due_ms)))
+        return self._connection.changes() == 1
+
+    def runnable(
+        self, now_ms: int, after: SagaRun | None, limit: int, definitions: Collection[str] | None
+    ) -> tuple[SagaRun, ...]:
+        start = (0, b"") if after is None else (after.due_ms, pack_run(after.start.run))
+        names = json.dumps(None if definitions is None else [*definitions])
+        return tuple(self._select_runs(_RUNNABLE, (*start, now_ms, names, limit)))
+
+    def count_waiting(self, now_ms: int) -> int:
+        query = "SELECT count(*) FROM saga_due WHERE due_ms > ?"
+        return int(self._connection.execute(query, (now_ms,)).get)
 
     def oldest(self) -> RunId | None:
         run = self._connection.execute("SELECT min(run) FROM saga").get

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -387,6 +387,29 @@ class SQLiteLog:
         self, search: RunSearch, limit: int
     ) -> tuple[list[SagaRun], RunSearch | None]:
         return await self._read(lambda store: store.journals.search(search, limit))
+
+    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
+        key = pack_id(run)
+        return await self._write(lambda store: store.journals.mark_waiting(key, entries, due_ms))
+
+    async def runnable_sagas(
+        self,
+        now_ms: int,
+        after: SagaRun | None,
+        limit: int,
+        *,
+        definitions: Collection[str] | None = None,
+    ) -> Sequence[SagaRun]:
+        return await self._read(
+            lambda store: store.journals.runnable(now_ms, after, limit, definitions)
+        )
+
+    async def count_waiting(self, now_ms: int) -> int:
+        return await self._read(lambda store: store.journals.count_waiting(now_ms))
+
+    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
+        self._require_open()
+        return None  # triggers keep the marks up to date for every release
 
     async def oldest_run(self) -> RunId | None:
         return await self._read(lambda store: store.journals.oldest())

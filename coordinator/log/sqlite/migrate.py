@@ -143,14 +143,21 @@ def _export_claims(connection: apsw.Connection, layout: Keyspace) -> ExportedPai
 
 
 def _export_sagas(connection: apsw.Connection, layout: Keyspace) -> ExportedPairs:
-    rows = connection.execute("SELECT run, id, definition, body, awaits, ended_ms FROM saga")
-    for run, saga, definition, body, awaits, ended_ms in rows:
+    has_marks = connection.table_exists("main", "saga_due")
+    due = "(SELECT due_ms FROM saga_due WHERE run = saga.run)" if has_marks else "0"
+    rows = connection.execute(
+        f"SELECT run, id, definition, body, awaits, ended_ms, ifnull({due}, 0), "
+        "(SELECT ifnull(max(number) + 1, 0) FROM entry WHERE run = saga.run) FROM saga"
+    )
+    for run, saga, definition, body, awaits, ended_ms, due_ms, entries in rows:
+        if ended_ms is None:
+            yield journals.due_key(run, due_ms, layout), definition.encode()
         yield layout.sagas.key(saga.encode()), run
         yield layout.runs.key(run), journals.encode_run(saga, definition, body, awaits or b"")
         if awaits:
             yield layout.awaiting.key(awaits + run), saga.encode()
         elif ended_ms is None:
-            yield layout.active_runs.key(run), b""
+            yield layout.active_runs.key(run), journals.encode_mark(due_ms, entries)
         else:
             for put in journals.build_end_puts(run, ended_ms, layout):
                 yield put.key, put.value
@@ -220,7 +227,7 @@ class SQLiteImporter:
         for setting in ("journal_mode = OFF", "synchronous = OFF"):
             self._connection.execute(f"PRAGMA {setting}")
         tables = schema.TABLES, schema.METADATA_TABLE, schema.TOMBSTONE_TABLE, schema.FINISHED_INDEX
-        self._connection.execute(f"BEGIN; {' '.join(tables)}")
+        self._connection.execute(f"BEGIN; {' '.join(tables)} {schema.DUE_TABLE}")
         self._execute("INSERT INTO log VALUES (1, ?, 0, x'')", log)
         self._store = SQLiteStore(self._connection, log)
 
@@ -286,8 +293,10 @@ class SQLiteImporter:
         run, number = name[:TRANSACTION_BYTES], int.from_bytes(name[TRANSACTION_BYTES:], "big")
         self._execute("INSERT INTO entry VALUES (?, ?, ?)", run, number, entry)
 
-    def _import_active_run(self, run: bytes, _: bytes) -> None:
+    def _import_active_run(self, run: bytes, mark: bytes) -> None:
         self._execute("UPDATE saga SET awaits = NULL WHERE run = ?", run)
+        due_ms, entries = journals.decode_mark(mark)
+        self._store.journals.mark_waiting(run, entries, due_ms)
 
     def _import_end_time(self, run: bytes, when: bytes) -> None:
         ended_ms = int.from_bytes(when, "big")

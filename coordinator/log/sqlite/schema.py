@@ -7,6 +7,7 @@ Processes of release 0.1.0 and of newer releases can share a file. `TABLES` ther
     record          decisions with their incomplete branches, until finished and below the horizon
     claim, attempt  idempotency keys with their results, and their attempts, for `key_retention`
     saga, entry     start records and journals, for `saga_retention` after the saga's end
+    saga_due        the due time of each saga in progress
     saga_id         ids of purged sagas, about 190 bytes each, for `saga_id_retention`
     resource        each participant's identity and the result of its last sweep
     past            metadata, such as the server history that reveals a participant's restore
@@ -145,6 +146,30 @@ CREATE TRIGGER saga_id_taken BEFORE INSERT ON saga
 WHEN EXISTS (SELECT 1 FROM saga_id WHERE id = new.id)
 BEGIN
     SELECT RAISE(IGNORE);
+END;
+"""
+
+DUE_TABLE = """\
+-- Each run in progress, with the time until which it waits, or 0. This table is outside the schema
+-- version, and the triggers maintain it for older releases too.
+CREATE TABLE saga_due (
+    run        BLOB PRIMARY KEY,
+    definition TEXT NOT NULL,
+    due_ms     INTEGER NOT NULL
+) WITHOUT ROWID;
+CREATE INDEX saga_due_time ON saga_due (due_ms, run, definition);
+INSERT INTO saga_due SELECT run, definition, 0 FROM saga WHERE ended_ms IS NULL;
+CREATE TRIGGER saga_due_started AFTER INSERT ON saga WHEN new.ended_ms IS NULL BEGIN
+    INSERT OR REPLACE INTO saga_due VALUES (new.run, new.definition, 0);
+END;
+CREATE TRIGGER saga_due_appended AFTER INSERT ON entry BEGIN
+    UPDATE saga_due SET due_ms = 0 WHERE run = new.run AND due_ms > 0;
+END;
+CREATE TRIGGER saga_due_ended AFTER UPDATE OF ended_ms ON saga WHEN new.ended_ms IS NOT NULL BEGIN
+    DELETE FROM saga_due WHERE run = new.run;
+END;
+CREATE TRIGGER saga_due_deleted AFTER DELETE ON saga WHEN old.ended_ms IS NULL BEGIN
+    DELETE FROM saga_due WHERE run = old.run;
 END;
 """
 

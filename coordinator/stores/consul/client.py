@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from .agents import AgentPool, ConsulResponse
 
 _DIGITS = "0123456789abcdef"
-_SLICED = ("ending", "gone")
+_SLICED = ("ending", "gone", "due")
 """Tables whose buckets span 17 minutes. They are read in 16 slices, by the next digit."""
 _WINDOWS = (2, 2, 3, 3)
 """Digits that successive listings leave open, before the whole table is listed."""

@@ -410,6 +410,9 @@ class ZooKeeperStore(ChunkedStore):
     async def _create_containers(self, keys: Iterable[bytes], seconds: float) -> None:
         parents = {self._paths.locate(key).container for key in keys} - {""}
         creates = [messages.container(parent, self._acl) for parent in sorted(parents)]
+        due = f"{self._paths.root}/{messages.DUE}"
+        if any(parent.startswith(f"{due}/") for parent in parents):
+            creates.insert(0, self._create(due))
         for error, _ in await self._request_all(creates, seconds):
             self._check(error, messages.NODE_EXISTS)
 

@@ -222,9 +222,11 @@ def _read_int(response: bytes, offset: int) -> int:
 # Mapping of the log's keys and key ranges to znodes.
 
 ATTEMPTS, CLAIMS = "attempt", "claim"
+DUE = "due"
+"""A table with buckets that is created on first use, like `_LAZY_TABLES`."""
 TABLES = (
-    *BUCKET_DIGITS, ATTEMPTS, CLAIMS, "saga", "forgotten", "resource", "past", "incident", "word",
-    "member", "part",
+    *(table for table in BUCKET_DIGITS if table != DUE), ATTEMPTS, CLAIMS, "saga", "forgotten",
+    "resource", "past", "incident", "word", "member", "part",
 )  # fmt: skip
 _LAZY_TABLES = ("holder", "wait")
 """Created on first use: earlier releases refuse to start a log under a prefix with such a node."""

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import tests.integration.conformance.journal_suite_commits  # adds its checks
+import tests.integration.conformance.journal_suite_due
 import tests.integration.conformance.journal_suite_search  # noqa: F401
 from syncpoint.coordinator.log.journal import SagaUndecided
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state

@@ -98,5 +98,6 @@ def saga_puts(sagas: Iterable[StoredSaga], layout: Keyspace) -> Iterator[Put]:
             yield Put(journals.entry_key(run, number, layout), entry)
         if saga.ended_ms is None:
             yield Put(layout.active_runs.key(run), b"")
+            yield Put(journals.due_key(run, 0, layout), saga.function.encode())
         else:
             yield from journals.build_end_puts(run, saga.ended_ms, layout)
