@@ -124,7 +124,7 @@ def plan_bulk_write(operations: Sequence[object]) -> BulkPlan | None:
             results.append(None)
         elif isinstance(operation, AppendOperation):
             results.append(_add_entry(rows, operation))
-        elif isinstance(operation, StartSagaOperation):
+        elif isinstance(operation, StartSagaOperation) and not operation.start.due_ms:
             results.append(_add_start(rows, operation))
         elif isinstance(operation, RecordAnswerOperation) and operation.verdict is Verdict.COMMIT:
             rows.setdefault("answer", []).append((operation.key,))
