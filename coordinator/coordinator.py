@@ -212,7 +212,7 @@ class Coordinator:
 
     @property
     def latest_round(self) -> SweepResult | None:
-        """The result of the latest recovery sweep, or None until the first one has finished."""
+        """The latest recovery sweep's result. None before the first, and while others sweep."""
         return None if self._recovery is None else self._recovery.latest
 
     # Opening and closing.
@@ -338,7 +338,8 @@ class Coordinator:
         )
         engine.names.service = self.service
         await engine.start()
-        self._engine, self._recovery = engine, RecoveryLoop(engine, registry.unreachable)
+        self._engine = engine
+        self._recovery = RecoveryLoop(engine, registry.unreachable, registry.identities)
         message = "open: cluster %s, log %s, member %s"
         fields = {"cluster": self.cluster, "log": identity.id, "member": engine.member}
         log_event(logger, logging.INFO, "opened", message, *fields.values(), **fields)

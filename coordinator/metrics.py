@@ -39,6 +39,7 @@ This requires the `serve` extra. A scrape only reads counters and the latest swe
 does no I/O and may run in any thread. Give each worker process its own metrics port, because
 prometheus-client's multiprocess mode does not support collectors.
 
+Gauges that come from sweeps and saga counts have samples only in the members elected for them.
 After `Metrics` is created, a background task updates the saga gauges every second or two, and less
 often if that would take over a tenth of the time. It reads only the journals that have changed.
 
@@ -181,10 +182,17 @@ def _incidents(state: MetricsSnapshot) -> MetricValues:
     )
 
 
+def _swept(state: MetricsSnapshot) -> Collection[str]:
+    """Return the open participants, except those that only other members sweep."""
+    if state.engine is None:
+        return ()
+    return state.engine.swept if state.engine.runs_recovery else state.engine.participants
+
+
 def _participants_up(state: MetricsSnapshot) -> MetricValues:
     unreachable = state.sweep.unreachable
-    opened = () if state.engine is None else state.engine.participants
-    return {(name,): int(name not in unreachable) for name in sorted({*opened, *unreachable})}
+    names = sorted({*_swept(state), *unreachable})
+    return {(name,): int(name not in unreachable) for name in names}
 
 
 def _slots_reader(index: int) -> Callable[[MetricsSnapshot], MetricValues]:
@@ -193,7 +201,7 @@ def _slots_reader(index: int) -> Callable[[MetricsSnapshot], MetricValues]:
         usage = {
             name: participant.prepared_slots
             for name, participant in participants.items()
-            if isinstance(participant, PreparedSlotReporter)
+            if isinstance(participant, PreparedSlotReporter) and name in _swept(state)
         }
         return {(name,): slots[index] for name, slots in usage.items() if slots is not None}
 

@@ -328,6 +328,12 @@ class TransactionEngine:
         self._members_read_at = float("-inf")
         self.runs_recovery = False
         """True if this process runs periodic recovery sweeps."""
+        self.swept: tuple[str, ...] = ()
+        """The participants that those sweeps list at present."""
+        self.always_sweeps = False
+        """True if it sweeps without being elected, as the daemon does for its dashboard."""
+        self.has_worked = False
+        """True if it has taken part in a transaction since recovery last reset this flag."""
         self.is_daemon = False
         """True if this process only recovers for others and starts no transactions."""
         self.drain_state = DrainState(member)
@@ -459,7 +465,7 @@ class TransactionEngine:
         if self.identity.former_horizon_ms:
             transaction = tag_id(transaction, self.identity.former_horizon_ms)
         self._check_clock(transaction)
-        self.newest_id = max(self.newest_id, transaction)
+        self.newest_id, self.has_worked = max(self.newest_id, transaction), True
         return transaction
 
     def begin(
@@ -568,6 +574,7 @@ class TransactionEngine:
         This lasts until that member's own heartbeats list it, so that no sweep treats the branches
         as abandoned.
         """
+        self.has_worked = True
         publish_at = self.loop.time() + PUBLISH_AFTER_SECONDS
         self._remote_prepared[transaction] = (
             publish_at + 2 * self.settings.heartbeat_interval,
@@ -714,7 +721,6 @@ class TransactionEngine:
             in_flight.append(
                 InFlightTransaction(name, max(deadline - now, 0.0), Phase.PREPARING.value)
             )
-        swept = tuple(self.participants) if self.runs_recovery else ()
         running = [
             (now - driver.started_at, driver.deadline - driver.started_at)
             for driver in self.drivers.values()
@@ -726,7 +732,7 @@ class TransactionEngine:
             clock_ms,
             self._heartbeat_count,
             in_flight,
-            swept,
+            self.swept,
             self.stats.heartbeat_counters(),
             self.drain_state.current_order,
             self.drain_state.issued_orders,
@@ -741,6 +747,7 @@ class TransactionEngine:
             failure_detection_timeout=float(self.settings.failure_detection_timeout),
             stalled=self.stats.stalled,
             slot_wait=self.stats.slot_wait,
+            newest_id=self.newest_id,
         )
 
     def _lock_waits(self, now: float) -> dict[str, float]:

@@ -141,6 +141,8 @@ class ParticipantRegistry:
     ) -> None:
         self.unreachable: dict[str, str] = {}
         """The participants that could not be opened, as a map from name to reason."""
+        self.identities: dict[str, str] = {}
+        """The resource of each open participant, by name."""
         self._participants = participants
         self._binding = binding
         self._log = log
@@ -227,6 +229,7 @@ class ParticipantRegistry:
         await ensure_distinct_resource(participant, others, identity)
         await self._log.register(participant.name, identity, now_ms())
         others.append(participant)
+        self.identities[participant.name] = identity
 
     async def close(self) -> None:
         """Close the open participants in reverse order. Failures are logged."""

@@ -3,7 +3,8 @@
 One sweep observes and acts once, following the pure rules in `recovery_rules`. `run` repeats sweeps
 while the coordinator is open, and `syncpoint recover` repeats them until nothing is left. Any
 process that has a participant may sweep it, concurrently with others, because every process
-proposes abort and then follows the recorded decision.
+proposes abort and then follows the recorded decision. To save work, `run` sweeps only the
+participants for which this member is elected.
 
 No participant can block a sweep: work that takes over three seconds continues in the background. A
 prepared branch below the horizon without a record is quarantined when it is seen twice. The
@@ -30,7 +31,6 @@ from ..log.base import (
     scan_all_records,
 )
 from ..members.base import Heartbeat
-from ..members.watch import wait_for_member_failure
 from ..model import Branch, BranchOutcomeKind, MemberId, Outcome, Phase, TransactionId, Xid
 from ..participant import Participant
 from ..runtime.log_setup import log_branch, log_event, log_transaction
@@ -47,6 +47,7 @@ from .recovery_rules import (
     group_by_participant,
     horizon_candidate,
     low_watermark,
+    should_hand_over,
     smallest_clock_ms,
 )
 from .restore_detection import detect_restores
@@ -62,7 +63,7 @@ a hung database does not delay unrelated transactions.
 HOUSEKEEPING_SECONDS = 5.0
 MARKER_CHECK_SECONDS = 30.0
 MAX_PURGE_PAGES = 20
-"""The pages purged per housekeeping run: up to 4,000 transactions per second and process."""
+"""The pages purged per housekeeping run. If more remain, the next sweep continues."""
 
 ProgressCallback = Callable[[int, int], None]
 
@@ -209,17 +210,24 @@ class RecoveryLoop:
     """Sweeps the participants of one open coordinator.
 
     `unreachable` maps the participants that could not be opened to the reasons. Every sweep reports
-    them.
+    them. `identities` maps the open ones to their resources, each of which needs its own sweepers.
     """
 
-    def __init__(self, engine: TransactionEngine, unreachable: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        engine: TransactionEngine,
+        unreachable: Mapping[str, str],
+        identities: Mapping[str, str] = {},
+    ) -> None:
+        self._identities = identities
+        self._offered: set[str] = set()
+        self._failing_since: dict[str, float] = {}
         self.unreachable = unreachable
         self._engine = engine
         self._tracker = InDoubtTracker(engine.settings.max_timeout)
         self._housekeeping_at = float("-inf")
-        self._alive: set[MemberId] = set()
         self.latest: SweepResult | None = None
-        """The result of the last completed sweep."""
+        """The result of the last completed sweep. None while other members sweep instead."""
         self._logger = RecoveryLogger()
         self._promotions: list[Incident] = []
         self._marker_watch: asyncio.Task[None] | None = None
@@ -237,12 +245,18 @@ class RecoveryLoop:
                 await stop_tasks([self._marker_watch])
 
     async def _sweep_periodically(self) -> None:
-        shares = RecoveryAssignment(self._engine.member)
+        engine, shares = self._engine, RecoveryAssignment(self._engine.member)
         while True:
             for name, reason in self.unreachable.items():
                 self._logger.warn(name, reason, participant=name)
+            is_elected = self._offer_duties()
+            seen = engine.duties.changes
             try:
-                await self.sweep(seconds=RECOVERY_WAIT_SECONDS, shares=shares)
+                if is_elected:
+                    await self.sweep(seconds=RECOVERY_WAIT_SECONDS, shares=shares)
+                else:
+                    self.latest = None  # its gauges would go stale
+                    await self._follow_own_work()
                 self._logger.clear_warning("the log")
             except LogUnavailable as error:
                 self._logger.warn("the log", str(error))
@@ -251,8 +265,47 @@ class RecoveryLoop:
                 log_event(logger, logging.ERROR, "sweep-failed", message, exc_info=error)
             if self._marker_watch is None and self._marker_writers():
                 self._marker_watch = asyncio.create_task(self._watch_markers())
-            interval = self._engine.settings.sweep_interval
-            await wait_for_member_failure(self._engine.live_member_ids, self._alive, interval)
+            await engine.duties.wait(seen, engine.settings.sweep_interval)
+
+    def _offer_duties(self) -> bool:
+        """Update `engine.swept`, and return whether this member must sweep at all."""
+        engine, duties, now = self._engine, self._engine.duties, self._engine.loop.time()
+        # Members that export metrics have their own election, since the gauges come from sweeps.
+        kind = "sweep-and-export" if engine.stats.sagas.is_exported else "sweep"
+        offered, swept = {kind}, []
+        for name in engine.participants:
+            duty = f"{kind}/{name}/{self._identities.get(name, '')}"
+            if is_handing_over := should_hand_over(now - self._failing_since.get(name, now)):
+                duties.withdraw(duty)
+            else:
+                offered.add(duty)
+                duties.offer(duty)
+            if is_handing_over or engine.always_sweeps or duties.holds(duty):
+                swept.append(name)
+            else:
+                self._failing_since.pop(name, None)
+        duties.offer(kind)
+        for duty in self._offered - offered:
+            duties.withdraw(duty)
+        self._offered, engine.swept = offered, tuple(swept)
+        return bool(swept) or engine.always_sweeps or duties.holds(kind)
+
+    async def _follow_own_work(self) -> None:
+        """Do the part of a sweep that no other member can do, if this one has run transactions.
+
+        Listing a participant releases what it holds for branches that were completed elsewhere, and
+        only this process knows which of its commits a restored server must have.
+        """
+        engine, now = self._engine, self._engine.loop.time()
+        if engine.has_worked and now - self._housekeeping_at >= HOUSEKEEPING_SECONDS:
+            self._housekeeping_at, engine.has_worked = now, bool(engine.drivers)
+            try:
+                await detect_restores(engine, (await scan_participants(engine))[0])
+                engine.horizon = (await engine.log.read(engine.newest_id)).horizon
+                await engine.refresh_clock()
+            except LogUnavailable:
+                engine.has_worked = True
+                raise
 
     async def sweep(
         self,
@@ -303,10 +356,15 @@ class RecoveryLoop:
         )
         await (engine.read_members() if is_housekeeping_due else engine.live_member_ids())
         members_before = engine.known_members
-        report.incidents = list(await engine.log.incidents())
-        quarantined = {incident.gid for incident in report.incidents}
         started_ms = smallest_clock_ms(members_before, now_ms())
-        scans = await self._scan_participants(report)
+        names = engine.participants.keys() if shares is None else engine.swept
+        if engine.has_worked and is_housekeeping_due:  # see `_follow_own_work`
+            names, engine.has_worked = engine.participants.keys(), bool(engine.drivers)
+        scans = await self._scan_participants(report, names)
+        last = None if shares is None else self.latest
+        if last is None or last.incidents or last.in_doubt or any(scans.values()):
+            report.incidents = list(await engine.log.incidents())
+        quarantined = {incident.gid for incident in report.incidents}
         # Quarantined branches are not retried, and do not delay purging.
         prepared = {
             name: [branch for branch in branches if str(branch.xid) not in quarantined]
@@ -323,7 +381,7 @@ class RecoveryLoop:
         }
         # Read the members again, so that one that has just joined is not presumed dead.
         alive = await engine.read_members() if seen or records else engine.known_members
-        engine.member_count, self._alive = max(len(alive), 1), {*members_before, *alive}
+        engine.member_count = max(len(alive), 1)
         cases = self._tracker.select_cases(
             now=clock(),
             alive=alive,
@@ -359,8 +417,12 @@ class RecoveryLoop:
 
     # Observing.
 
-    async def _scan_participants(self, report: SweepResult) -> dict[str, list[Branch]]:
-        prepared, failures = await scan_participants(self._engine)
+    async def _scan_participants(
+        self, report: SweepResult, names: Iterable[str]
+    ) -> dict[str, list[Branch]]:
+        prepared, failures = await scan_participants(self._engine, names)
+        now = self._engine.loop.time()
+        self._failing_since = {name: self._failing_since.get(name, now) for name in failures}
         report.unreachable.update(failures)
         for name, reason in failures.items():
             self._logger.warn(name, f"cannot list its branches: {reason}", participant=name)
@@ -503,7 +565,9 @@ class RecoveryLoop:
             # Wait first: a check reads every partition, which a short-lived process should not do.
             await asyncio.sleep(MARKER_CHECK_SECONDS)
             unreachable = {} if self.latest is None else dict(self.latest.unreachable)
-            await self._check_markers(SweepResult(unreachable=unreachable), dry_run=False)
+            others = self._engine.participants.keys() - self._engine.swept
+            skipped = unreachable | dict.fromkeys(others, "other members sweep it")
+            await self._check_markers(SweepResult(unreachable=skipped), dry_run=False)
 
     async def _check_markers(self, report: SweepResult, dry_run: bool) -> None:
         """Repair lost markers, and add an incident for each affected branch to log and report."""
@@ -557,7 +621,7 @@ class RecoveryLoop:
             )
             await log.swept(name, watermark, started_ms)
         self._promotions = await detect_restores(engine, prepared)
-        newest = max([engine.newest_id, *records])
+        newest = max([engine.newest_id, *records, *(beat.newest_id for beat in alive.values())])
         candidate = horizon_candidate(
             retention_ms=retention_ms,
             absence_limit_ms=int(settings.absence_limit * 1000),
@@ -578,16 +642,19 @@ class RecoveryLoop:
             purged += count
             if count < PAGE_SIZE:
                 break
+        else:
+            self._housekeeping_at = float("-inf")
         if purged:
             message = "%d finished records were forgotten"
             log_event(logger, logging.DEBUG, "forgotten", message, purged, count=purged)
 
 
 async def scan_participants(
-    engine: TransactionEngine,
+    engine: TransactionEngine, names: Iterable[str] | None = None
 ) -> tuple[dict[str, list[Branch]], dict[str, str]]:
-    """List each participant's prepared branches. Return them, and the errors, by name."""
-    participants = list(engine.participants.values())
+    """List the prepared branches of all or the named participants. Also return the errors."""
+    names = engine.participants if names is None else names
+    participants = [engine.participants[name] for name in names]
     scans = await asyncio.gather(
         *(_scan(engine, participant) for participant in participants), return_exceptions=True
     )

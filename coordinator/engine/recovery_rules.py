@@ -199,6 +199,18 @@ class RecoveryAssignment:
         ]
 
 
+HAND_OVER_SECONDS = 5.0
+
+
+def should_hand_over(failing_seconds: float) -> bool:
+    """Return whether a sweeper that cannot list a participant lets others be elected for it.
+
+    They may be able to reach it. The sweeper keeps trying, and stands again for a third of the
+    time, so that an outage of the participant does not turn every member into a sweeper.
+    """
+    return failing_seconds % (3 * HAND_OVER_SECONDS) >= HAND_OVER_SECONDS
+
+
 def choose_recoverer(
     case: RecoveryCase, alive: Mapping[MemberId, Heartbeat], member: MemberId
 ) -> MemberId:

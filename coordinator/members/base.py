@@ -131,6 +131,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     slot_wait: float = 0.0
     reports_waits: bool = False
     """True if it publishes its lock waits for deadlock detection, as releases from 0.4.0 can."""
+    newest_id: TransactionId = TransactionId("")
+    """The id of its latest transaction, up to which sweepers may raise the horizon."""
 
 
 class Membership(Protocol):

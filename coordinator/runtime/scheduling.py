@@ -87,6 +87,27 @@ def get_deadline_timer(loop: asyncio.AbstractEventLoop) -> DeadlineTimer:
     return timer
 
 
+SHORT_IDLE_TIMEOUT = 8.0
+LONG_IDLE_TIMEOUT = 60.0
+
+
+class IdleTimeout:
+    """How long a pool keeps an unused connection: briefly, unless that has caused a reconnect."""
+
+    def __init__(self) -> None:
+        self.seconds = SHORT_IDLE_TIMEOUT
+        self._expired_at = float("-inf")
+
+    def note_expiry(self, now: float) -> None:
+        """Note that an unused connection was closed."""
+        self._expired_at = now
+
+    def note_connect(self, now: float) -> None:
+        """Note that the pool had no connection for a request."""
+        is_soon = now - self._expired_at < LONG_IDLE_TIMEOUT
+        self.seconds = LONG_IDLE_TIMEOUT if is_soon else SHORT_IDLE_TIMEOUT
+
+
 async def wait_with_timeout(
     future: asyncio.Future[_T], seconds: float, on_timeout: Callable[[], object]
 ) -> _T:

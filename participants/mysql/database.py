@@ -6,6 +6,8 @@ import asyncio
 import os
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from contextvars import Context
 from functools import partial
 from hashlib import sha256
 from typing import TypeVar
@@ -13,7 +15,7 @@ from typing import TypeVar
 import pymysql
 from pymysql.constants import ER
 
-from syncpoint.adapter import ConfigurationError, run_in_thread
+from syncpoint.adapter import ConfigurationError, TransactionError, run_in_thread
 
 from .check import NON_TRANSACTIONAL_TABLES, RECOVERY_FIX, find_fatal_setting, read_settings
 from .drivers import (
@@ -33,6 +35,9 @@ from .url import MySQLURL
 _T = TypeVar("_T")
 CONTROL_SESSIONS = 4
 """The sessions for recovery, KILL and lock waits, since branches may hold all others."""
+IDLE_SECONDS = 60.0
+STARTUP_IDLE_SECONDS = 8.0
+"""How long an unused session is kept before the first branch, when none may ever come."""
 _CONTROL_SETUP = (OVERRIDE_DEFAULTS, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 LOCATION = "@@hostname, @@port, @@datadir, database()"
 _IDENTITY = "SELECT identity FROM syncpoint_state LIMIT 1"  # whatever sql_select_limit is
@@ -49,6 +54,11 @@ class MySQLDatabase:
         self.pool = SessionPool(pool_size, partial(self._connect, setup), self.drop_sessions)
         connect = partial(self._connect, _CONTROL_SETUP)
         self._control = SessionPool(CONTROL_SESSIONS, connect, self.drop_sessions)
+        self._control.idle_seconds = STARTUP_IDLE_SECONDS
+        self.is_used = False
+        """True if it has had a branch or a sweep since the last housekeeping."""
+        self.is_dormant = False
+        """True if housekeeping was skipped, so that `non_transactional_tables` is outdated."""
         self.markers = MarkerTable(url.database, self.query)
         self.identity = self.schema = self.user = self._server = ""
         self.location: tuple[str, ...] = ()
@@ -133,10 +143,18 @@ class MySQLDatabase:
         self._control.release(session)
         return result
 
+    async def expect_branch(self) -> None:
+        """Keep sessions open for further branches, and catch up on skipped housekeeping."""
+        self.is_used, self._control.idle_seconds = True, IDLE_SECONDS
+        if self.is_dormant:
+            with suppress(TransactionError):  # the branch reports an unavailable server
+                await self.find_non_transactional_tables()
+
     async def find_non_transactional_tables(self) -> None:
         """Update `non_transactional_tables`."""
         rows = await self.query(NON_TRANSACTIONAL_TABLES)
         self.non_transactional_tables = [table for (table,) in rows]
+        self.is_dormant = False
 
     async def _connect(self, setup: Sequence[str], blocking: bool) -> ServerSession:
         session: ServerSession
@@ -179,7 +197,7 @@ class MySQLDatabase:
 
 
 class SessionPool:
-    """Keeps at most `size` sessions, which `connect(blocking)` opens on demand."""
+    """Keeps at most `size` sessions, which `connect(blocking)` opens on demand, while they are in use."""
 
     def __init__(
         self,
@@ -192,6 +210,10 @@ class SessionPool:
         self._connect, self._on_read_only = connect, on_read_only
         self._slots = asyncio.Semaphore(size)
         self._idle: list[ServerSession] = []
+        self.idle_seconds = IDLE_SECONDS
+        self._loop = asyncio.get_running_loop()
+        self._released_at: dict[ServerSession, float] = {}
+        self._timer: asyncio.TimerHandle | None = None
         self._is_closed = False
 
     async def acquire(
@@ -232,6 +254,18 @@ class SessionPool:
             session.close()
         elif session is not None and not session.is_closed:
             self._idle.append(session)
+            self._released_at[session] = self._loop.time()
+            if self._timer is None:
+                self._close_expired()
+
+    def _close_expired(self) -> None:
+        expired_at, self._timer = self._loop.time() - self.idle_seconds, None
+        while self._idle and self._released_at[self._idle[0]] <= expired_at:
+            self._idle.pop(0).close()
+        self._released_at = {session: self._released_at[session] for session in self._idle}
+        if self._idle:
+            delay = self._released_at[self._idle[0]] - expired_at
+            self._timer = self._loop.call_later(delay, self._close_expired, context=Context())
 
     def close(self) -> None:
         """Close the idle sessions now, and the others when they are released."""

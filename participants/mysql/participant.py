@@ -337,6 +337,7 @@ class MySQL:
 
     async def recover(self) -> Collection[Branch]:
         """List the prepared branches of the coordinator's log; see `Participant.recover`."""
+        self._require_open().database.is_used = True
         xids = await self._require_open().recovery.list_in_doubt(self._log)
         return [Branch(xid, self._name) for xid in xids]
 
@@ -364,6 +365,10 @@ class MySQL:
     async def _run_housekeeping(self, database: MySQLDatabase, binding: ParticipantBinding) -> None:
         while binding.notes is not None:
             await asyncio.sleep(HOUSEKEEPING_SECONDS)
+            if not database.is_used:  # the processes that use or sweep it do this work
+                database.is_dormant = True
+                continue
+            database.is_used = False
             with suppress(TransactionError):  # the purge reports an unavailable server
                 await database.find_non_transactional_tables()
             await self._purge_markers(database, binding)
@@ -455,6 +460,7 @@ class OpenBranches:
         await transaction.admit()
         async with self._joining:
             if transaction not in self.by_transaction:
+                await self.database.expect_branch()
                 # Only a rollback after a prepare can report a heuristic outcome.
                 one_phase = not (
                     self.database.non_transactional_tables or self.database.loses_one_phase_commits

@@ -135,6 +135,7 @@ class PostgresResourceManager:
             min_idle=min_idle,
             max_lifetime=limits.recycle,
         )
+        self.pool.expects_traffic = completion_pool.expects_traffic = False
         if first.is_pooled:
             self.pool.enable_pooler_mode()
         (completion_pool if first.is_pooled else self.pool).adopt(first)
@@ -429,6 +430,7 @@ class PostgresResourceManager:
     ) -> PostgresBranch:
         kind = ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
         entry.branch = branch = PostgresBranch(self.pool, context, kind, self._checker)
+        self.pool.expects_traffic = self.completion_pool.expects_traffic = True
         self.branches[context.xid.branch] = branch
         self._transactions[context.xid.branch] = transaction
         return branch

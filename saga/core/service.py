@@ -17,10 +17,11 @@ import re
 import sys
 import time
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from hashlib import blake2b
 from inspect import unwrap
 from pathlib import Path, PurePath
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -29,6 +30,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from ..definition.saga import SagaFunction
+    from ..definition.signature import RecordedFunction
 
 
 MAX_NAME_CHARACTERS = 64
@@ -255,6 +257,26 @@ class ServiceResolver:
             self.identity_for(saga), (saga.name, function_name), self._read_source, self._formerly
         )
         return explain_foreign(recorded, program)
+
+    def digest_code(self, definitions: Collection[RecordedFunction]) -> str:
+        """Return a digest that is equal in processes that can continue each other's sagas.
+
+        It covers the service, and the source files of the functions and their annotated types.
+        """
+        places = {_locate_function(each.function) for each in definitions}
+        types: list[object] = []
+        for definition in definitions:
+            with suppress(NameError):  # reported when the function is called
+                types += definition.hints.values()
+        for hint in types:
+            types += get_args(hint)
+            if isinstance(hint, type):
+                places.add(_locate_function(hint))
+        names = sorted(each.name for each in definitions), sorted(self._participants())
+        digest = blake2b(ascii((self.name, self._formerly, names)).encode(), digest_size=8)
+        for place in sorted(places):
+            digest.update(ascii(place).encode() + (self._read_source(place[1]) or b""))
+        return digest.hexdigest()
 
     def _read_source(self, file: str) -> bytes | None:
         read_at, source = self._source_cache.get(file, (-SOURCE_CACHE_TTL, None))

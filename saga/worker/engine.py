@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -29,7 +29,6 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.watch import wait_for_member_failure
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
@@ -76,6 +75,11 @@ MAX_POLL_DELAY = 30.0
 
 EVENT_POLL_INTERVAL = 0.3
 """Seconds between polls for events that were sent to the sagas running here."""
+
+UNELECTED_SCAN_INTERVAL = 600.0
+"""Average seconds between the scans of a process that is not elected. They find sagas that the
+elected ones cannot continue, because of a difference that the digest of their code does not show.
+"""
 
 PURGE_INTERVAL = 60.0
 """Average seconds between purges."""
@@ -164,6 +168,9 @@ class SagaEngine:
         self._suspects = _suspects.setdefault(self.engine, {})
         self._background: list[asyncio.Task[None]] = []
         self._stop_error: BaseException | None = None
+        self._definitions: Sequence[RecordedFunction] = ()
+        self._code = ""
+        self._duties: dict[str, str] = {}
 
     def start(self) -> None:
         """Start the background tasks. Idempotent."""
@@ -180,6 +187,8 @@ class SagaEngine:
     async def drain(self) -> None:
         """Let running steps end within the drain timeout. Call `abort` afterwards."""
         await stop_tasks(self._background)
+        for duty in self._duties.values():
+            self.engine.duties.withdraw(duty)
         drivers = list(self.drivers.values())
         if drivers:
             draining = [asyncio.create_task(driver.drain()) for driver in drivers]
@@ -336,11 +345,18 @@ class SagaEngine:
     # Sagas of other processes.
 
     async def _scan_loop(self) -> None:
-        clock, failures = asyncio.get_running_loop().time, 0
+        clock, failures, duties = asyncio.get_running_loop().time, 0, self.engine.duties
+        unelected_scan_at = 0.0
         while True:
-            started_at, self._liveness_wait = clock(), 0.0
+            started_at, self._liveness_wait, seen = clock(), 0.0, duties.changes
             try:
-                await self._scan()
+                if self.is_elected("sagas") or self._needs_scan or clock() >= unelected_scan_at:
+                    seen = duties.changes
+                    await self._scan()
+                    unelected_scan_at = clock() + UNELECTED_SCAN_INTERVAL * random.uniform(0.5, 1.5)
+                else:
+                    self._alive = set()  # any member may have died before the next scan
+                    await self._poll_drivers(self.drivers.values())
                 failures = 0
             except Exception as error:  # perhaps a thread shortage; the next scan retries
                 failures += 1
@@ -354,9 +370,35 @@ class SagaEngine:
                 log_event(logger, level, "not-looked", message, reason, error=reason)
             scan_seconds = clock() - started_at - self._liveness_wait
             delay = next_poll_delay(scan_seconds, self.engine.settings.sweep_interval)
-            await wait_for_member_failure(
-                self.engine.live_member_ids, self._alive, delay * random.uniform(0.5, 1.0)
-            )
+            await duties.wait(seen, delay * random.uniform(0.5, 1.0))
+
+    def is_elected(self, job: str) -> bool:
+        """Stand for a job among the processes that run the same sagas, and return the result."""
+        duties, sagas = self.engine.duties, self._sagas
+        definitions = [*sagas.functions.values(), *sagas.steps.values()]
+        if definitions != self._definitions:
+            self._definitions, self._code = definitions, self._services.digest_code(definitions)
+        # A drained process takes nothing over, so it must not displace one that does.
+        duty = f"{job}/{self._code}/{self.engine.drain_state.current_order.drains:d}"
+        if self._duties.setdefault(job, duty) != duty:
+            duties.withdraw(self._duties[job])
+            self._duties[job] = duty
+        duties.offer(duty)
+        return duties.holds(duty)
+
+    @property
+    def _needs_scan(self) -> bool:
+        """True if a saga of this process waits for a scan, to be taken again or released."""
+        unreleased = (checked < 0 for checked, _ in self._handed_over.values())
+        return bool(self._to_retake - self.drivers.keys()) or any(unreleased)
+
+    async def _poll_drivers(self, drivers: Iterable[SagaDriver]) -> None:
+        """Let those of the drivers read their journals that have new entries."""
+        expected = {driver.run: driver.machine.next_entry for driver in drivers}
+        changed = await self.journal.runs_with_entry(expected) if expected else ()
+        await asyncio.gather(
+            *(self.drivers[r].poll_journal() for r in changed if r in self.drivers)
+        )
 
     async def _event_poll_loop(self) -> None:
         """Poll the journals of sagas that wait for events or retry, so that they react promptly."""
@@ -652,6 +694,8 @@ class SagaEngine:
         rounds_to_skip = 0
         while True:
             await asyncio.sleep(PURGE_INTERVAL * random.uniform(0.5, 1.5))
+            if not self.is_elected("sagas"):
+                continue
             try:
                 result = await purge_sagas(self._coordinator, self.journal, build_tombstone)
                 rounds_to_skip -= 1

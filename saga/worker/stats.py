@@ -145,11 +145,13 @@ async def run_census(host: SagaEngine, functions: Collection[str]) -> None:
         while True:
             started = clock()
             try:
-                if stats.is_exported and stats.log_census is None:
+                if stats.is_exported and stats.log_census is None and host.is_elected("census"):
                     await monitor.refresh(journal, read, functions)
                     statuses, at_ms = monitor.statuses, host.clock.now_ms()
                     stuck = find_stuck(statuses, threshold, engine.known_members, at_ms)
                     stats.censuses[monitor] = take_census(statuses, stuck, at_ms, functions)
+                else:
+                    stats.censuses.pop(monitor, None)
             except LogUnavailable:
                 pass  # the scan for takeovers reports outages
             except Exception as error:

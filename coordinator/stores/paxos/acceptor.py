@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from ...errors import ConfigurationError, LogUnavailable
+from ...runtime.scheduling import IdleTimeout, get_deadline_timer
 from ..operations import Compare, KVTransaction, KVTransactionResult, PutIfAbsent, PutResult
 from ..postgresql.client import build_snapshot
 from ..postgresql.session import Rows, StoreSession, TransactionConflict
@@ -53,7 +54,7 @@ BYTES_PER_SECOND = 10_000_000
 
 
 class SerialSession:
-    """A database session that serves one request at a time, in FIFO order, and reconnects."""
+    """A database session that serves one request at a time, in FIFO order, and is open on demand."""
 
     def __init__(self, url: PostgresURL, init_sql: str) -> None:
         self._url = url
@@ -61,6 +62,7 @@ class SerialSession:
         self._lock = asyncio.Lock()
         self._waiting = 0
         self._session: StoreSession | None = None
+        self._idle_timeout = IdleTimeout()
         self._reconnect_at = 0.0
         self._failure: Exception = LogUnavailable("")
         self._is_closed = False
@@ -83,6 +85,14 @@ class SerialSession:
                     raise
         finally:
             self._waiting -= 1
+            loop = asyncio.get_running_loop()
+            expires_at = loop.time() + self._idle_timeout.seconds
+            get_deadline_timer(loop).set(self, expires_at, self._close_if_unused)
+
+    def _close_if_unused(self) -> None:
+        if self._session is not None and not self._waiting:
+            self._drop()
+            self._idle_timeout.note_expiry(asyncio.get_running_loop().time())
 
     async def _ensure_connected(self) -> StoreSession:
         clock = asyncio.get_running_loop().time
@@ -93,6 +103,7 @@ class SerialSession:
         self._drop()
         if clock() < self._reconnect_at:
             raise type(self._failure)(str(self._failure))
+        self._idle_timeout.note_connect(clock())
         try:
             self._session = await StoreSession.open(self._url, REQUEST_SECONDS)
             # The server may have been replaced or have crashed since the last session.

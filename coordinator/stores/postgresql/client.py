@@ -22,6 +22,7 @@ from typing import TypeVar
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...model import LogLocation
+from ...runtime.scheduling import IdleTimeout, get_deadline_timer
 from ..base import REQUEST_SECONDS, KeysLocked, RetryingStore, StoreLimits, check_not_forked
 from ..operations import (
     DeleteResult,
@@ -50,8 +51,6 @@ from .sql import (
 from .url import TEST_SCHEMA_PREFIX, PostgresURL
 
 MAX_SESSIONS = 4
-IDLE_SECONDS = 30.0
-"""Idle sessions are closed after this time, because other clients may be waiting at a pooler."""
 
 FindRestore = Callable[[StoreSession, ServerState, float], Awaitable[str]]
 """Returns evidence that the session's server was restored, or an empty string; takes a timeout."""
@@ -97,6 +96,7 @@ class PostgresStore(RetryingStore):
         self._durable = durable
         self._find_restore = find_restore
         self._idle: list[StoreSession] = []
+        self._idle_timeout = IdleTimeout()
         self._session_slots = asyncio.Semaphore(MAX_SESSIONS)
         self._is_open = False
         self._process = 0
@@ -280,6 +280,7 @@ class PostgresStore(RetryingStore):
             raise LogUnavailable(f"{self.url} is not open")
         if self._idle:
             return self._idle.pop()
+        self._idle_timeout.note_connect(asyncio.get_running_loop().time())
         session = await StoreSession.open(
             self.url, seconds, "log" if self._durable else "heartbeats"
         )
@@ -291,17 +292,24 @@ class PostgresStore(RetryingStore):
         return session
 
     def _release_session(self, session: StoreSession) -> None:
-        """Return a usable session to the pool, and close the oldest one if it has been idle too
-        long.
-        """
-        now = asyncio.get_running_loop().time()
+        """Return a usable session to the pool."""
         if session.is_usable and self._is_open:
-            session.used_at = now
+            session.used_at = asyncio.get_running_loop().time()
             self._idle.append(session)
         else:
             session.close()
-        if self._idle and now - self._idle[0].used_at > IDLE_SECONDS:
+        self._close_expired()
+
+    def _close_expired(self) -> None:
+        """Close unused sessions. Heartbeats keep one, since its end tells others of a crash."""
+        loop = asyncio.get_running_loop()
+        while len(self._idle) > (not self._durable):
+            expires_at = self._idle[0].used_at + self._idle_timeout.seconds
+            if loop.time() < expires_at:
+                get_deadline_timer(loop).set(self, expires_at, self._close_expired)
+                return
             self._idle.pop(0).close()
+            self._idle_timeout.note_expiry(loop.time())
 
     async def _check_connection(self, seconds: float) -> None:
         async with self._session_slots:

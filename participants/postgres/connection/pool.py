@@ -17,7 +17,7 @@ from typing import cast
 import psycopg
 
 from syncpoint.coordinator.engine.limiter import WaitQueue
-from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
+from syncpoint.coordinator.runtime.scheduling import SHORT_IDLE_TIMEOUT, get_deadline_timer
 
 from ..sql.responses import DatabaseUnavailable, ServerUnresponsive, is_connection_limit
 from ..sql.statements import LABEL
@@ -62,6 +62,8 @@ class PostgresPool:
         self.capacity = ConnectionCapacity(size)
         self.is_behind_pooler = False
         """True if the connections go to a pooler that other processes share."""
+        self.expects_traffic = True
+        """False until the participant's first branch. Unused connections then close sooner."""
         self._open_connection = open_connection
         self._configured_idle_seconds = idle_seconds
         self._min_idle = min_idle
@@ -193,7 +195,8 @@ class PostgresPool:
     @property
     def _idle_seconds(self) -> float:
         if not self.is_behind_pooler:
-            return self._configured_idle_seconds
+            limit = inf if self.expects_traffic else SHORT_IDLE_TIMEOUT
+            return min(limit, self._configured_idle_seconds)
         pooler_timeout = (
             FULL_POOLER_IDLE_TIMEOUT if self.capacity.is_pooler_exhausted else POOLER_IDLE_TIMEOUT
         )

@@ -144,6 +144,7 @@ async def _open_coordinator(coordinator: Coordinator, health: HealthMonitor) -> 
         else:
             health.unready_reason = ""
             # A coordinator that has sagas also runs them in this process.
+            coordinator.engine().always_sweeps = True
             coordinator.engine().is_daemon = not coordinator.companions
             return
 
