@@ -1,7 +1,7 @@
 # The specialized targets. The top-level Makefile includes this file, so run them from there.
 
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
-	demo-services log-speed log-scale exhaustive simulate ballots crash torture partitions \
+	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	torture-sagas torture-lras tck powercuts leaks docs-serve
 
 help-all:
@@ -42,6 +42,9 @@ log-speed: setup  ## LOGS=postgresql,etcd: benchmark all or the given decision l
 
 log-scale: setup  ## LOGS=consul,etcd: measure the periodic jobs at 10,000 and 100,000 sagas and keys
 	@$(BIN)/python -m benchmarks.log_scale $(if $(LOGS),--logs $(LOGS))
+
+cluster-scale: setup  ## PROCESSES=200: measure the load of many processes on a PostgreSQL log, and recovery
+	@$(BIN)/python -m benchmarks.cluster_scale $(if $(PROCESSES),--processes $(PROCESSES))
 
 exhaustive: setup  ## model-check the protocol core with larger bounds
 	@$(BIN)/python -m tests.models.exhaustive

@@ -197,7 +197,7 @@ class MySQLDatabase:
 
 
 class SessionPool:
-    """Keeps at most `size` sessions, which `connect(blocking)` opens on demand, while they are in use."""
+    """Keeps at most `size` sessions, which `connect(blocking)` opens. Unused ones expire."""
 
     def __init__(
         self,

@@ -97,7 +97,8 @@ class PostgreSQL:
             omitted, an engine's smaller limit (`pool_size` plus `max_overflow`) applies.
         lock_timeout: Maximum lock wait of each statement, in seconds.
         statement_timeout: Maximum duration of each statement, in seconds.
-        idle_timeout: Seconds after which an unused connection is closed. Behind a pooler it is at
+        idle_timeout: Seconds after which an unused connection is closed. Before the first
+            transaction it is at most eight. Behind a pooler it is at
             most one second.
         configure: Async function called with each new `psycopg.AsyncConnection`. Adapters,
             settings and row factories that it sets apply to every transaction. Set a role in the

@@ -1,6 +1,6 @@
 """Purge ended sagas: first their journals, then their barrier rows, and much later their ids.
 
-Every process that runs sagas calls `purge_sagas` periodically, and several may do so concurrently.
+The elected saga workers call `purge_sagas` periodically, and several may do so concurrently.
 The digest of a saga's arguments and its final state stay with its id, so that starting it again
 returns the outcome instead of running it twice.
 """

@@ -393,7 +393,7 @@ class SagaEngine:
         return bool(self._to_retake - self.drivers.keys()) or any(unreleased)
 
     async def _poll_drivers(self, drivers: Iterable[SagaDriver]) -> None:
-        """Let those of the drivers read their journals that have new entries."""
+        """Let each of the drivers read its journal, if that has new entries."""
         expected = {driver.run: driver.machine.next_entry for driver in drivers}
         changed = await self.journal.runs_with_entry(expected) if expected else ()
         await asyncio.gather(

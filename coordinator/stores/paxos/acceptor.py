@@ -54,7 +54,7 @@ BYTES_PER_SECOND = 10_000_000
 
 
 class SerialSession:
-    """A database session that serves one request at a time, in FIFO order, and is open on demand."""
+    """A database session that serves one request at a time, in FIFO order. Opens on demand."""
 
     def __init__(self, url: PostgresURL, init_sql: str) -> None:
         self._url = url

@@ -17,7 +17,6 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, Decision, TransactionId, Verdict
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from syncpoint.coordinator.stores.postgresql import client
 from syncpoint.coordinator.stores.postgresql.client import PostgresStore
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.sql import StoreSQL, create_tables_sql
@@ -142,15 +141,16 @@ async def test_cancelled_session_is_closed_and_a_terminated_one_names_the_cause(
         assert not session.is_usable
 
 
-async def test_idle_sessions_are_closed(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = PostgresStore(PostgresURL.parse(url))
+@pytest.mark.parametrize(("durable", "kept"), [(True, 0), (False, 1)])
+async def test_idle_sessions_are_closed(url: str, durable: bool, kept: int) -> None:
+    store = PostgresStore(PostgresURL.parse(url), durable=durable)
     await store.open()
     await asyncio.gather(*(store.get(Get(b"key")) for _ in range(20)))
-    assert len(store._idle) > 1
-    monkeypatch.setattr(client, "IDLE_SECONDS", 0.0)
-    for _ in range(client.MAX_SESSIONS):
-        await store.get(Get(b"key"))
-    assert len(store._idle) == 1
+    store._idle_timeout.seconds = 0.05
+    await store.get(Get(b"key"))
+    await until(lambda: len(store._idle) == kept)
+    await store.get(Get(b"key"))
+    assert store._idle
     await store.close()
 
 

@@ -28,14 +28,14 @@ async def test_scan_pause_excludes_wait_for_member_liveness(monkeypatch):
                 await asyncio.sleep(LIVENESS_WAIT)
                 return await alive(**options)
 
-            async def record_pause(look, known, seconds):
-                if known is observer.sagas.engine()._alive:
+            async def record_pause(seen, seconds):
+                if asyncio.current_task() is observer.sagas.engine()._background[0]:
                     scans.append(seconds)
                 await asyncio.sleep(0.01)
 
             with monkeypatch.context() as patch:
                 patch.setattr(members, "alive", alive_after_heartbeat)
-                patch.setattr(saga_engine, "wait_for_member_failure", record_pause)
+                patch.setattr(observer.coordinator.engine().duties, "wait", record_pause)
                 await until(lambda: len(scans) >= 2)
         owner.held["reserve"].set()
     assert scans[1] < LIVENESS_WAIT * saga_engine.POLL_DELAY_FACTOR / 2

@@ -1,0 +1,228 @@
+"""Measure what many processes cost a PostgreSQL log, and how fast they recover a killed one.
+
+    python -m benchmarks.cluster_scale --processes 200
+
+Each process has two participants on a second server, and a saga. They are measured idle, and then
+with light traffic. For recovery, a process is killed between preparing and deciding a transfer.
+Needs Linux, for /proc.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import logging
+import multiprocessing
+import os
+import random
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import psycopg
+
+from syncpoint import Coordinator, Sagas, TransactionError
+from syncpoint.participants.postgres.embedded import EmbeddedServer
+from syncpoint.postgres import PostgreSQL
+
+SETTLE_SECONDS = 15.0
+MAX_WAIT_SECONDS = 60.0
+COUNTERS = "SELECT sum(calls), sum(rows) FROM pg_stat_statements"
+SESSIONS = (
+    "SELECT pid FROM pg_stat_activity "
+    "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
+)
+PREPARED = "SELECT gid FROM pg_prepared_xacts"
+INSERT = "INSERT INTO entries VALUES (1)"
+
+context = multiprocessing.get_context("fork")
+
+
+class Cluster:
+    """The member processes, and the memory that they share with the measuring one."""
+
+    def __init__(self, log: str, urls: list[str], size: int) -> None:
+        self.log, self.urls = log, urls
+        self.processes: list[Any] = []
+        self.rate = context.RawValue("d", 0.0)
+        """Transfers per second in each process."""
+        self.is_open, self.sweeps, self.commits, self.failures = (
+            context.RawArray("i", size) for _ in range(4)
+        )
+
+    def start(self) -> None:
+        gc.freeze()  # or the collector would copy the pages that the children share
+        for number in range(len(self.is_open)):
+            self.processes.append(context.Process(target=self._run, args=(number,), daemon=True))
+            self.processes[-1].start()
+            wait_until(lambda n=number: self.is_open[n] or 0 < n < sum(self.is_open) + 3)
+        wait_until(lambda: all(self.is_open))
+
+    def kill(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            self.processes[number].kill()
+            self.is_open[number] = self.sweeps[number] = 0
+
+    def close(self) -> None:
+        self.kill(range(len(self.processes)))
+        for process in self.processes:
+            process.join()
+
+    def _run(self, number: int) -> None:
+        logging.disable(logging.WARNING)
+        asyncio.run(self._serve(number))
+
+    async def _serve(self, number: int) -> None:
+        databases = [PostgreSQL(f"db{n}", url) for n, url in enumerate(self.urls)]
+        coordinator = Coordinator(self.log, cluster="scale", participants=databases)
+        sagas = Sagas(coordinator, service="orders")
+
+        @sagas.saga
+        async def order() -> None: ...
+
+        async def transfer() -> None:
+            async with coordinator.transaction():
+                for database in databases:
+                    await (await database.connection()).execute(INSERT)
+
+        def leave_prepared() -> None:
+            log: Any = coordinator.engine().log
+            log.propose = lambda _: asyncio.Future()  # the decision is never recorded
+            coordinator.engine().run_until_closed(transfer())
+
+        async with coordinator:
+            asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, leave_prepared)
+            self.is_open[number] = 1
+            while True:
+                await asyncio.sleep(random.uniform(0.5, 1.5))
+                self.sweeps[number] = bool(coordinator.engine().swept)
+                if random.random() < self.rate.value:
+                    try:
+                        await transfer()
+                        self.commits[number] += 1
+                    except TransactionError:
+                        self.failures[number] += 1
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + MAX_WAIT_SECONDS
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the cluster made no progress for {MAX_WAIT_SECONDS:g} s")
+        time.sleep(0.02)
+
+
+def query(url: str, statement: str) -> list[Any]:
+    with psycopg.connect(url, autocommit=True) as connection:
+        cursor = connection.execute(statement.encode())
+        return cursor.fetchall() if cursor.description else []
+
+
+def read_cpu_seconds(pids: Iterable[int]) -> float:
+    """Return the CPU time of processes, including that of their children that have ended."""
+    ticks = 0
+    for pid in pids:
+        with suppress(OSError):
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            ticks += sum(map(int, fields[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def read_megabytes(pids: Iterable[int]) -> float:
+    """Return the proportional set size of processes, which counts a shared page once."""
+    kilobytes = 0
+    for pid in pids:
+        with suppress(OSError, IndexError):
+            rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
+            kilobytes += int(rollup.partition("\nPss:")[2].split()[0])
+    return kilobytes / 1024
+
+
+def measure(title: str, cluster: Cluster, seconds: float) -> None:
+    members = [process.pid for process in cluster.processes]
+    with psycopg.connect(cluster.log, autocommit=True) as log:
+        stat = Path(f"/proc/{log.info.backend_pid}/stat").read_text()
+        postmaster = int(stat.rpartition(")")[2].split()[1])
+
+        def sample() -> list[float]:
+            backends = [pid for (pid,) in log.execute("SELECT pid FROM pg_stat_activity")]
+            cpu = read_cpu_seconds([postmaster, *backends]), read_cpu_seconds(members)
+            counters = map(float, log.execute(COUNTERS).fetchall()[0])
+            return [time.monotonic(), *counters, *cpu, sum(cluster.commits)]
+
+        before = sample()
+        time.sleep(seconds)
+        elapsed, *changes = (b - a for a, b in zip(before, sample(), strict=True))
+        sessions = [pid for (pid,) in log.execute(SESSIONS)]
+    statements, rows, log_cpu, member_cpu, commits = (change / elapsed for change in changes)
+    megabytes = read_megabytes(members) / len(members)
+    print(
+        f"{title}: {commits:.1f} transfers/s, {sum(cluster.failures)} failed, "
+        f"{sum(cluster.sweeps)} sweepers\n"
+        f"  log: {len(sessions)} connections, {statements:.0f} statements/s, {rows:.0f} rows/s, "
+        f"{log_cpu:.2f} cores, {read_megabytes(sessions):.0f} MB in backends\n"
+        f"  participants: {len(query(cluster.urls[0], SESSIONS))} connections\n"
+        f"  processes: {member_cpu:.2f} cores, {megabytes:.1f} MB each",
+        flush=True,
+    )
+
+
+def measure_recovery(cluster: Cluster, *, with_sweepers: bool) -> None:
+    with psycopg.connect(cluster.urls[0], autocommit=True) as data:
+        wait_until(lambda: not data.execute(PREPARED).fetchall())
+        living = [number for number, is_open in enumerate(cluster.is_open) if is_open]
+        victim = [number for number in living if not cluster.sweeps[number]][-1]
+        sweepers = [number for number in living if with_sweepers and cluster.sweeps[number]]
+        os.kill(cluster.processes[victim].pid, signal.SIGUSR1)
+        wait_until(lambda: len(data.execute(PREPARED).fetchall()) == len(cluster.urls))
+        cluster.kill([victim, *sweepers])
+        killed_at = time.monotonic()
+        wait_until(lambda: not data.execute(PREPARED).fetchall())
+    killed = f"a member and the {len(sweepers)} watchers" if with_sweepers else "an ordinary member"
+    print(f"recovery after kill -9 of {killed}: {time.monotonic() - killed_at:.2f} s", flush=True)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.cluster_scale")
+    parser.add_argument("--processes", type=int, default=200, help="at least 5")
+    parser.add_argument("--seconds", type=float, default=10.0, help="of each measurement")
+    parser.add_argument("--rate", type=float, default=0.1, help="transfers/s per process, up to 1")
+    options = parser.parse_args()
+    if options.processes < 5:
+        parser.error(f"--processes is {options.processes}: four are killed, so give at least 5")
+    room = {"max_connections": str(4 * options.processes + 20)}
+    with ExitStack() as stack:
+        statistics = {"shared_preload_libraries": "pg_stat_statements"}
+        log = stack.enter_context(EmbeddedServer(room | statistics)).url()
+        slots = 4 * options.processes + 20
+        data = stack.enter_context(EmbeddedServer(room, max_prepared_transactions=slots))
+        urls = [data.create_database(name) for name in ("accounts", "ledger")]
+        query(log, "CREATE EXTENSION pg_stat_statements")
+        for url in urls:
+            query(url, "CREATE TABLE entries (amount int)")
+        cluster, started_at = Cluster(log, urls, options.processes), time.monotonic()
+        stack.callback(cluster.close)
+        cluster.start()
+        print(f"{options.processes} processes opened in {time.monotonic() - started_at:.0f} s")
+        time.sleep(SETTLE_SECONDS)
+        measure("idle", cluster, options.seconds)
+        cluster.rate.value = options.rate
+        time.sleep(SETTLE_SECONDS)
+        measure("light traffic", cluster, options.seconds)
+        cluster.rate.value = 0.0
+        time.sleep(2.0)
+        measure_recovery(cluster, with_sweepers=False)
+        measure_recovery(cluster, with_sweepers=True)
+    return 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(130)

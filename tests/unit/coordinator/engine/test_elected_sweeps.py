@@ -1,0 +1,183 @@
+"""Only elected members sweep and scan, and the work of the others is still finished and purged."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from syncpoint import Coordinator, Settings
+from syncpoint.coordinator.engine.recovery_rules import HAND_OVER_SECONDS
+from syncpoint.coordinator.log.base import scan_all_records
+from syncpoint.coordinator.runtime.scheduling import (
+    LONG_IDLE_TIMEOUT,
+    SHORT_IDLE_TIMEOUT,
+    IdleTimeout,
+)
+from syncpoint.participants.memory import Memory, MemoryStore
+from tests.support.saga.ordering import Order, Shop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
+
+
+class CountingMemory(Memory):
+    listings = 0
+    is_down = False
+
+    async def recover(self):
+        self.listings += 1
+        if self.is_down:
+            raise ConnectionError("down")
+        return await super().recover()
+
+
+def elect(coordinator: Coordinator, *parts: str) -> None:
+    """Let a member hold only the duties whose names contain one of `parts`."""
+    coordinator.engine().duties.holds = lambda name: any(part in name for part in parts)
+
+
+def create_member(log: str, stores: list[MemoryStore], **settings: float):
+    a, b = (CountingMemory(name, store) for name, store in zip("ab", stores, strict=True))
+    return (
+        Coordinator(log, cluster="shop", participants=[a, b], settings=Settings(**settings)),
+        a,
+        b,
+    )
+
+
+async def list_records(coordinator: Coordinator):
+    log = coordinator.engine().log
+    return [record async for record in scan_all_records(log, unfinished_only=False)]
+
+
+async def test_member_lists_only_the_resource_that_it_is_elected_for() -> None:
+    stores = [MemoryStore(), MemoryStore()]
+    member, a, b = create_member("memory:elected one", stores)
+    async with member:
+        elect(member, stores[0].identity)
+        await until(lambda: a.listings > 10)
+        assert (b.listings, member.engine().swept) == (0, ("a",))
+
+
+async def test_unelected_member_lists_participants_only_after_a_transaction() -> None:
+    member, a, b = create_member("memory:elected none", [MemoryStore(), MemoryStore()])
+    async with member:
+        elect(member)
+        await asyncio.sleep(60)
+        assert (a.listings, member.latest_round) == (0, None)
+        async with member.transaction():
+            await a.put("key", 1)
+            await b.put("key", 1)
+        await asyncio.sleep(60)
+        assert a.listings == 1
+        assert (await member.recover()).clean and a.listings == 2
+
+
+async def test_sweepers_of_one_participant_each_finish_a_transaction_over_both() -> None:
+    log, stores = "memory:elected split", [MemoryStore(), MemoryStore()]
+    (first, *_), (second, *_) = create_member(log, stores), create_member(log, stores)
+    owner, a, b = create_member(log, stores, timeout=1, drain_timeout=1)
+
+    async def refuse(branch):
+        raise ConnectionError("down")
+
+    async def transfer() -> None:
+        async with owner.transaction():
+            await a.put("key", 1)
+            await b.put("key", 1)
+
+    async with first, second:
+        elect(first)
+        elect(second)
+        async with owner:
+            a.commit = b.commit = refuse
+            running = asyncio.create_task(transfer())
+            await until(lambda: list_records(first))
+        await asyncio.gather(running, return_exceptions=True)
+        assert all(store.prepared for store in stores)
+        elect(first, stores[0].identity)
+        elect(second, stores[1].identity)
+
+        async def is_finished() -> bool:
+            return all(record.finished for record in await list_records(first))
+
+        await until(is_finished)
+        assert [store.committed for store in stores] == [{"key": 1}] * 2
+
+
+async def test_idle_sweeper_raises_the_horizon_to_the_ids_of_others(monkeypatch) -> None:
+    log, stores = "memory:elected horizon", [MemoryStore(), MemoryStore()]
+    (sweeper, *_), (worker, *_) = create_member(log, stores), create_member(log, stores)
+    bounds = []
+
+    def record_bound(*, newest_seen, **_):
+        bounds.append(newest_seen)
+        return sweeper.engine().horizon
+
+    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.horizon_candidate", record_bound)
+    async with sweeper, worker:
+        elect(sweeper, "sweep")
+        elect(worker)
+        transaction = worker.engine().generate_id()
+        await until(lambda: transaction in bounds)
+
+
+async def test_sweeper_that_cannot_list_stands_down_for_a_while_and_keeps_trying() -> None:
+    stores = [MemoryStore(), MemoryStore()]
+    member, a, _ = create_member("memory:elected failing", stores)
+    async with member:
+        duties, duty = member.engine().duties, f"sweep/a/{stores[0].identity}"
+        await until(lambda: duties.holds(duty))
+        a.is_down = True
+        await until(lambda: not duties.holds(duty))
+        listings = a.listings
+        await until(lambda: duties.holds(duty))
+        assert a.listings - listings > HAND_OVER_SECONDS
+
+
+async def test_unelected_worker_does_not_scan_but_sees_a_cancellation(monkeypatch) -> None:
+    shop = Shop("memory:elected sagas")
+    shop.held["reserve"] = asyncio.Event()
+    async with shop.coordinator:
+        await asyncio.sleep(5)
+        elect(shop.coordinator)
+        host = shop.sagas.engine()
+        monkeypatch.setattr(host, "_scan", lambda: pytest.fail("it has scanned"))
+        handle = await shop.place_order.start(Order("ada"))
+        await asyncio.sleep(5)
+        (driver,) = host.drivers.values()
+        entries = driver.machine.next_entry
+        other = Shop("memory:elected sagas")
+        async with other.coordinator:
+            await other.sagas.handle(handle.id).cancel()
+            await until(lambda: driver.machine.next_entry > entries)
+        assert not host._background[0].done()
+        shop.held["reserve"].set()
+
+
+async def test_workers_with_other_saga_code_stand_in_another_election() -> None:
+    shops = [Shop("memory:elected code") for _ in range(3)]
+
+    @shops[2].sagas.saga
+    async def added() -> None: ...
+
+    duties = []
+    for shop in shops:
+        async with shop.coordinator:
+            shop.sagas.engine().is_elected("sagas")
+            duties.append(shop.sagas.engine()._duties["sagas"])
+    assert duties[0] == duties[1] != duties[2]
+
+
+async def test_idle_timeout_is_long_only_after_it_has_caused_a_reconnect() -> None:
+    timeout = IdleTimeout()
+    timeout.note_connect(0)
+    assert timeout.seconds == SHORT_IDLE_TIMEOUT
+    timeout.note_expiry(10)
+    timeout.note_connect(20)
+    assert timeout.seconds == LONG_IDLE_TIMEOUT
+    timeout.note_expiry(100)
+    timeout.note_connect(1000)
+    assert timeout.seconds == SHORT_IDLE_TIMEOUT
