@@ -98,8 +98,7 @@ class PostgreSQL:
         lock_timeout: Maximum lock wait of each statement, in seconds.
         statement_timeout: Maximum duration of each statement, in seconds.
         idle_timeout: Seconds after which an unused connection is closed. Before the first
-            transaction it is at most eight. Behind a pooler it is at
-            most one second.
+            transaction it is at most eight. Behind a pooler it is at most one second.
         configure: Async function called with each new `psycopg.AsyncConnection`. Adapters,
             settings and row factories that it sets apply to every transaction. Set a role in the
             URL instead, with `options=-c role=...`.

@@ -378,8 +378,7 @@ class SagaEngine:
         definitions = [*sagas.functions.values(), *sagas.steps.values()]
         if definitions != self._definitions:
             self._definitions, self._code = definitions, self._services.digest_code(definitions)
-        # A drained process takes nothing over, so it must not displace one that does.
-        duty = f"{job}/{self._code}/{self.engine.drain_state.current_order.drains:d}"
+        duty = f"{job}/{self._code}"
         if self._duties.setdefault(job, duty) != duty:
             duties.withdraw(self._duties[job])
             self._duties[job] = duty
@@ -396,9 +395,8 @@ class SagaEngine:
         """Let each of the drivers read its journal, if that has new entries."""
         expected = {driver.run: driver.machine.next_entry for driver in drivers}
         changed = await self.journal.runs_with_entry(expected) if expected else ()
-        await asyncio.gather(
-            *(self.drivers[r].poll_journal() for r in changed if r in self.drivers)
-        )
+        drivers = [self.drivers[run] for run in changed if run in self.drivers]
+        await asyncio.gather(*(driver.poll_journal() for driver in drivers))
 
     async def _event_poll_loop(self) -> None:
         """Poll the journals of sagas that wait for events or retry, so that they react promptly."""
