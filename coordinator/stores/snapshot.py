@@ -111,6 +111,51 @@ def match_conditional_deletes(txn: KVTransaction) -> dict[bytes, bytes]:
     return deletions
 
 
+class Inserts(NamedTuple):
+    """Nested transactions that require keys to be absent, present or empty, and change keys."""
+
+    absent: list[bytes]
+    present: list[bytes]
+    """Includes the `deletions`, so that their results are known."""
+    empty: list[bytes]
+    puts: dict[bytes, bytes]
+    deletions: list[bytes]
+    results: list[KVTransactionResult]
+    """The result of each transaction, if all conditions hold."""
+
+
+def match_inserts(txn: KVTransaction) -> Inserts | None:
+    """Return the parts of a transaction that has this form, or None."""
+    found = Inserts([], [], [], {}, [], [])
+    for nested in txn.then:
+        if not isinstance(nested, KVTransaction) or not nested.then:
+            return None
+        for compare in nested.compares:
+            match compare:
+                case Compare(key, CompareTarget.CREATED, CompareOperator.EQUAL, 0, b""):
+                    found.absent.append(key)
+                case Compare(key, CompareTarget.CREATED, CompareOperator.GREATER, 0, b""):
+                    found.present.append(key)
+                case Compare(key, CompareTarget.VALUE, CompareOperator.EQUAL, b"", b""):
+                    found.empty.append(key)
+                case _:
+                    return None
+        results: list[OperationResult] = []
+        for operation in nested.then:
+            match operation:
+                case Put(key, value, 0) if key not in found.deletions:
+                    found.puts[key] = value
+                    results.append(PutResult())
+                case Delete(key, b"") if key not in found.puts:
+                    results.append(DeleteResult(int(key not in found.deletions)))
+                    found.deletions.append(key)
+                    found.present.append(key)
+                case _:
+                    return None
+        found.results.append(KVTransactionResult(True, tuple(results)))
+    return found if found.absent and found.puts and txn.compares else None
+
+
 def expand_put_if_absent(put: PutIfAbsent) -> KVTransaction:
     """Return the transaction that is equivalent to a `PutIfAbsent`."""
     is_absent = Compare(put.key, CompareTarget.CREATED, CompareOperator.EQUAL, 0)

@@ -13,7 +13,13 @@ import itertools
 import time
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from functools import partial
 from typing import Any
 
@@ -46,6 +52,7 @@ from ..local.connections import (
 )
 from ..orm import is_from_package
 from .connection.factory import ConnectionFactory
+from .connection.psycopg_compat import can_reject_commit, rejecting_commit
 from .connection.server_connection import is_transient
 from .diagnostics.read_only_session import open_read_only
 from .managed.base import BaseManagedConnection
@@ -198,11 +205,12 @@ class BarrierTransaction:
     """Context manager that implements `Barrier`. `deadline` is in `time.monotonic` seconds.
 
     It runs on the step's own connection, with one message before the step's statements and one
-    after them, and uses that library's methods to begin and commit. A marker detects a commit
-    inside the block, so that partial work is never recorded as the complete step.
+    after them. A marker detects a commit inside the block, so that partial work is never recorded
+    as the complete step.
 
-    BEGIN and COMMIT cost a round trip each. An empty result means None, so a step that returns None
-    does not update its row.
+    On psycopg those messages include BEGIN and COMMIT. Other libraries must send them themselves,
+    at a round trip each. An empty result means None, so a step that returns None does not update
+    its row.
     """
 
     def __init__(
@@ -218,6 +226,7 @@ class BarrierTransaction:
         self._row = row
         self._deadline = deadline
         self._connection = connection
+        self._sends_commit = can_reject_commit(connection)
         self._guard = ""
         """The name of the cursor that makes the server reject a commit in the block, if needed."""
         self._marker = f"{next(_marker_numbers):016x}"
@@ -248,8 +257,9 @@ class BarrierTransaction:
         local = adapt_async(self._connection, f"the barrier of {self._participant}")
         self._check_available(local)
         already_done = None
+        block = _guard_block(self._connection) if self._sends_commit else local.transaction()
         with ExitStack() as after_commit:
-            async with local.transaction() as raw:
+            async with block as raw:
                 warnings = after_commit.enter_context(collect_replication_warnings(raw))
                 with self._explain_setup_error():
                     is_admitted = await local.finds_row(self._enter_sql(local))
@@ -260,7 +270,7 @@ class BarrierTransaction:
                 else:
                     status = await local.fetch_row(self._table.status_sql(self._row))
                     already_done = self._parse_status(status)
-                    await local.execute(self._with_guard_closed(AWAIT_STANDBYS))
+                    await local.execute(self._as_last_message(AWAIT_STANDBYS))
         self._check_commit(warnings, already_done)
 
     @contextmanager
@@ -268,7 +278,8 @@ class BarrierTransaction:
         local = adapt_blocking(self._connection, f"the barrier of {self._participant}")
         self._check_available(local)
         already_done = None
-        with ExitStack() as after_commit, local.transaction() as raw:
+        block = _guard_blocking(self._connection) if self._sends_commit else local.transaction()
+        with ExitStack() as after_commit, block as raw:
             warnings = after_commit.enter_context(collect_replication_warnings(raw))
             with self._explain_setup_error():
                 is_admitted = local.finds_row(self._enter_sql(local))
@@ -279,7 +290,7 @@ class BarrierTransaction:
             else:
                 status = local.fetch_row(self._table.status_sql(self._row))
                 already_done = self._parse_status(status)
-                local.execute(self._with_guard_closed(AWAIT_STANDBYS))
+                local.execute(self._as_last_message(AWAIT_STANDBYS))
         self._check_commit(warnings, already_done)
 
     def _check_commit(
@@ -315,18 +326,20 @@ class BarrierTransaction:
             raise TransactionError(f"the step's deadline passed before its barrier: {self._row}")
         limit_ms = max(int(remaining * 1000), 1)
         statements = self._table.enter_sql(self._row, self._marker, limit_ms)
+        if self._sends_commit and self._connection.autocommit:  # otherwise psycopg begins
+            statements = f"BEGIN; {statements}"
         if not local.rejects_commit and not is_from_package(self._connection, "sqlalchemy"):
             self._guard = f"syncpoint_{self._marker}"
             statements += f"; {DECLARE_GUARD.format(name=self._guard)}"
         return f"{statements}; {self._table.admit_sql(self._row, self._marker)}"
 
     def _finish_sql(self) -> str:
-        return self._with_guard_closed(
-            self._table.finish_sql(self._row, self._marker, self._result)
-        )
+        return self._as_last_message(self._table.finish_sql(self._row, self._marker, self._result))
 
-    def _with_guard_closed(self, statements: str) -> str:
-        """Complete the last message, so that the server accepts the commit that follows."""
+    def _as_last_message(self, statements: str) -> str:
+        """Complete the last message, with the commit or so that the server accepts one."""
+        if self._sends_commit:
+            return f"{statements}; COMMIT"
         return f"{statements}; CLOSE {self._guard}" if self._guard else statements
 
     def _parse_status(self, row: Row) -> OperationAlreadyFinished:
@@ -374,6 +387,29 @@ class BarrierTransaction:
                 raise
             barrier = f"the barrier transaction of {self._participant}"
             raise ended_inside_block_error(barrier) from None
+
+
+@asynccontextmanager
+async def _guard_block(raw: Any) -> AsyncIterator[Any]:
+    """Act like psycopg's `transaction()` for a block that begins and commits by itself."""
+    try:
+        with rejecting_commit(raw):
+            yield raw
+    except BaseException:
+        with suppress(psycopg.Error):  # a lost connection must not hide the block's exception
+            await raw.rollback()
+        raise
+
+
+@contextmanager
+def _guard_blocking(raw: Any) -> Iterator[Any]:
+    try:
+        with rejecting_commit(raw):
+            yield raw
+    except BaseException:
+        with suppress(psycopg.Error):
+            raw.rollback()
+        raise
 
 
 def purged_run_error(participant: str, row: BarrierRow) -> TransactionError:

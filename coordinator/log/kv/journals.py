@@ -17,7 +17,7 @@ process finds an interrupted purge and completes it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -55,6 +55,9 @@ from .tombstones import PurgeBacklog
 
 _NUMBER_BYTES, _TIME_BYTES = 4, 8
 _LAST_ENTRIES_PER_READ = 16
+
+GroupWrite = Callable[[KVTransaction], Awaitable[bool]]
+"""Performs a write in a request that it may share, and returns whether its conditions held."""
 
 
 class RunValue(msgspec.Struct, array_like=True, frozen=True):
@@ -142,7 +145,7 @@ def build_resolution(
 
 
 async def start(
-    store: LogStore, start: SagaStart, first: bytes | None, ended_ms: int | None
+    store: LogStore, write: GroupWrite, start: SagaStart, first: bytes | None, ended_ms: int | None
 ) -> SagaRun:
     new = SagaRun.from_start(start, first, ended_ms)
     free, changes = build_starts([start if first is None else new.start], b"", store.layout)
@@ -154,8 +157,7 @@ async def start(
             changes = [put for put in changes if put.key not in going]
             changes += build_end_puts(id, ended_ms, store.layout)
     while True:
-        (outcome,) = await store.write(KVTransaction(tuple(free), tuple(changes)))
-        if outcome.succeeded:
+        if await write(KVTransaction(tuple(free), tuple(changes))):
             return new
         saga, run, tombstone = await store.read_keys(*_start_keys(start, store.layout))
         if saga is None and tombstone is not None:
@@ -179,7 +181,7 @@ async def find(store: LogStore, saga: str) -> SagaRun | None:
 
 
 async def append(
-    store: LogStore, run: RunId, number: int, entry: bytes, ended_ms: int | None
+    store: LogStore, write: GroupWrite, run: RunId, number: int, entry: bytes, ended_ms: int | None
 ) -> bytes | None:
     layout, id = store.layout, pack_id(run)
     key = entry_key(id, number, layout)
@@ -191,8 +193,7 @@ async def append(
         changes += [Delete(layout.active_runs.key(id)), Delete(due_key(id, 0, layout))]
         changes += build_end_puts(id, ended_ms, layout)
     while True:
-        (outcome,) = await store.write(KVTransaction(tuple(compares), tuple(changes)))
-        if outcome.succeeded:
+        if await write(KVTransaction(tuple(compares), tuple(changes))):
             return entry
         (existing,) = await store.read_keys(key)
         if existing is not None:

@@ -56,7 +56,7 @@ from .bootstrap import (
     record_rollback,
 )
 from .migrate import KeyCopyProgress, KeyValueExporter, KeyValueImporter, KeyValuePairs, import_log
-from .proposals import ProposalQueue
+from .proposals import JournalQueue, ProposalQueue
 from .search import collect, iter_candidates
 from .store import Keyspace, LogStore, parse_horizon, raise_as_unavailable
 from .tombstones import PurgeBacklog
@@ -103,6 +103,7 @@ class KeyValueLog(ABC):
     watch: LatencyObserver | None = None
     full = ""
     """Always empty: heartbeats use the same store and report when it is full."""
+    _journal_writes: JournalQueue
     _ended_runs: PurgeBacklog
     _tombstone_purger: tombstones.TombstonePurger
 
@@ -192,6 +193,7 @@ class KeyValueLog(ABC):
             raise
         self._pid, self._client, self._store = os.getpid(), client, store
         self._proposals, self._write_tasks = ProposalQueue(store), set()
+        self._journal_writes = JournalQueue(store)
         self._ended_runs, self._tombstone_purger = (
             PurgeBacklog(store, store.layout.runs_by_end_time),
             tombstones.TombstonePurger(store),
@@ -258,6 +260,7 @@ class KeyValueLog(ABC):
         self._client = self._store = self._proposals = None
         if client is None or store is None or proposals is None or self._pid != os.getpid():
             return
+        journal_writes = self._journal_writes
         async with AsyncExitStack() as cleanup:
             # These run last, so that accepted writes can still use the client.
             cleanup.push_async_callback(client.close)
@@ -266,8 +269,10 @@ class KeyValueLog(ABC):
                 await proposals.drain()
                 if self._write_tasks:
                     await asyncio.wait(self._write_tasks)
+                await journal_writes.drain()
             except asyncio.CancelledError:
-                await stop_tasks([*proposals.abandon(), *self._write_tasks])
+                batches = *proposals.abandon(), *journal_writes.abandon()
+                await stop_tasks([*batches, *self._write_tasks])
                 raise
 
     async def propose(self, proposal: Proposal) -> ProposalResult:
@@ -370,15 +375,15 @@ class KeyValueLog(ABC):
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
     ) -> SagaRun:
         check_start(start, first)
-        return await self._run_write(journals.start(self._require_open(), start, first, ended_ms))
+        store, write = self._require_open(), self._journal_writes.submit
+        return await self._run_write(journals.start(store, write, start, first, ended_ms))
 
     async def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
         check_entry(entry)
-        return await self._run_write(
-            journals.append(self._require_open(), run, number, entry, ended_ms)
-        )
+        store, write = self._require_open(), self._journal_writes.submit
+        return await self._run_write(journals.append(store, write, run, number, entry, ended_ms))
 
     async def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
         return await journals.entries(self._require_open(), run, first, limit)

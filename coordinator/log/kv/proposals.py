@@ -1,16 +1,18 @@
-"""Batching of one process's proposals: those that queue during a request share the next one.
+"""Batching of proposals and journal writes: those that queue during a request share the next one.
 
-Each proposal is an independent conditional write within the batch. A request's cost grows with its
-operations, so the horizon is compared once, against the oldest id. Rejections are rare, so their
-reason is read afterwards.
+Each is an independent conditional write within the batch. A request's cost grows with its
+operations, so the horizon is compared once, against the oldest proposal. Rejections are rare, so
+their reason is read afterwards.
 """
 
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Collection, Coroutine, Sequence
 from itertools import chain
+from typing import Any, Generic, TypeVar
 
 from ...errors import LogFull, LogUnavailable, ProtocolError
 from ...runtime.retry import Backoff
@@ -22,7 +24,8 @@ from ...stores.base import (
     is_transient,
     retry_until_timeout,
 )
-from ...stores.operations import KVOperation, KVTransaction, Put, PutIfAbsent
+from ...stores.operations import KVOperation, KVTransaction, KVTransactionResult, Put, PutIfAbsent
+from ...stores.snapshot import collect_access_set
 from ..base import (
     BelowHorizon,
     ClaimHeld,
@@ -103,7 +106,7 @@ class PendingProposal:
         except ValueError as error:
             raise ProtocolError(f"the log cannot record this decision: {error}") from error
         self.step: KVOperation
-        self.keys: Sequence[bytes] = ()
+        self.keys: Collection[bytes] = ()
         """The keys that it writes besides its record, such as claims and saga ids."""
         self.bytes = RECORD_OVERHEAD_BYTES + len(encoded.decision)
         if step is None:  # fast path for the common case
@@ -139,6 +142,26 @@ class PendingProposal:
             )
 
 
+class PendingWrite:
+    """A queued write to a journal, with the attributes of a `PendingProposal` that batches use."""
+
+    def __init__(self, step: KVTransaction, store: LogStore) -> None:
+        loop = asyncio.get_running_loop()
+        puts = (operation for operation in step.then if isinstance(operation, Put))
+        self.id = object()  # writes of the same entry may differ, so none is a duplicate
+        self.step = step
+        self.keys = collect_access_set(step).keys
+        self.bytes = RECORD_OVERHEAD_BYTES + sum(len(put.key) + len(put.value) for put in puts)
+        self.operations = store.limits.count_operations(step)
+        self.deadline = loop.time() + REQUEST_SECONDS
+        self.future: asyncio.Future[bool] = loop.create_future()
+        self.may_be_written = False
+        self.duplicates: list[PendingWrite] = []
+
+
+_Job = TypeVar("_Job", PendingProposal, PendingWrite)
+
+
 async def explain_rejection(
     store: LogStore, encoded: EncodedProposal, tried: bytes | None = None
 ) -> ProposalResult | None:
@@ -171,38 +194,36 @@ async def explain_rejection(
     return None
 
 
-class ProposalQueue:
-    """The proposal queue of one open log, and the tasks that send it in batches."""
+class _WriteQueue(ABC, Generic[_Job]):
+    """A queue of conditional writes, and the tasks that send it in batches."""
 
     def __init__(self, store: LogStore) -> None:
         self._store = store
-        self._queue: deque[PendingProposal] = deque()
+        self._queue: deque[_Job] = deque()
         self._batches_in_flight = 0
         self._delay = CommitDelay()
-        self._tasks: dict[asyncio.Task[None], list[PendingProposal]] = {}
+        self._tasks: dict[asyncio.Task[None], list[_Job]] = {}
         """The running tasks, and the jobs that each has taken from the queue."""
-        self._horizon = b""
-        """A lower bound of the log's horizon."""
 
-    def submit(self, proposal: Proposal) -> asyncio.Future[ProposalResult]:
-        """Queue a proposal. It is proposed even if the returned future is cancelled."""
-        job = PendingProposal(
-            proposal, self._store, asyncio.get_running_loop().time() + REQUEST_SECONDS
-        )
-        if job.id < self._horizon:
-            self._start(self._resolve_rejection(job), [job])
-        else:
-            self._queue.append(job)
-            self._start_batch()
-        return job.future
+    @abstractmethod
+    def _write(self, jobs: list[_Job]) -> Awaitable[Sequence[KVTransactionResult]]:
+        """Send one request, without retries."""
+
+    @abstractmethod
+    def _on_written(self, job: _Job, *, succeeded: bool) -> None:
+        """Handle the outcome of a job's conditions."""
+
+    def _enqueue(self, job: _Job) -> None:
+        self._queue.append(job)
+        self._start_batch()
 
     async def drain(self) -> None:
-        """Wait until every submitted proposal has a result."""
+        """Wait until every submitted job has a result."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 
     def abandon(self) -> list[asyncio.Task[None]]:
-        """Fail every proposal that has no result, and return the tasks for the caller to stop."""
+        """Fail every job that has no result, and return the tasks for the caller to stop."""
         for job in chain(self._queue, *self._tasks.values()):
             for waiter in (job, *job.duplicates):
                 _set_exception(waiter, LogUnavailable("the decision log was closed"))
@@ -212,7 +233,7 @@ class ProposalQueue:
     def _start_batch(self) -> None:
         if self._can_send(in_flight=self._batches_in_flight):
             self._batches_in_flight += 1
-            jobs: list[PendingProposal] = []
+            jobs: list[_Job] = []
             self._start(self._send_batches(jobs), jobs)
 
     def _can_send(self, *, in_flight: int) -> bool:
@@ -223,13 +244,13 @@ class ProposalQueue:
             )
         return bool(self._queue)
 
-    def _start(self, work: Coroutine[None, None, None], jobs: list[PendingProposal]) -> None:
+    def _start(self, work: Coroutine[None, None, None], jobs: list[_Job]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = jobs
         task.add_done_callback(self._tasks.pop)
 
-    async def _send_batches(self, jobs: list[PendingProposal]) -> None:
-        """Send batches while proposals are queued, and keep the current one in `jobs`."""
+    async def _send_batches(self, jobs: list[_Job]) -> None:
+        """Send batches while jobs are queued, and keep the current one in `jobs`."""
         backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         try:
             while self._can_send(in_flight=self._batches_in_flight - 1):
@@ -239,18 +260,15 @@ class ProposalQueue:
                 if not self._queue:
                     return  # a concurrent batch took them all
                 jobs[:] = self._take_batch()
-                oldest = min(job.id for job in jobs)
                 try:
-                    outcomes = await self._store.write_once(
-                        [job.step for job in jobs], oldest=oldest
-                    )
+                    outcomes = await self._write(jobs)
                 except HorizonPassed:
                     for job in jobs:
-                        self._start(self._resolve_rejection(job), [job])
+                        self._on_written(job, succeeded=False)
                     continue
                 except KeysLocked:
                     for job in jobs:
-                        self._start(self._propose_separately(job), [job])
+                        self._start(self._write_separately(job), [job])
                     continue
                 except Exception as error:
                     self._retry_or_fail(jobs, error)
@@ -258,23 +276,18 @@ class ProposalQueue:
                     continue
                 backoff.reset()
                 for job, outcome in zip(jobs, outcomes, strict=True):
-                    if outcome.succeeded:
-                        self._complete(
-                            job, Recorded(record_from_proposal(job.proposal), created=True)
-                        )
-                    else:
-                        self._start(self._resolve_rejection(job), [job])
+                    self._on_written(job, succeeded=outcome.succeeded)
         finally:
             self._batches_in_flight -= 1
 
-    async def _propose_separately(self, job: PendingProposal) -> None:
-        """Retry one job of a step that met a lock, so that it delays no other proposal."""
+    async def _write_separately(self, job: _Job) -> None:
+        """Retry one job of a batch that met a lock, so that it delays no other job."""
         error: Exception = LogUnavailable("timed out waiting for a lock in the decision log")
 
         async def attempt(_: float) -> bool:
             nonlocal error
             try:
-                (outcome,) = await self._store.write_once([job.step], oldest=job.id)
+                (outcome,) = await self._write([job])
             except HorizonPassed:
                 return False
             except KeysLocked as locked:
@@ -293,16 +306,13 @@ class ProposalQueue:
             for waiting in (job, *job.duplicates):
                 _set_exception(waiting, error if isinstance(failure, TimeoutError) else failure)
             return
-        if is_recorded:
-            self._complete(job, Recorded(record_from_proposal(job.proposal), created=True))
-        else:
-            await self._resolve_rejection(job)
+        self._on_written(job, succeeded=is_recorded)
 
-    def _take_batch(self) -> list[PendingProposal]:
+    def _take_batch(self) -> list[_Job]:
         """Dequeue the next jobs that fit in one request, which may write each key only once."""
-        jobs: dict[bytes, PendingProposal] = {}
-        deferred: list[PendingProposal] = []
-        taken: set[bytes] = set()
+        jobs: dict[object, _Job] = {}
+        deferred: list[_Job] = []
+        taken: set[object] = set()
         limits = self._store.limits
         size, largest, total = 0, 0, 0
         while self._queue:
@@ -327,6 +337,50 @@ class ProposalQueue:
         self._delay.siblings = 0 if self._queue else len(jobs) - 1
         return list(jobs.values())
 
+    def _retry_or_fail(self, jobs: list[_Job], error: Exception) -> None:
+        """Requeue jobs after a transient error, and fail those that cannot be retried in time."""
+        waiting = [waiter for job in jobs for waiter in (job, *job.duplicates)]
+        for job in waiting:
+            job.may_be_written, job.duplicates = True, []
+        if not is_transient(error):
+            for job in waiting:
+                _set_exception(job, error)
+            return
+        now = asyncio.get_running_loop().time()
+        waiting += self._queue
+        self._queue = deque(job for job in waiting if now < job.deadline)
+        for job in waiting:
+            if now >= job.deadline:
+                _set_exception(job, error)
+
+
+class ProposalQueue(_WriteQueue[PendingProposal]):
+    """The queue of one open log's proposals."""
+
+    _horizon = b""
+    """A lower bound of the log's horizon."""
+
+    def submit(self, proposal: Proposal) -> asyncio.Future[ProposalResult]:
+        """Queue a proposal. It is proposed even if the returned future is cancelled."""
+        job = PendingProposal(
+            proposal, self._store, asyncio.get_running_loop().time() + REQUEST_SECONDS
+        )
+        if job.id < self._horizon:
+            self._start(self._resolve_rejection(job), [job])
+        else:
+            self._enqueue(job)
+        return job.future
+
+    def _write(self, jobs: list[PendingProposal]) -> Awaitable[Sequence[KVTransactionResult]]:
+        oldest = min(job.id for job in jobs)
+        return self._store.write_once([job.step for job in jobs], oldest=oldest)
+
+    def _on_written(self, job: PendingProposal, *, succeeded: bool) -> None:
+        if succeeded:
+            self._complete(job, Recorded(record_from_proposal(job.proposal), created=True))
+        else:
+            self._start(self._resolve_rejection(job), [job])
+
     async def _resolve_rejection(self, job: PendingProposal) -> None:
         """Find out why a job was rejected. If nothing blocks it any more, queue it again."""
         try:
@@ -340,8 +394,7 @@ class ProposalQueue:
         if isinstance(answer, BelowHorizon):
             self._horizon = max(self._horizon, pack_id(answer.horizon))
         if answer is None:
-            self._queue.append(job)
-            self._start_batch()
+            self._enqueue(job)
         else:
             self._complete(job, answer)
 
@@ -359,29 +412,29 @@ class ProposalQueue:
                 Recorded(answer.record, False) if isinstance(answer, Recorded) else answer,
             )
 
-    def _retry_or_fail(self, jobs: list[PendingProposal], error: Exception) -> None:
-        """Requeue jobs after a transient error, and fail those that cannot be retried in time."""
-        waiting = [waiter for job in jobs for waiter in (job, *job.duplicates)]
-        for job in waiting:
-            job.may_be_written, job.duplicates = True, []
-        if not is_transient(error):
-            for job in waiting:
-                _set_exception(job, error)
-            return
-        now = asyncio.get_running_loop().time()
-        waiting += self._queue
-        self._queue = deque(job for job in waiting if now < job.deadline)
-        for job in waiting:
-            if now >= job.deadline:
-                _set_exception(job, error)
+
+class JournalQueue(_WriteQueue[PendingWrite]):
+    """The queue of saga starts and entries. In a batch of proposals they would slow those down."""
+
+    def submit(self, step: KVTransaction) -> asyncio.Future[bool]:
+        """Queue an idempotent write. The result tells whether its conditions held."""
+        job = PendingWrite(step, self._store)
+        self._enqueue(job)
+        return job.future
+
+    def _write(self, jobs: list[PendingWrite]) -> Awaitable[Sequence[KVTransactionResult]]:
+        return self._store.write_once([job.step for job in jobs])
+
+    def _on_written(self, job: PendingWrite, *, succeeded: bool) -> None:
+        _set_result(job, succeeded)
 
 
-def _set_result(job: PendingProposal, answer: ProposalResult) -> None:
+def _set_result(job: PendingProposal | PendingWrite, answer: Any) -> None:
     if not job.future.done():  # its caller was cancelled
         job.future.set_result(answer)
 
 
-def _set_exception(job: PendingProposal, error: Exception) -> None:
+def _set_exception(job: PendingProposal | PendingWrite, error: Exception) -> None:
     """Fail a job with its own copy of the error, because each caller adds a traceback to it.
 
     `nothing_written` is never copied: an earlier attempt may have been written.

@@ -309,7 +309,7 @@ class LogStore:
         return outcomes
 
     async def write_once(
-        self, steps: Sequence[KVOperation], *, oldest: bytes
+        self, steps: Sequence[KVOperation], *, oldest: bytes | None = None
     ) -> tuple[KVTransactionResult, ...]:
         """Like `write`, but without retries.
 

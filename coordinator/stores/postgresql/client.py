@@ -33,7 +33,13 @@ from ..operations import (
     PutIfAbsent,
     PutResult,
 )
-from ..snapshot import AccessSet, KVSnapshot, collect_access_set, match_conditional_deletes
+from ..snapshot import (
+    AccessSet,
+    KVSnapshot,
+    collect_access_set,
+    match_conditional_deletes,
+    match_inserts,
+)
 from .continuity import ContinuityChecker, RecordKeys, ServerState
 from .ddl import ADMIN_FIX
 from .session import Rows, StoreLockTimeout, StoreSession, TransactionConflict
@@ -188,6 +194,18 @@ class PostgresStore(RetryingStore):
             result = await self._put_if_absent(session, txn, seconds)
             if result is not None:
                 return result
+        elif inserts := match_inserts(txn):
+            bind = session.new_binder()
+            message = self.statements.insert_all(txn.compares, inserts, self.continuity.guard, bind)
+            (*_, rows), position = await self._commit(
+                session, message, self._epilogue(), seconds, bind
+            )
+            for (revision,) in rows:
+                if self._durable:
+                    self.continuity.note_write(
+                        revision, position, inserts.puts.keys() & inserts.absent
+                    )
+                return KVTransactionResult(True, tuple(inserts.results), revision)
         deletions = match_conditional_deletes(txn)
         if deletions:
             bind = session.new_binder()

@@ -17,7 +17,7 @@ from operator import attrgetter
 import msgspec
 
 from ..operations import Compare, CompareOperator, CompareTarget, Get, KeyValue, Put, PutIfAbsent
-from ..snapshot import AccessSet
+from ..snapshot import AccessSet, Inserts
 from .ddl import READ_WRITE, Grant, TableGroup
 
 # Values, as literals or as parameters of prepared statements.
@@ -317,6 +317,31 @@ class StoreSQL:
             f"FROM new, step WHERE rest <> '' AND {_hashed_in('key', 'SELECT key FROM made')} "
             f"{_OR_UPDATE}) "
             "SELECT revision, encode(key, 'hex') FROM step LEFT JOIN made ON true"
+        )
+
+    def insert_all(
+        self, compares: Sequence[Compare], inserts: Inserts, guard: Guard, bind: Binder
+    ) -> str:
+        """Apply `inserts` in one message, if the guard and every one of the conditions hold.
+
+        The result is the revision, or no row if a condition fails.
+        """
+        absent, present, empty, puts, deletions, _ = inserts
+        compared = (*map(_KEY, compares), *absent, *present, *empty)
+        begin = self._begin_locked(self._plan_locks(compared, (*puts, *deletions)), bind)
+        count = f"SELECT count(*) FROM {self._table} WHERE key = ANY"
+        return begin + bind.statement(
+            f"WITH step AS MATERIALIZED (SELECT {self._revision} AS revision "
+            f"WHERE {self._all_conditions(guard(bind), compares, bind)} "
+            f"AND ({count} ({bind.bytea_array(absent)})) = 0 "
+            f"AND ({count} ({bind.bytea_array(present)})) = {bind.bigint(len(set(present)))} "
+            f"AND ({count} ({bind.bytea_array(empty)}) AND value = '') "
+            f"= {bind.bigint(len(set(empty)))}), "
+            f"gone AS (DELETE FROM {self._table} WHERE key = ANY ({bind.bytea_array(deletions)}) "
+            "AND EXISTS (SELECT FROM step)), "
+            f"made AS (INSERT INTO {self._table} SELECT unnest({bind.bytea_array(puts)}), "
+            f"unnest({bind.bytea_array(puts.values())}), revision, revision FROM step "
+            f"{_OR_UPDATE}) SELECT revision FROM step"
         )
 
     def delete(

@@ -9,6 +9,9 @@ Two optimizations need private names:
 `verify` exercises them on the first connection of the process. On a mismatch it logs one warning,
 and managed connections stop preparing statements and always take the thorough session reset.
 
+Barriers raise `Connection._num_transactions`, if it exists, to send BEGIN and COMMIT with their own
+statements while psycopg rejects `commit()` and `rollback()`.
+
 Managed connections also need every exchange to pass through `Connection.wait`, under
 `Connection.lock`. psycopg has no other hook that sees all cursors, so `verify` rejects a version
 without them.
@@ -18,8 +21,8 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from types import SimpleNamespace
 from typing import Any, NamedTuple, Protocol
 
@@ -381,3 +384,18 @@ def begin_statement(connection: BaseConnection[Any]) -> str:
     if connection.deferrable is not None:
         statement += " DEFERRABLE" if connection.deferrable else " NOT DEFERRABLE"
     return statement
+
+
+def can_reject_commit(raw: object) -> bool:
+    """Return True for a psycopg connection on which `rejecting_commit` works."""
+    return isinstance(raw, BaseConnection) and getattr(raw, "_num_transactions", None) == 0
+
+
+@contextmanager
+def rejecting_commit(raw: Any) -> Iterator[None]:
+    """Make psycopg treat the block like one of `transaction()`, without sending anything."""
+    raw._num_transactions += 1
+    try:
+        yield
+    finally:
+        raw._num_transactions -= 1

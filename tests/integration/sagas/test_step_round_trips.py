@@ -102,7 +102,7 @@ async def test_plain_step_adds_no_round_trip(shop, url, counter):
 async def test_barrier_step_round_trips_on_psycopg(shop, url, counter, autocommit):
     async with await psycopg.AsyncConnection.connect(url, autocommit=autocommit) as connection:
         step = define_barrier_step(shop, Client("psycopg async", connection))
-        await shop.assert_cost(counter, step, round_trips=5)
+        await shop.assert_cost(counter, step, round_trips=3 if autocommit else 4)
 
 
 @pytest.mark.parametrize("kind", ["asyncpg", "psycopg2", "psycopg AsyncSession"])
