@@ -357,13 +357,7 @@ class RecoveryLoop:
         await (engine.read_members() if is_housekeeping_due else engine.live_member_ids())
         members_before = engine.known_members
         started_ms = smallest_clock_ms(members_before, now_ms())
-        names = engine.participants.keys() if shares is None else engine.swept
-        if engine.has_worked and is_housekeeping_due:  # see `_follow_own_work`
-            names, engine.has_worked = engine.participants.keys(), bool(engine.drivers)
-        scans = await self._scan_participants(report, names)
-        last = None if shares is None else self.latest
-        if last is None or last.incidents or last.in_doubt or any(scans.values()):
-            report.incidents = list(await engine.log.incidents())
+        scans = await self._observe(report, shares is not None, is_housekeeping_due)
         quarantined = {incident.gid for incident in report.incidents}
         # Quarantined branches are not retried, and do not delay purging.
         prepared = {
@@ -417,17 +411,24 @@ class RecoveryLoop:
 
     # Observing.
 
-    async def _scan_participants(
-        self, report: SweepResult, names: Iterable[str]
+    async def _observe(
+        self, report: SweepResult, is_periodic: bool, is_housekeeping_due: bool
     ) -> dict[str, list[Branch]]:
-        prepared, failures = await scan_participants(self._engine, names)
-        now = self._engine.loop.time()
+        """List the participants' branches, and read the incidents if they may matter."""
+        engine, last = self._engine, self.latest if is_periodic else None
+        names = engine.swept if is_periodic else None
+        if engine.has_worked and is_housekeeping_due:  # see `_follow_own_work`
+            names, engine.has_worked = None, bool(engine.drivers)
+        prepared, failures = await scan_participants(engine, names)
+        now = engine.loop.time()
         self._failing_since = {name: self._failing_since.get(name, now) for name in failures}
         report.unreachable.update(failures)
         for name, reason in failures.items():
             self._logger.warn(name, f"cannot list its branches: {reason}", participant=name)
         for name in prepared:
             self._logger.clear_warning(name)
+        if last is None or last.incidents or last.in_doubt or any(prepared.values()):
+            report.incidents = list(await engine.log.incidents())
         return prepared
 
     async def _read_records(

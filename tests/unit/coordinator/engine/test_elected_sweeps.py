@@ -151,7 +151,7 @@ async def test_unelected_worker_does_not_scan_but_sees_a_cancellation(monkeypatc
         entries = driver.machine.next_entry
         other = Shop("memory:elected sagas")
         async with other.coordinator:
-            await other.sagas.handle(handle.id).cancel()
+            await other.sagas.handle(handle.id).cancel("not needed")
             await until(lambda: driver.machine.next_entry > entries)
         assert not host._background[0].done()
         shop.held["reserve"].set()
