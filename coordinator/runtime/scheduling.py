@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from contextvars import Context, copy_context
+from functools import partial
 from time import monotonic
 from types import TracebackType
 from typing import Any, TypeVar
@@ -109,16 +110,28 @@ class IdleTimeout:
 
 
 async def wait_with_timeout(
-    future: asyncio.Future[_T], seconds: float, on_timeout: Callable[[], object]
+    future: asyncio.Future[_T], seconds: float, on_timeout: Callable[[], object], parts: int = 1
 ) -> _T:
-    """Await a future. After `seconds`, call `on_timeout`, which must complete the future."""
+    """Await a future. After `seconds`, call `on_timeout`, which must complete the future.
+
+    The time passes in `parts`, each of which begins when the loop notices the end of the last. A
+    blocked loop therefore uses up only one.
+    """
     loop = asyncio.get_running_loop()
     timer = get_deadline_timer(loop)
-    timer.set(future, loop.time() + seconds, on_timeout)
+    _set_in_parts(timer, future, seconds / parts, parts, on_timeout)
     try:
         return await future
     finally:
         timer.clear(future)
+
+
+def _set_in_parts(
+    timer: DeadlineTimer, key: object, seconds: float, parts: int, callback: Callable[[], object]
+) -> None:
+    if parts > 1:
+        callback = partial(_set_in_parts, timer, key, seconds, parts - 1, callback)
+    timer.set(key, timer._now() + seconds, callback)
 
 
 class Mutex:

@@ -191,20 +191,32 @@ async def retry_until_timeout(
     `attempt` is called with its own timeout in seconds. Retrying also stops once `is_open` returns
     False. An attempt that the deadline ends may have had almost no time, so its error also gives
     the previous one.
+
+    If the event loop was blocked beyond an attempt's timeout, the excess does not count: the store
+    may have answered long before.
     """
     clock = asyncio.get_running_loop().time
     deadline, backoff = clock() + seconds, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
     previous = ""
     while True:
+        allowed = min(deadline - clock(), ATTEMPT_SECONDS)
+        expected = clock() + allowed
         try:
-            return await attempt(min(deadline - clock(), ATTEMPT_SECONDS))
+            return await attempt(allowed)
         except LogUnavailable as error:
+            deadline += _time_blocked(clock() - expected)
             if previous and type(error) is LogUnavailable and clock() >= deadline:
                 raise LogUnavailable(f"{error} (previous attempt: {previous})") from error
             if not (is_open() and is_transient(error)) or clock() + backoff.delay > deadline:
                 raise
             previous = str(error)
+        expected = clock() + backoff.delay
         await backoff.sleep()
+        deadline += _time_blocked(clock() - expected)
+
+
+def _time_blocked(lateness: float) -> float:
+    return lateness if lateness > MAX_BACKOFF else 0.0
 
 
 def check_not_forked(process: int, client: str) -> None:

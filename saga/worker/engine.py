@@ -69,6 +69,12 @@ if TYPE_CHECKING:
     from ..sagas import Sagas
 
 
+START_CONCURRENCY = 256
+"""Starts that are sent to the log at a time, so that its requests do not time out in a burst."""
+
+TIMEOUT_PARTS = 10
+"""A long turn of the event loop uses up at most one of this many parts of a start's timeout."""
+
 SCAN_CONCURRENCY = 16
 POLL_DELAY_FACTOR = 10
 MAX_POLL_DELAY = 30.0
@@ -171,6 +177,9 @@ class SagaEngine:
         self._definitions: Sequence[RecordedFunction] = ()
         self._code = ""
         self._duties: dict[str, str] = {}
+        self._start_slots = asyncio.Semaphore(START_CONCURRENCY)
+        self._start_confirmed_at = 0.0
+        self._start_timed_out = False  # since the last confirmation
 
     def start(self) -> None:
         """Start the background tasks. Idempotent."""
@@ -224,28 +233,37 @@ class SagaEngine:
     ) -> SagaStart:
         """Start a saga unless its id is in use, and return the start record stored under that id.
 
+        Starts beyond `START_CONCURRENCY` queue. Their time in the queue counts towards the timeout
+        only while the log confirms no start.
+
         Raises:
             LogUnavailable: The saga may have started.
         """
         context = SagaContext(self._variables, saga.name, body.context)
-        driver = self.drivers[start.run] = SagaDriver(self, start, saga, context)
-        started = driver.begin(start, body.arguments)
-        seconds = self.engine.settings.timeout
+        clock, timeout = asyncio.get_running_loop().time, self.engine.settings.timeout
+        queued_at = clock()
+        async with self._start_slots:
+            self.raise_if_stopped()
+            seconds = timeout
+            if self._start_timed_out:
+                seconds -= clock() - max(queued_at, self._start_confirmed_at)
+            if seconds <= 0:
+                raise _unconfirmed_start_error(start, timeout)
+            driver = self.drivers[start.run] = SagaDriver(self, start, saga, context)
+            started = driver.begin(start, body.arguments)
 
-        def give_up() -> None:
-            if not started.done():
-                started.set_exception(
-                    LogUnavailable(
-                        f"the log did not confirm the start of saga {start.saga} within "
-                        f"{seconds:g} s: start it again under the same id"
-                    )
-                )
+            def give_up() -> None:
+                if not started.done():
+                    self._start_timed_out = True
+                    started.set_exception(_unconfirmed_start_error(start, timeout))
 
-        try:
-            return await wait_with_timeout(started, seconds, give_up)
-        except BaseException:
-            self._to_retake.add(start.run)
-            raise
+            try:
+                stored = await wait_with_timeout(started, seconds, give_up, parts=TIMEOUT_PARTS)
+            except BaseException:
+                self._to_retake.add(start.run)
+                raise
+            self._start_timed_out, self._start_confirmed_at = False, clock()
+            return stored
 
     def drive(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
         """Continue a saga in this process, given its complete journal."""
@@ -711,6 +729,13 @@ class SagaEngine:
                 log_event(
                     logger, logging.WARNING, "rows-left", message, name, reason, participant=name
                 )
+
+
+def _unconfirmed_start_error(start: SagaStart, seconds: float) -> LogUnavailable:
+    return LogUnavailable(
+        f"the log did not confirm the start of saga {start.saga} within {seconds:g} s: start it "
+        "again under the same id"
+    )
 
 
 async def _run_in_batches(

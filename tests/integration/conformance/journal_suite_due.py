@@ -7,8 +7,9 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.journal import INDEFINITELY, Journal, SagaRun
-from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.model import RunId, Verdict
 from tests.integration.conformance.journal_suite import (
     create_finished_saga,
     create_running_saga,
@@ -17,7 +18,7 @@ from tests.integration.conformance.journal_suite import (
     open_with_journal,
     scan_runs,
 )
-from tests.integration.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness, assert_recorded
 
 NOW, DAY = 1_800_000_000_000, 86_400_000
 
@@ -114,3 +115,26 @@ async def start_can_carry_a_due_time(harness: LogHarness) -> None:
     assert (await log.count_waiting(NOW), await list_runnable(log)) == (1, ["18"])
     assert await list_runnable(log, NOW + 1) == ["18", "17"]
     assert await scan_runs(log, 10) == [queued.run, begun.run]
+
+
+@journal_check
+async def commit_starts_runs_with_due_times(harness: LogHarness) -> None:
+    log, transaction = await open_with_journal(harness), harness.draw()
+    # Ten is the most that a release before 0.4.0 could start on every log.
+    starts = tuple(replace(new_start(harness, str(n)), due_ms=NOW + n) for n in range(10))
+    decision = harness.commit(transaction, "orders")
+    assert_recorded(await log.propose(Proposal(transaction, decision, sagas=starts)))
+    assert (await list_runnable(log, NOW + 1), await log.count_waiting(NOW)) == (["0", "1"], 9)
+
+
+@journal_check
+async def undecided_run_is_not_runnable(harness: LogHarness) -> None:
+    log = await open_with_journal(harness)
+    for answer, expected in ((Verdict.ABORT, []), (Verdict.COMMIT, ["17"])):
+        transaction, start = harness.draw(), replace(new_start(harness, "17"), due_ms=NOW + 1)
+        await log.propose(Proposal(transaction, harness.delegated(transaction), sagas=(start,)))
+        assert not await log.mark_waiting(start.run, 0, NOW + 1)
+        await reconcile(log)
+        assert (await list_runnable(log), await log.count_waiting(NOW)) == ([], 0)
+        await log.record_answer(transaction, answer)
+        assert await list_runnable(log) == expected

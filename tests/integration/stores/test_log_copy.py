@@ -18,6 +18,8 @@ from syncpoint.coordinator.log.journal import SagaUndecided
 from syncpoint.coordinator.model import BranchOutcomeKind, Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance import journal_calls, log_calls
+from tests.integration.conformance.journal_suite import create_running_saga, open_with_journal
+from tests.integration.conformance.journal_suite_due import NOW, list_runnable
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.servers.paxos import Servers
 from tests.support.servers.paxos import new_log as new_paxos_log
@@ -88,3 +90,21 @@ def test_failed_log_copy_leaves_source_unchanged(
     assert cli.main(["log", "copy", file, taken]) == 2
     assert cli.main(["log", "copy", file, file]) == 2
     assert asyncio.run(open_and_read(file, generator, log_calls)) == before
+
+
+def test_log_copy_keeps_due_times(tmp_path: Path, postgres_server: EmbeddedServer) -> None:
+    async def check(url: str, *, is_new: bool = False) -> None:
+        harness = LogHarness(lambda: open_log(url)[0])
+        log = await open_with_journal(harness)
+        if is_new:
+            await log.mark_waiting(await create_running_saga(harness, log, "17", b"first"), 1, NOW)
+            await create_running_saga(harness, log, "18")
+        found = [await list_runnable(log, now_ms) for now_ms in (NOW - 1, NOW)]
+        await harness.close()
+        assert found == [["18"], ["18", "17"]]
+
+    file = f"sqlite:///{tmp_path}/log.db"
+    asyncio.run(check(file, is_new=True))
+    for old, new in pairwise([file, new_log(postgres_server), f"{file}-new"]):
+        assert cli.main(["log", "copy", old, new]) == 0
+        asyncio.run(check(new))

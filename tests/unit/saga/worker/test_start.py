@@ -8,12 +8,13 @@ from typing import cast
 
 import pytest
 
-from syncpoint import TransactionError
+from syncpoint import Coordinator, LogUnavailable, Sagas, TransactionError
 from syncpoint.coordinator.log.journal import Journal
+from syncpoint.saga.worker.engine import START_CONCURRENCY
 from syncpoint.saga.worker.handle import RunHandle
 from syncpoint.testing import lose_answer, unreachable
 from tests.support.saga.ordering import Order, Shop
-from tests.support.virtual_time import virtual_clock
+from tests.support.virtual_time import advance_clock, virtual_clock
 from tests.support.waiting import until
 
 pytestmark = virtual_clock
@@ -71,3 +72,60 @@ async def test_start_cancelled_while_log_is_unreachable_creates_nothing(shop: Sh
     await until(lambda: not engine.drivers)
     assert await get_journal(shop).find_saga("order-42") is None
     assert shop.did == []
+
+
+class Burst:
+    """A saga without steps, on a log that takes `seconds` for each start, one after the other."""
+
+    def __init__(self, seconds: float) -> None:
+        self.coordinator = Coordinator("memory:", cluster="burst")
+        self.timeout = self.coordinator.settings.timeout
+        self.sagas = Sagas(self.coordinator)
+        self.seconds = seconds
+
+        @self.sagas.saga
+        async def echo(number: int) -> int:
+            return number
+
+        self.echo = echo
+
+    async def run(self, size: int) -> list[object]:
+        journal, turn = cast(Journal, self.coordinator.engine().log), asyncio.Lock()
+        start = journal.start_saga
+
+        async def slow(*args: object, **options: object) -> object:
+            async with turn:
+                await asyncio.sleep(self.seconds)
+                return await start(*args, **options)  # type: ignore[arg-type]
+
+        journal.start_saga = slow  # type: ignore[method-assign, assignment]
+        return await asyncio.gather(*map(self.echo, range(size)), return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    "size", [START_CONCURRENCY + 9, pytest.param(10_000, marks=pytest.mark.long)]
+)
+async def test_burst_of_starts_outlasts_a_blocked_loop(size: int) -> None:
+    burst = Burst(0.001)
+    async with burst.coordinator:
+        asyncio.get_running_loop().call_later(0.0005, advance_clock, 3 * burst.timeout)
+        assert await burst.run(size) == [*range(size)]
+
+
+async def test_burst_of_starts_queues_for_longer_than_the_timeout() -> None:
+    burst, size = Burst(0), 2 * START_CONCURRENCY
+    burst.seconds = 1.5 * burst.timeout / size
+    async with burst.coordinator:
+        assert await burst.run(size) == [*range(size)]
+
+
+async def test_burst_of_starts_fails_in_time_if_the_log_is_down() -> None:
+    burst, clock = Burst(0), asyncio.get_running_loop().time
+    async with burst.coordinator:
+        began = clock()
+        with unreachable(burst.coordinator):
+            starts = map(burst.echo, range(2 * START_CONCURRENCY + 9))
+            outcomes = await asyncio.gather(*starts, return_exceptions=True)
+        assert {type(outcome) for outcome in outcomes} == {LogUnavailable}
+        assert clock() - began == pytest.approx(burst.timeout, rel=0.01)
+        assert await burst.echo(7) == 7
