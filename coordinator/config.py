@@ -43,6 +43,8 @@ _LRA_PATH = "/lra-coordinator"
 _PATH = re.compile(r"(/(?!\.+(/|$))[A-Za-z0-9_.~-]+)*")
 
 
+DEFAULT_FAILURE_TIMEOUT = 6.0
+
 FORMER_SETTING_NAMES = {
     "max_timeout": "timeout_max",
     "heartbeat_interval": "beat_interval",
@@ -118,10 +120,11 @@ class Settings(
     """How long a sweep waits for one participant to list its branches."""
     beat_interval: float = 0.5
     """The former name of `heartbeat_interval`."""
-    failure_detection_timeout: float = 1.0
+    failure_detection_timeout: float = DEFAULT_FAILURE_TIMEOUT
     """How long a member of a shared log may be silent before others take over its work.
 
-    At least 1. It does not shorten a lock's `ttl`.
+    At least 1. They wait less if its process has exited on their machine or, with the default
+    value, if its connection to the log has closed. It does not shorten a lock's `ttl`.
     """
     active_most: int = 20
     """The former name of `max_concurrency`."""

@@ -20,6 +20,7 @@ import socket
 import statistics
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
@@ -394,6 +395,7 @@ class TransactionEngine:
         await self.refresh_clock()
         self._background = [
             self.loop.create_task(self._heartbeat_loop()),
+            self.loop.create_task(self._watch_loop()),
             self.loop.create_task(self._completion_loop()),
             self.loop.create_task(self.aborts.run()),
             self.loop.create_task(self.deadlocks.run()),
@@ -669,7 +671,6 @@ class TransactionEngine:
             self.limiter.max_slots = self._max_concurrency()
             try:
                 await self.members.send_heartbeat(self._build_heartbeat())
-                await self.live_member_ids()
                 self._heartbeat_error, failures = None, 0
             except LOG_ACCESS_ERRORS as error:
                 if isinstance(error, ConfigurationError):
@@ -680,6 +681,16 @@ class TransactionEngine:
                 log_event(
                     logger, retry_level(failures), "no-beat", message, error, error=str(error)
                 )
+
+    async def _watch_loop(self) -> None:
+        """Follow the election, and as a watcher notice deaths and drain orders."""
+        while True:
+            assignment = await self.members.next_assignment()
+            self.duties.assign(assignment.ranks)
+            if assignment.is_watcher:
+                with suppress(*LOG_ACCESS_ERRORS):  # the heartbeats report an outage
+                    await self.live_member_ids()
+            self.member_count = assignment.member_count or len(self.known_members) or 1
 
     def _build_heartbeat(self) -> Heartbeat:
         now = self.loop.time()
@@ -748,6 +759,7 @@ class TransactionEngine:
             stalled=self.stats.stalled,
             slot_wait=self.stats.slot_wait,
             newest_id=self.newest_id,
+            offers=tuple(sorted(self.duties.offered)),
         )
 
     def _lock_waits(self, now: float) -> dict[str, float]:

@@ -23,6 +23,8 @@ from ..errors import ProtocolError
 from ..model import BranchSession, MemberId, TransactionId
 
 MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
+POLL_SECONDS = 0.25
+"""How often a member of a local log looks for changes."""
 
 
 class SagaCounters(msgspec.Struct, omit_defaults=True):
@@ -133,6 +135,26 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """True if it publishes its lock waits for deadlock detection, as releases from 0.4.0 can."""
     newest_id: TransactionId = TransactionId("")
     """The id of its latest transaction, up to which sweepers may raise the horizon."""
+    offers: tuple[str, ...] = ()
+    """The duties that it stands for; see `duties`. Empty for releases before 0.4.0."""
+    origin: tuple[int, str] = (0, "")
+    """Its `ProcessIdentity`, on a shared log."""
+    connections: tuple[str, ...] = ()
+    """Its connections to a shared log, if their closing is evidence of its death."""
+
+
+class Assignment(msgspec.Struct, frozen=True):
+    """The result of the election for one member. By default it holds every duty that it offers.
+
+    Attributes:
+        ranks: Its position among the candidates for each duty that has been decided, from 0.
+        is_watcher: True if it reads all members regularly.
+        member_count: The number of live members, or 0 if only `alive` can tell.
+    """
+
+    ranks: Mapping[str, int] = {}
+    is_watcher: bool = True
+    member_count: int = 0
 
 
 class Membership(Protocol):
@@ -151,6 +173,9 @@ class Membership(Protocol):
             promptly: Count a member that has been silent since this one joined as alive, instead of
                 waiting for its whole `failure_detection_timeout`. For callers that poll.
         """
+
+    async def next_assignment(self) -> Assignment:
+        """Wait until `has_changes` may have a new answer, and return this member's assignment."""
 
     async def register_holder(self, seconds: float) -> None:
         """Announce that this member may hold locks for the next `seconds`; see `find_holder`."""

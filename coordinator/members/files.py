@@ -14,6 +14,7 @@ lock waits are in a subdirectory, so that they leave this mtime alone.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -29,7 +30,14 @@ import msgspec
 from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError
 from ..model import MemberId
 from ..runtime.posix import register_at_fork, require_posix
-from .base import MEMBER_ID_PATTERN, Heartbeat, advance_clock, check_can_join
+from .base import (
+    MEMBER_ID_PATTERN,
+    POLL_SECONDS,
+    Assignment,
+    Heartbeat,
+    advance_clock,
+    check_can_join,
+)
 
 with contextlib.suppress(ImportError):  # POSIX only
     import fcntl
@@ -92,6 +100,10 @@ class FileMembership:
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         self._check_not_forked()
         return self._scan()
+
+    async def next_assignment(self) -> Assignment:
+        await asyncio.sleep(POLL_SECONDS)
+        return Assignment()
 
     async def register_holder(self, seconds: float) -> None:
         """Do nothing: the lock on a member's file proves whether its process runs."""

@@ -1,10 +1,15 @@
 """Membership in a key-value store: each process rewrites its own key four times a second.
 
-Nothing depends on another machine's clock or on a lease. Every process watches the keys with its
-own monotonic clock. A member whose key has not changed for its `failure_detection_timeout` is
-presumed dead, and its key is removed. A process that was only paused writes the key again when it
-resumes, and finds in the log what others have decided meanwhile. It keeps its locks: see
-`HolderRegistry`.
+Only *watchers* read all keys: the holders of duties, and members that have just joined or that give
+or receive a drain order. The others read the `Roster`, which names the watchers. The first watcher
+rewrites it with each of its writes, and all members watch while it stands still.
+
+Nothing depends on another machine's clock or on a lease. A watcher presumes a member dead, and
+removes its key, if the key has not changed for the member's `failure_detection_timeout`. A short
+silence is enough if its process has exited or its connections have closed. A process that was only
+paused writes the key again when it resumes, and finds in the log what others have decided
+meanwhile. It keeps its locks: see `HolderRegistry`. Releases before 0.4.0 read all keys and know
+only silence, which is why every member writes so often.
 
 Silence is counted only while this process can write, and restarts from zero after a failed write. A
 store that is full or electing a leader silences all members, which says nothing about their health.
@@ -13,6 +18,7 @@ store that is full or electing a leader silences all members, which says nothing
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
@@ -20,7 +26,9 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import astuple, replace
 
+from ..config import DEFAULT_FAILURE_TIMEOUT
 from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError, TransactionError
 from ..model import MemberId
 from ..runtime.scheduling import now_ms, stop_tasks
@@ -33,17 +41,25 @@ from ..stores.operations import (
     Get,
     GetResult,
     KeyValue,
+    KVOperation,
     KVTransaction,
     Put,
 )
-from .base import Heartbeat, advance_clock, check_can_join
+from .base import Assignment, Heartbeat, advance_clock, check_can_join
+from .duties import HOLDERS, WATCH, Roster, build_roster, digest_members, elect
 
 KEEPALIVE_SECONDS = 0.3
 """Maximum time between writes. With a heartbeat every 0.5 s, that makes four writes a second."""
 MIN_FAILURE_TIMEOUT = 1.0
-"""The default and minimum `failure_detection_timeout`, and the fixed one of release 0.2.0. A member
-whose event loop is blocked can be presumed dead up to `KEEPALIVE_SECONDS` earlier.
+"""The minimum `failure_detection_timeout`, and the fixed one of release 0.2.0. After this silence a
+member loses its duties, though not its work.
 """
+SUSPECT_SECONDS = 0.4
+"""The silence after which a watcher looks for evidence of death."""
+RECONNECT_SECONDS = 0.45
+"""The time in which a live member replaces a closed connection and writes again."""
+STALE_ROSTER_SECONDS = 2.0
+"""Longer than the second watcher needs to replace the first."""
 REQUEST_SECONDS = 1.0
 JOIN_SECONDS = 5.0
 """After a deployment many processes start concurrently, and the store is slow."""
@@ -54,6 +70,7 @@ REGISTRATION_REFRESH_SECONDS = 600.0
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Heartbeat)
+_roster_decoder = msgspec.msgpack.Decoder(Roster)
 
 
 class ProcessIdentity(msgspec.Struct, frozen=True):
@@ -157,20 +174,23 @@ class _ObservedMember(msgspec.Struct):
     """A member's key as last read, and the time for which it has been unchanged."""
 
     pair: KeyValue
+    heartbeat: Heartbeat
     is_confirmed: bool
     """True if the key was seen to change, which proves that its process was alive."""
     silent_seconds: float = 0.0
+    dead_after: float = math.inf
+    """The silence that is enough, given other evidence of its death."""
+    predates_outage: bool = False
+    """True if an outage since its last write explains why its connections are closed."""
 
     @property
     def timeout(self) -> float:
         """The silence that the member's own heartbeat asks others to tolerate."""
-        return max(
-            _decode_heartbeat(self.pair.value).failure_detection_timeout, MIN_FAILURE_TIMEOUT
-        )
+        return max(self.heartbeat.failure_detection_timeout, MIN_FAILURE_TIMEOUT)
 
     @property
     def is_dead(self) -> bool:
-        return self.silent_seconds >= MIN_FAILURE_TIMEOUT and self.silent_seconds >= self.timeout
+        return self.silent_seconds >= min(self.timeout, self.dead_after)
 
 
 class FailureDetector:
@@ -202,9 +222,8 @@ class FailureDetector:
                 or (is_latest and observed.pair.modified != pair.modified)
             ):
                 # A key that was not there before was written since.
-                observed = _ObservedMember(
-                    pair, is_confirmed=self._has_observed or pair.key == self._own_key
-                )
+                is_confirmed = self._has_observed or pair.key == self._own_key
+                observed = _ObservedMember(pair, _decode_heartbeat(pair.value), is_confirmed)
             else:
                 observed.silent_seconds += elapsed
             self._members[pair.key] = observed
@@ -213,7 +232,26 @@ class FailureDetector:
     def reset_silence(self) -> None:
         """Reset the silence of all members, after a period in which writes failed."""
         for observed in self._members.values():
-            observed.silent_seconds = 0.0
+            observed.silent_seconds, observed.dead_after = 0.0, math.inf
+            observed.predates_outage = True
+
+    @property
+    def suspects(self) -> list[_ObservedMember]:
+        """The members that have missed a write, with no other evidence of their death so far."""
+        return [
+            observed
+            for observed in self._members.values()
+            if observed.silent_seconds >= SUSPECT_SECONDS and observed.dead_after == math.inf
+        ]
+
+    def heartbeats(self, silence: float = math.inf) -> dict[MemberId, Heartbeat]:
+        """Return the live members that have been silent for less than `silence`, oldest first."""
+        by_age = sorted(self._members.values(), key=lambda seen: (seen.pair.created, seen.pair.key))
+        return {
+            _member_id(observed.pair): observed.heartbeat
+            for observed in by_age
+            if not observed.is_dead and observed.silent_seconds < silence
+        }
 
     @property
     def live(self) -> list[KeyValue]:
@@ -257,10 +295,18 @@ class KVMembership:
         self._process = os.getpid()
         self._member: MemberId | None = None
         self._joined_at = 0.0
-        self._heartbeat = b""
+        self._heartbeat = Heartbeat(0, 0)
+        self._origin = astuple(identify_process())
         self._detector = FailureDetector()
-        self._reported_keys: set[bytes] = set()
-        """The keys of the members that `alive` returned last."""
+        self._reported = 0
+        """The digest of the members that `alive` returned last."""
+        self._roster_key = f"{prefix}/roster".encode()
+        self._roster = Roster()
+        self._roster_revision, self._roster_silence = 0, math.inf
+        self._next_roster: Roster | None = None
+        """The roster to write, if this member is the first watcher."""
+        self._assignment = Assignment()
+        self._is_assigned = asyncio.Event()
         self._written_at: float | None = None
         """The time of the last successful write; None if the last write failed."""
         self._next_write_at = 0.0
@@ -290,8 +336,9 @@ class KVMembership:
             member,
             FailureDetector(self._key(member)),
         )
+        self._heartbeat, self._next_roster = heartbeat, None
+        self._assignment, self._is_assigned = Assignment(), asyncio.Event()
         try:
-            self._heartbeat = _encoder.encode(heartbeat)
             with suppress(LogFull):  # operators must be able to inspect a full store
                 await self._write(store, JOIN_SECONDS)
         except BaseException:
@@ -305,8 +352,13 @@ class KVMembership:
         self._check_not_forked()
         if self._store is None:
             raise ProtocolError("cannot send a heartbeat for a member that has not joined")
-        self._heartbeat = _encoder.encode(heartbeat)
+        self._heartbeat = heartbeat
         await self._write(self._store)
+
+    async def next_assignment(self) -> Assignment:
+        await self._is_assigned.wait()
+        self._is_assigned.clear()
+        return self._assignment
 
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         """Return the live members, after waiting for a sign of life from unconfirmed ones."""
@@ -317,7 +369,7 @@ class KVMembership:
                 )
             seconds = self._remaining_join_wait() if promptly else None
             result = await self._watch(store, detector, seconds)
-            self._reported_keys = {self._key(member) for member in result}
+            self._reported = digest_members(result)
             return result
 
     @asynccontextmanager
@@ -346,13 +398,14 @@ class KVMembership:
         async with self._reading() as (store, detector):
             everyone = Get(self._waits, self._waits[:-1] + b"0")
             pairs = (await store.get(everyone, seconds=REQUEST_SECONDS)).pairs
-            reports = {self._member_id(pair): pair for pair in pairs}
+            reports = {_member_id(pair): pair for pair in pairs}
             if self._report and self._member not in reports:  # it was presumed dead
                 await self.publish_waits(self._report)
             others = {member for member in reports if member != self._member}
-            if absent := others - {self._member_id(pair) for pair in detector.live}:
-                # One may have joined since the last heartbeat.
-                absent.difference_update(await self._watch(store, detector, 0.0))
+            alive = detector.heartbeats()
+            if others - alive.keys() or (others and digest_members(alive) != self._digest()):
+                alive = await self._watch(store, detector, 0.0)
+            absent = others - alive.keys()
             if absent:
                 txn = KVTransaction(then=_delete_unchanged([reports[m] for m in absent], store))
                 with suppress(LogFull):
@@ -394,11 +447,13 @@ class KVMembership:
             return (await self._watch(store, detector, seconds)).get(member)
         if has_exited(registration.process):
             return None
+        if not self._assignment.is_watcher:
+            await self._watch(store, detector, 0.0)
         if self._key(member) not in self._last_heartbeats:
             alive = await self._watch(store, detector, seconds=MIN_FAILURE_TIMEOUT)
             if self._key(member) not in self._last_heartbeats:
                 # Its clock is unknown. The slowest one that is known errs in the holder's favor.
-                fresh = {self._member_id(pair) for pair in detector.confirmed}
+                fresh = {_member_id(pair) for pair in detector.confirmed}
                 clocks = [alive[name].clock_ms for name in fresh if name in alive]
                 clock_ms = min([now_ms(), *filter(None, clocks)])
                 return Heartbeat(
@@ -418,11 +473,16 @@ class KVMembership:
             del self._last_heartbeats[next(iter(self._last_heartbeats))]
 
     def has_changes(self) -> bool:
-        """Check the keys read with the last write. An order contains the id of its recipient."""
-        live, own = self._detector.live, (self._member or "").encode()
-        return {pair.key for pair in live} != self._reported_keys or any(
-            own in pair.value for pair in live if not pair.key.endswith(own)
+        return self._digest() != self._reported or (
+            self._assignment.is_watcher
+            and any(self._member in other.orders for other in self._detector.heartbeats().values())
         )
+
+    def _digest(self) -> int:
+        """Return the digest of the live members as of the last write."""
+        if self._assignment.is_watcher:
+            return digest_members(self._detector.heartbeats())
+        return self._roster.digest
 
     async def leave(self) -> None:
         store, self._store = self._store, None
@@ -436,6 +496,8 @@ class KVMembership:
             if self._keepalive_task is not None:
                 await stop_tasks([self._keepalive_task])
             deletes = [Delete(self._key(member))]
+            if self._next_roster is not None and self._next_roster.watchers == {member}:
+                deletes.append(Delete(self._roster_key))
             if self._registration_due is not None:
                 self._registration_due = None
                 deletes.append(Delete(self._holders.key(member)))
@@ -459,12 +521,12 @@ class KVMembership:
             # For a joined member, silence is counted only in `_write`.
             detector.observe(result.pairs, 0.0 if detector is self._detector else now - polled_at)
             polled_at = now
+            if detector is not self._detector:
+                await _examine_suspects(store, detector)
             self._remember_heartbeats(detector, now)
             limit = 2 * detector.longest_timeout if seconds is None else seconds
             if detector.is_settled or now - started >= limit:
-                return {
-                    self._member_id(pair): _decode_heartbeat(pair.value) for pair in detector.live
-                }
+                return detector.heartbeats()
             await asyncio.sleep(KEEPALIVE_SECONDS / 5)
 
     async def _keepalive_loop(self) -> None:
@@ -483,34 +545,94 @@ class KVMembership:
                 await self._write(self._store)
 
     async def _write(self, store: KeyValueStore, seconds: float = REQUEST_SECONDS) -> None:
-        """Write this member's key, delete those of dead members and read all, atomically."""
+        """Write this member's key, and read the roster, in one request.
+
+        A watcher also deletes the keys of dead members, and reads all keys.
+        """
         assert self._member is not None
-        own = self._key(self._member)
+        own, clock = self._key(self._member), asyncio.get_running_loop().time
         async with self._writing:
-            self._next_write_at = asyncio.get_running_loop().time() + KEEPALIVE_SECONDS
-            removed = _delete_unchanged([p for p in self._detector.dead if p.key != own], store)
+            self._next_write_at = clock() + KEEPALIVE_SECONDS
+            connections, is_watcher = store.list_connections(), self._must_watch()
+            operations: list[KVOperation] = [Put(own, self._encode_heartbeat(connections))]
+            if self._next_roster is not None:
+                operations.append(Put(self._roster_key, _encoder.encode(self._next_roster)))
+            if is_watcher:
+                dead = [pair for pair in self._detector.dead if pair.key != own]
+                operations += [*_delete_unchanged(dead, store), self._all]
             written, self._written_at = self._written_at, None
             try:
-                txn = KVTransaction(then=(Put(own, self._heartbeat), *removed, self._all))
-                result = (await store.perform(txn, seconds=seconds)).results[-1]
+                txn = KVTransaction(then=(*operations, Get(self._roster_key)))
+                *_, members, roster = (await store.perform(txn, seconds=seconds)).results
             except ConfigurationError as error:
                 raise LogUnavailable(str(error)) from error
-            self._written_at = now = asyncio.get_running_loop().time()
-            if written is None:
+            except LogFull:
+                self._assign(Assignment())  # no election is possible, and purging must go on
+                raise
+            self._written_at = now = clock()
+            has_reconnected = connections and set(connections).isdisjoint(store.list_connections())
+            if written is None or has_reconnected:
                 self._detector.reset_silence()
                 written = now
-            assert isinstance(result, GetResult)
-            self._detector.observe(
-                result.pairs, min(now - written, 2 * KEEPALIVE_SECONDS), is_latest=True
-            )
-            self._remember_heartbeats(self._detector, now)
+            elapsed = min(now - written, 2 * KEEPALIVE_SECONDS)
+            assert isinstance(roster, GetResult)
+            self._observe_roster(roster, elapsed)
+            if isinstance(members, GetResult):
+                self._detector.observe(members.pairs, elapsed, is_latest=True)
+                self._remember_heartbeats(self._detector, now)
+                await _examine_suspects(store, self._detector)
+                self._hold_election(self._member)
+            else:
+                self._assign(Assignment(self._assignment.ranks, False, self._roster.member_count))
+
+    def _encode_heartbeat(self, connections: tuple[str, ...]) -> bytes:
+        heartbeat = self._heartbeat
+        if heartbeat.failure_detection_timeout != DEFAULT_FAILURE_TIMEOUT:
+            connections = ()  # a chosen timeout also covers a process that is cut off from the log
+        offers = (WATCH, *heartbeat.offers)
+        return _encoder.encode(
+            replace(heartbeat, offers=offers, origin=self._origin, connections=connections)
+        )
+
+    def _must_watch(self) -> bool:
+        ranks = self._assignment.ranks
+        return (
+            any(ranks.get(duty, 0) < HOLDERS for duty in (WATCH, *self._heartbeat.offers))
+            or self._member in self._roster.watchers
+            or self._roster_silence >= STALE_ROSTER_SECONDS
+            or bool(self._heartbeat.orders)
+        )
+
+    def _observe_roster(self, result: GetResult, elapsed: float) -> None:
+        if not result.pairs:
+            self._roster_silence = math.inf
+        elif (pair := result.pairs[0]).modified == self._roster_revision:
+            self._roster_silence += elapsed
+        else:
+            with suppress(msgspec.MsgspecError):  # an unreadable roster becomes stale
+                self._roster = _roster_decoder.decode(pair.value)
+                self._roster_revision, self._roster_silence = pair.modified, 0.0
+
+    def _hold_election(self, member: MemberId) -> None:
+        alive, candidates = (
+            self._detector.heartbeats(),
+            self._detector.heartbeats(MIN_FAILURE_TIMEOUT),
+        )
+        election = elect(candidates)
+        ranks = {
+            duty: election[duty].index(member) if member in election[duty] else HOLDERS
+            for duty in (candidates[member].offers if member in candidates else ())
+        }
+        self._next_roster = build_roster(alive, election) if ranks.get(WATCH) == 0 else None
+        # A new member yields no duty before it knows that the others are alive.
+        self._assign(Assignment(ranks if self._detector.is_settled else {}, True, len(alive)))
+
+    def _assign(self, assignment: Assignment) -> None:
+        self._assignment = assignment
+        self._is_assigned.set()
 
     def _key(self, member: MemberId) -> bytes:
         return self._start + member.encode()
-
-    def _member_id(self, pair: KeyValue) -> MemberId:
-        start = self._waits if pair.key.startswith(self._waits) else self._start
-        return MemberId(pair.key[len(start) :].decode(errors="replace"))
 
     def _check_not_forked(self) -> None:
         if self._process != os.getpid():
@@ -518,6 +640,30 @@ class KVMembership:
                 f"the members in {self._start.decode()} were opened before this process was "
                 "forked: open them in the child, after the fork"
             )
+
+
+async def _examine_suspects(store: KeyValueStore, detector: FailureDetector) -> None:
+    """Look for evidence that silent members are dead, which shortens the wait for them."""
+    connected = []
+    for suspect in detector.suspects:
+        if has_exited(ProcessIdentity(*suspect.heartbeat.origin)):
+            suspect.dead_after = 0.0
+        elif suspect.heartbeat.connections and not suspect.predates_outage:
+            connected.append(suspect)
+    if not connected:
+        return
+    with suppress(TransactionError, ConfigurationError, TimeoutError):
+        async with asyncio.timeout(REQUEST_SECONDS):
+            server, open_connections = await store.read_connections()
+        for suspect in connected:
+            # Connections to another server, such as the one before a failover, prove nothing.
+            known = {name for name in suspect.heartbeat.connections if name.startswith(server)}
+            if known and known.isdisjoint(open_connections):
+                suspect.dead_after = suspect.silent_seconds + RECONNECT_SECONDS
+
+
+def _member_id(pair: KeyValue) -> MemberId:
+    return MemberId(pair.key.rpartition(b"/")[2].decode(errors="replace"))
 
 
 def _delete_unchanged(pairs: list[KeyValue], store: KeyValueStore) -> tuple[KVTransaction, ...]:

@@ -5,11 +5,12 @@ No failure detection is needed, because all members die together.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 
 from ..errors import ProtocolError
 from ..model import MemberId
-from .base import Heartbeat
+from .base import POLL_SECONDS, Assignment, Heartbeat
 
 
 class MemoryMembership:
@@ -37,6 +38,10 @@ class MemoryMembership:
 
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         return dict(self._table)
+
+    async def next_assignment(self) -> Assignment:
+        await asyncio.sleep(POLL_SECONDS)
+        return Assignment()
 
     async def register_holder(self, seconds: float) -> None:
         """Do nothing: a member that is missing from the table has certainly ended."""

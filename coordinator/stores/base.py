@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import os
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Protocol, TypeVar
 
@@ -133,6 +133,12 @@ class KeyValueStore(Protocol):
 
     async def get(self, get: Get, *, seconds: float | None = None) -> GetResult:
         """Read linearizably: return the state at some time after the call began."""
+
+    def list_connections(self) -> tuple[str, ...]:
+        """Return the names under which other clients see this client's open connections."""
+
+    async def read_connections(self) -> tuple[str, Collection[str]]:
+        """Return the prefix of the names of one server's connections, and those that are open."""
 
 
 class StoreIdentity(Protocol):
@@ -262,6 +268,12 @@ class RetryingStore(ABC):
 
     @abstractmethod
     async def close(self) -> None: ...
+
+    def list_connections(self) -> tuple[str, ...]:
+        return ()
+
+    async def read_connections(self) -> tuple[str, Collection[str]]:
+        return "?", ()
 
     async def perform(
         self, txn: KVTransaction, *, adds: bool = False, seconds: float | None = None

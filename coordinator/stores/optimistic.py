@@ -58,7 +58,7 @@ class OptimisticStore(RetryingStore):
         self._horizon = f"{url.prefix}/horizon".encode()
         self._compared: dict[bytes, VersionedKey] = {}
         """Cache of the few keys that guard the insertion of new records."""
-        self._members = f"{url.prefix}/member/".encode()
+        self._members = (f"{url.prefix}/member/".encode(), f"{url.prefix}/roster".encode())
         self._revisions: Mapping[bytes, int] = {}
         """Last seen revisions of the horizon and the heartbeats. Only a restore lowers them."""
 

@@ -92,6 +92,7 @@ FAST_SETTINGS = Settings(
     retention=120.0,
     sweep_interval=0.05,
     heartbeat_interval=0.4,
+    failure_detection_timeout=1.0,
     drain_timeout=2.0,
     initial_backoff=0.005,
     max_backoff=0.05,

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import TypeVar
 
@@ -419,6 +419,12 @@ class GuardedStore:
 
     async def get(self, get: Get, *, seconds: float | None = None) -> GetResult:
         return await self._guard.run(partial(self._client.get, get, seconds=seconds))
+
+    def list_connections(self) -> tuple[str, ...]:
+        return self._client.list_connections()
+
+    async def read_connections(self) -> tuple[str, Collection[str]]:
+        return await self._guard.run(self._client.read_connections)
 
 
 async def lower_horizon(

@@ -10,7 +10,7 @@ import asyncio
 import importlib.util
 import os
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -109,6 +109,12 @@ class EtcdStore:
             for member in members:
                 member.close()
             await asyncio.sleep(0)  # lets cancelled connection attempts finish
+
+    def list_connections(self) -> tuple[str, ...]:
+        return ()
+
+    async def read_connections(self) -> tuple[str, Collection[str]]:
+        return "?", ()
 
     async def perform(
         self, txn: KVTransaction, *, adds: bool = False, seconds: float | None = None

@@ -108,6 +108,7 @@ class SerialSession:
             self._session = await StoreSession.open(self._url, REQUEST_SECONDS)
             # The server may have been replaced or have crashed since the last session.
             await self._session.query(self._init_sql, REQUEST_SECONDS)
+            await self._session.inspect_backend(REQUEST_SECONDS)
         except BaseException as error:
             is_logged_in = self._session is not None
             self._drop()
@@ -117,6 +118,11 @@ class SerialSession:
                 self._reconnect_at, self._failure = clock() + RECONNECT_DELAY_SECONDS, error
             raise
         return self._session
+
+    @property
+    def name(self) -> str:
+        """The `StoreSession.name` of the open session, or an empty string."""
+        return self._session.name if self._session and self._session.is_usable else ""
 
     def _drop(self) -> None:
         session, self._session = self._session, None
@@ -142,6 +148,10 @@ class Acceptor:
     def close(self) -> None:
         self._writing.close()
         self._reading.close()
+
+    def list_connections(self) -> list[str]:
+        """Return the names of the open sessions that have one."""
+        return [session.name for session in (self._writing, self._reading) if session.name]
 
     async def execute(self, request: AcceptorRequest, primary: Acceptor | None = None) -> Any:
         """Execute a request. For `JoinBallot`, `primary` is the database to copy from."""

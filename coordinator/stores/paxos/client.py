@@ -11,7 +11,7 @@ import logging
 import os
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -24,7 +24,8 @@ from ...runtime.scheduling import stop_tasks
 from ..base import RetryingStore, StoreLimits, check_not_forked, is_transient, retry_until_timeout
 from ..operations import KVTransaction, KVTransactionResult, Put, PutIfAbsent
 from ..postgresql.client import check_log_table, query_server_state, run_create_script, table_exists
-from ..postgresql.session import Rows, StoreSession, TransactionConflict
+from ..postgresql.session import Rows, StoreSession, TransactionConflict, parse_connections
+from ..postgresql.sql import LIST_CONNECTIONS
 from ..postgresql.url import PostgresURL
 from ..snapshot import collect_access_set
 from .acceptor import Acceptor
@@ -328,6 +329,12 @@ class PaxosStore(RetryingStore):
             attempt = partial(self._run_request, lambda: self._read(query))
             rows: Rows = await self._retry(self._request_seconds, attempt)
         return rows
+
+    def list_connections(self) -> tuple[str, ...]:
+        return tuple(name for database in self.databases for name in database.list_connections())
+
+    async def read_connections(self) -> tuple[str, Collection[str]]:
+        return parse_connections(await self.select(LIST_CONNECTIONS))
 
     async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
         queue = self._writes if collect_access_set(txn).writes else self._reads

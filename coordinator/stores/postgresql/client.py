@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import TypeVar
+from weakref import WeakSet
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...model import LogLocation
@@ -26,10 +27,12 @@ from ...runtime.scheduling import IdleTimeout, get_deadline_timer
 from ..base import REQUEST_SECONDS, KeysLocked, RetryingStore, StoreLimits, check_not_forked
 from ..operations import (
     DeleteResult,
+    Get,
     GetResult,
     KeyValue,
     KVTransaction,
     KVTransactionResult,
+    Put,
     PutIfAbsent,
     PutResult,
 )
@@ -42,13 +45,16 @@ from ..snapshot import (
 )
 from .continuity import ContinuityChecker, RecordKeys, ServerState
 from .ddl import ADMIN_FIX
-from .session import Rows, StoreLockTimeout, StoreSession, TransactionConflict
+from .session import Rows, StoreLockTimeout, StoreSession, TransactionConflict, parse_connections
 from .sql import (
     BEGIN,
     COMMIT,
     INCARNATION,
+    LIST_CONNECTIONS,
     LOCK_TIMEOUT_MS,
     RECORD_FUNCTION,
+    SET_TRANSACTION,
+    STEP_ROW,
     SYNCHRONOUS,
     Binder,
     StoreSQL,
@@ -103,6 +109,7 @@ class PostgresStore(RetryingStore):
         self._find_restore = find_restore
         self._idle: list[StoreSession] = []
         self._idle_timeout = IdleTimeout()
+        self._inspected: WeakSet[StoreSession] = WeakSet()
         self._session_slots = asyncio.Semaphore(MAX_SESSIONS)
         self._is_open = False
         self._process = 0
@@ -139,6 +146,12 @@ class PostgresStore(RetryingStore):
             return rows
 
         return await self._retry(self._request_seconds, partial(self._run_in_session, execute))
+
+    def list_connections(self) -> tuple[str, ...]:
+        return tuple(item.name for item in self._inspected if item.is_usable and item.name)
+
+    async def read_connections(self) -> tuple[str, Collection[str]]:
+        return parse_connections(await self.select(LIST_CONNECTIONS))
 
     async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
         return await self._run_in_session(
@@ -216,6 +229,9 @@ class PostgresStore(RetryingStore):
                     True, (KVTransactionResult(True, (DeleteResult(1),)),) * len(deletions)
                 )
         access = collect_access_set(txn)
+        is_plain = not txn.compares and all(isinstance(step, Put | Get) for step in txn.then)
+        if is_plain and txn.then and not self._durable:
+            return await self._put_and_read(session, txn, access, seconds)
         if access.writes:
             return await self._write(session, txn, access, seconds)
         bind = session.new_binder()
@@ -228,6 +244,19 @@ class PostgresStore(RetryingStore):
         if self._durable:
             self.continuity.note_read(snapshot.pairs.values())
         return snapshot.perform(txn, 0)
+
+    async def _put_and_read(
+        self, session: StoreSession, txn: KVTransaction, access: AccessSet, seconds: float
+    ) -> KVTransactionResult:
+        """Run a heartbeat, or another transaction without conditions, as one statement."""
+        puts = {step.key: step for step in txn.then if isinstance(step, Put)}
+        statement = self.statements.put_and_read(list(puts.values()), access, self.continuity.guard)
+        prologue = "" if session.has_standard_defaults else SET_TRANSACTION
+        (rows,) = await session.query(prologue + statement, seconds)
+        for number, _, _, revision, _ in rows:
+            if number == STEP_ROW:
+                return build_snapshot(access, rows).perform(txn, revision)
+        raise _GuardFailed
 
     async def _write(
         self, session: StoreSession, txn: KVTransaction, access: AccessSet, seconds: float
@@ -348,6 +377,9 @@ class PostgresStore(RetryingStore):
         ((row,),) = await session.query(query, seconds)
         incarnation, synchronous, may_read_wal, may_emit_message, complete, backend_pid = row
         session.note_backend(backend_pid)
+        if not self._durable:
+            await session.inspect_backend(seconds)
+            self._inspected.add(session)
         _check_same_postmaster(self.url, state.home.life, incarnation)
         self.continuity.accept(
             state,

@@ -209,6 +209,11 @@ def _too_many_lingering(url: PostgresURL) -> LogUnavailable:
     )
 
 
+def parse_connections(rows: Rows) -> tuple[str, set[str]]:
+    """Return the result of `KeyValueStore.read_connections` from the rows of `LIST_CONNECTIONS`."""
+    return f"{rows[0][0]}:", {f"{server}:{pid}" for server, pid in rows}
+
+
 class StoreSession:
     """A connection that sends simple-query messages. A timeout makes it unusable."""
 
@@ -222,6 +227,10 @@ class StoreSession:
         self.is_usable = True
         self.used_at = 0.0
         """The time at which the session returned to the pool, on the event loop's clock."""
+        self.name = ""
+        """The name under which other clients see this connection; see `inspect_backend`."""
+        self.has_standard_defaults = False
+        """True if a statement without BEGIN runs as READ COMMITTED and READ WRITE."""
         self._runner = ScriptRunner(raw)
         self._is_running = False
         self._unconfirmed = False
@@ -297,6 +306,12 @@ class StoreSession:
     def note_backend(self, pid: int) -> None:
         """Allow prepared statements if `pid` is the one given at login. A pooler invents that."""
         self._owns_backend = self._owns_backend is not False and pid == self._raw.pgconn.backend_pid
+
+    async def inspect_backend(self, seconds: float) -> None:
+        """Set `name` and `has_standard_defaults`, unless the backend belongs to a pooler."""
+        (((pid, name, is_standard),),) = await self.query(sql.INSPECT_BACKEND, seconds)
+        if pid == self._raw.pgconn.backend_pid:
+            self.name, self.has_standard_defaults = name or "", is_standard
 
     def new_binder(self) -> Binder:
         """Return the binder for the messages of one transaction."""

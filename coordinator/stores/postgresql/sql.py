@@ -205,6 +205,16 @@ stores one for each branch.
 """
 
 BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED, READ WRITE; "
+SET_TRANSACTION = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ WRITE; "
+STEP_ROW = -3
+
+INSPECT_BACKEND = (
+    "SELECT pg_backend_pid(), CASE WHEN has_table_privilege('pg_catalog.pg_stat_activity', "
+    f"'SELECT') THEN concat({INCARNATION}, ':', pg_backend_pid()) END, "
+    "current_setting('default_transaction_isolation') = 'read committed' "
+    "AND NOT current_setting('default_transaction_read_only')::boolean"
+)
+LIST_CONNECTIONS = f"SELECT {INCARNATION}, pid FROM pg_catalog.pg_stat_activity"
 
 IDLE_IN_TRANSACTION_SECONDS = 1
 """A transaction that is idle this long is rolled back, which frees its locks. Its client has
@@ -261,6 +271,30 @@ class StoreSQL:
         """Begin a read-only transaction: select the guard, then all keys from one snapshot."""
         check = bind.statement(f"SELECT {guard(bind)}")
         return f"{self._begin}{bind.settings}{check}{self._select(access, bind)}"
+
+    def put_and_read(self, puts: Sequence[Put], access: AccessSet, guard: Guard) -> str:
+        """Return one statement that writes unconditionally and not durably, and reads `access`.
+
+        Its row `STEP_ROW` has the revision. If the guard fails, that row is missing and nothing is
+        written. It needs no advisory lock, because it compares nothing. It is not prepared, because
+        the settings that keep a cached plan on the index would be further statements.
+        """
+        step = (
+            f"SELECT {self._revision if puts else 0} AS revision, "
+            "set_config('synchronous_commit', 'off', true), "
+            f"set_config('lock_timeout', '{LOCK_TIMEOUT_MS}ms', true) WHERE {guard(LITERALS)}"
+        )
+        keys = LITERALS.bytea_array(put.key for put in puts)
+        values = LITERALS.bytea_array(put.value for put in puts)
+        write = (
+            f", put AS (INSERT INTO {self._table} SELECT unnest({keys}), unnest({values}), "
+            f"revision, revision FROM step {_OR_UPDATE})"
+        )
+        return (
+            f"WITH step AS MATERIALIZED ({step}){write if puts else ''} "
+            f"SELECT {STEP_ROW}, NULL, NULL, revision, 0 FROM step "
+            f"UNION ALL {select_keys(self._table, access)}"
+        )
 
     def begin_write(
         self, access: AccessSet, guard: Guard = lambda _: "true", bind: Binder = LITERALS

@@ -11,6 +11,7 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -22,11 +23,13 @@ from syncpoint.coordinator.members.base import (
     InFlightTransaction,
     Membership,
 )
+from syncpoint.coordinator.members.duties import HOLDERS
 from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.members.kv import KVMembership
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.coordinator.model import MemberId, TransactionId
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
+from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from tests.support.servers.clusters import STORES, shared_log
 from tests.support.uvloop_reruns import long_on_uvloop
 from tests.support.waiting import PATIENCE, until
@@ -158,6 +161,29 @@ async def test_has_changes_reports_joins_orders_and_leaves(make: Callable[[], Me
     await until_change({ONE})
 
 
+async def test_duty_has_holders_and_passes_on_when_they_leave(
+    make: Callable[[], Membership],
+) -> None:
+    members = [make() for _ in range(HOLDERS + 1)]
+    for number, member in enumerate(members):
+        await member.join(MemberId(f"{number:016x}"), Heartbeat(1, 1, offers=("sweep",)))
+
+    async def holds(member: Membership) -> bool:
+        return (await member.next_assignment()).ranks.get("sweep", 0) < HOLDERS
+
+    async def only_announces(member: Membership) -> bool:
+        return not (await member.next_assignment()).is_watcher and not await holds(member)
+
+    *oldest, youngest = members
+    if isinstance(youngest, KVMembership):
+        await until(partial(only_announces, youngest))
+    assert len(await youngest.alive()) == len(members)
+    for member in oldest:
+        await until(partial(holds, member))
+        await member.leave()
+    await until(partial(holds, youngest))
+
+
 async def test_waits_are_replaced_withdrawn_and_gone_after_leaving(
     make: Callable[[], Membership],
 ) -> None:
@@ -194,6 +220,23 @@ async def test_waits_of_dead_member_are_deleted_and_those_of_live_one_restored(
     assert await one.read_waits() == {}
     stored = await store.get(Get(one._waits, one._waits[:-1] + b"0"))
     assert {pair.key: pair.value for pair in stored.pairs} == {own: b"one"}
+
+
+@pytest.mark.parametrize("make", ["postgresql"], indirect=True)
+async def test_heartbeat_is_one_statement_on_postgresql(
+    make: Callable[[], KVMembership], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, messages, query = make(), [], StoreSession.query
+
+    async def record(self: StoreSession, message: str, *arguments: Any) -> Any:
+        messages.append(message)
+        return await query(self, message, *arguments)
+
+    await one.join(ONE, FIRST)
+    monkeypatch.setattr(StoreSession, "query", record)
+    await one.send_heartbeat(SECOND)
+    writes = [message for message in messages if "INSERT" in message]
+    assert writes and not any(";" in message for message in writes)
 
 
 async def test_wait_files_of_dead_member_are_deleted_without_a_rescan(directory: Path) -> None:

@@ -144,5 +144,6 @@ async def test_dead_members_are_removed_in_writes_that_fit_the_store() -> None:
     members = KVMembership("log", lambda: MemoryStore(shelf))
     await members.join(MemberId("a" * 16), Heartbeat(clock_ms=1, count=1))
     await asyncio.sleep(10 * MIN_FAILURE_TIMEOUT)
-    assert list(shelf.pairs) == [b"log/member/" + b"a" * 16]
+    assert list(shelf.pairs) == [b"log/member/" + b"a" * 16, b"log/roster"]
     await members.leave()
+    assert not shelf.pairs
