@@ -172,6 +172,10 @@ class OwnerChanged(msgspec.Struct, frozen=True, array_like=True, tag="owner", gc
     is_renewal: bool = False
 
 
+UNLOADED = OwnerChanged(MemberId(""), is_renewal=True)
+"""The owner gives up a saga that only waits. Releases up to 0.3.0 read that it has no owner."""
+
+
 class StepStarted(msgspec.Struct, frozen=True, array_like=True, tag="started", gc=False):
     """Recorded before the step can have any effect.
 

@@ -32,6 +32,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from enum import StrEnum
 from itertools import filterfalse
+from math import inf
 
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import MemberId
@@ -260,6 +261,18 @@ class SagaStateMachine:
     def awaits_events(self) -> bool:
         """True if an external event could resume the saga function."""
         return bool(self._awaited) and self.phase is SagaPhase.FORWARD
+
+    @property
+    def idle_until_ms(self) -> float:
+        """The time before which only another writer's entry gives it work; 0 if it has work."""
+        state = self.journal_state
+        if self.phase is SagaPhase.FORWARD:
+            is_idle = self._outcome is None and not state.open
+        else:
+            is_idle = not state.children.attached and state.state is SagaState.FAILED_TO_COMPENSATE
+        if is_idle and self._is_owner and self.is_written:
+            return min(self._started_timers.values(), default=inf)
+        return 0
 
     # Replay of the journal.
 

@@ -20,6 +20,7 @@ from syncpoint.coordinator.values.stored import SECRET, learn_secrets, to_plain
 from ..serialization.exceptions import format_declared_error
 from .failing import FailingOperation
 from .model import (
+    UNLOADED,
     MARKED_AS_FAILED,
     AttemptFailed,
     CancelRequested,
@@ -292,7 +293,7 @@ class _TimelineBuilder:
                 self._previous_owner = self.timeline.owner
                 self.timeline.owner, self.timeline.owners = (
                     member,
-                    self.timeline.owners + bool(member and not is_renewal),
+                    self.timeline.owners + bool(member and not is_renewal) - (event == UNLOADED),
                 )
             case SagaFinished():
                 self._finish(event, clock_ms)

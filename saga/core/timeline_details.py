@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from .model import (
+    UNLOADED,
     AttemptFailed,
     ChildEnded,
     EventAwaited,
@@ -133,7 +134,7 @@ class _WaitReader:
         self._parked: dict[StepId | None, WaitLine] = {}
         self._sleep_until_ms: int | None = None
         self._compensating_ms: int | None = None
-        self._owners = 0
+        self._has_had_owner = False
 
     def apply(self, event: JournalEvent, clock_ms: int) -> None:
         match event:
@@ -204,10 +205,12 @@ class _WaitReader:
                 ended = [None]
             case OwnerChanged(member):
                 ended = [None]
-                if member and not event.is_renewal:
-                    self._owners += 1
-                    if self._owners > 1:
+                if event == UNLOADED:  # a load is not a takeover
+                    self._has_had_owner = False
+                elif member and not event.is_renewal:
+                    if self._has_had_owner:
                         self._add("takeover", member, clock_ms, clock_ms, "ended")
+                    self._has_had_owner = True
         for key in ended:
             if wait := self._parked.pop(key, None):
                 wait.state, wait.ended_ms = "ended", clock_ms

@@ -76,6 +76,8 @@ def find_owner(entries: Iterable[JournalEntry]) -> Ownership:
         before = owner, takeovers
         for event in entry.events:
             match event:
+                case model.UNLOADED:  # the next owner only loads it
+                    owner, takeovers = MemberId(""), takeovers - 1
                 case OwnerChanged(member, is_renewal):
                     owner, takeovers, is_unconfirmed = member, takeovers + (not is_renewal), False
                 case SagaParked(_, None):
@@ -150,6 +152,8 @@ def find_crashes(entries: Iterable[JournalEntry], alive: Container[MemberId]) ->
                 stages[member] = stage
                 seconds = MAX_TRIAL_SECONDS if stage == "survived" else inf
                 cleared_at_ms = entry.clock_ms + seconds * 1000
+            case (model.UNLOADED,):
+                stages.clear()
             case events if any(isinstance(event, _PROGRESS) for event in events):
                 stages.clear()
     stages = {member: stage for member, stage in stages.items() if stage != "closed"}
