@@ -640,9 +640,7 @@ class Sagas:
             engine.engine.settings.timeout,
             engine.clock.now_ms,
         )
-        driver = engine.drivers.get(run.start.run)
-        if driver is not None:
-            await driver.poll_journal()
+        await engine.on_appended(run.start.saga, run.start.run, may_be_unloaded=bool(run.due_ms))
 
     # Starting sagas, for `SagaInvocation`.
 

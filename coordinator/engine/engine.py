@@ -752,6 +752,7 @@ class TransactionEngine:
             os.getpid(),
             self.is_daemon,
             reads_notes=True,
+            keeps_marks=True,
             reports_waits=self.settings.deadlock_timeout > 0,
             service=self.names.service,
             awaits=self._lock_waits(now),

@@ -135,6 +135,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """True if it publishes its lock waits for deadlock detection, as releases from 0.4.0 can."""
     newest_id: TransactionId = TransactionId("")
     """The id of its latest transaction, up to which sweepers may raise the horizon."""
+    keeps_marks: bool = False
+    """True if its writes keep the due times of sagas up to date, as releases from 0.4.0 do."""
     offers: tuple[str, ...] = ()
     """The duties that it stands for; see `duties`. Empty for releases before 0.4.0."""
     origin: tuple[int, str] = (0, "")

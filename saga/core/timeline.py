@@ -197,6 +197,12 @@ class Timeline(msgspec.Struct):
     parked_ms: int | None = None
     traceback: str = ""
     """The traceback of the exception with which the saga function was parked or compensated."""
+    unloaded: bool = False
+    """True if its owner gave it up because it only waits, and nothing has happened since."""
+
+    def needs_owner(self, now_ms: int) -> bool:
+        """Return False if it is unloaded and not yet due."""
+        return not self.unloaded or (self.until_ms is not None and self.until_ms <= now_ms)
 
     @property
     def retrying(self) -> list[FailingOperation]:
@@ -266,6 +272,7 @@ class _TimelineBuilder:
 
     def apply(self, event: JournalEvent, clock_ms: int) -> None:
         self.state.apply(event, durable=True)
+        self.timeline.unloaded = event == UNLOADED
         match event:
             case StepStarted(step, name, arguments):
                 self._steps[step] = StepLine(
@@ -293,7 +300,7 @@ class _TimelineBuilder:
                 self._previous_owner = self.timeline.owner
                 self.timeline.owner, self.timeline.owners = (
                     member,
-                    self.timeline.owners + bool(member and not is_renewal) - (event == UNLOADED),
+                    self.timeline.owners + bool(member and not is_renewal) - self.timeline.unloaded,
                 )
             case SagaFinished():
                 self._finish(event, clock_ms)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Sequence
 
 import msgspec
 
@@ -14,7 +14,7 @@ from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
 
 from ..core.failing import FailingOperation, FailureThreshold
-from ..core.status import SagaStatus
+from ..core.status import SagaActivity, SagaStatus
 from ..core.timeline import Timeline
 
 RUN_PAGE_SIZE = 500
@@ -70,32 +70,31 @@ class SagaMonitor:
         """The number of sagas that are not parked, by owner."""
         return Counter(status.owner for status in self.statuses if not status.parked)
 
-    async def refresh(
-        self,
-        journal: Journal,
-        read: StatusReader,
-        functions: Container[str] | None = None,
-    ) -> None:
-        """List the unfinished runs of `functions`, or all, and read those that have changed.
+    async def refresh(self, journal: Journal, read: StatusReader) -> None:
+        """List the unfinished runs, and read those that have changed. Raises `LogUnavailable`."""
+        await self.track(_iter_unfinished(journal), read)
 
-        Raises:
-            LogUnavailable: The log did not respond.
-        """
+    async def track(self, pages: AsyncIterator[Sequence[SagaRun]], read: StatusReader) -> None:
+        """Keep the status of exactly these runs. Raises `LogUnavailable`."""
         listed: list[RunId] = []
-        cache, after = dict(self._cache), None
-        while True:
-            page = await journal.sagas(after, RUN_PAGE_SIZE, unended_only=True)
-            runs = [r for r in page.runs if functions is None or r.start.definition in functions]
+        cache = dict(self._cache)
+        async for runs in pages:
             listed += [run.start.run for run in runs]
             changed = [run for run in runs if cache.get(run.start.run, (-1,))[0] != run.entries]
             for first in range(0, len(changed), MAX_CONCURRENT_READS):
                 batch = changed[first : first + MAX_CONCURRENT_READS]
                 for run, status in zip(batch, await asyncio.gather(*map(read, batch)), strict=True):
                     cache[run.start.run] = run.entries, status
-            after = page.after
-            if after is None:
-                break
         self._cache = {run: cache[run] for run in listed}
+
+
+async def _iter_unfinished(journal: Journal) -> AsyncIterator[Sequence[SagaRun]]:
+    after = None
+    while True:
+        page = await journal.sagas(after, RUN_PAGE_SIZE, unended_only=True)
+        yield page.runs
+        if (after := page.after) is None:
+            return
 
 
 def find_stuck(
@@ -111,11 +110,34 @@ def find_stuck(
     return stuck
 
 
+class UnloadedCount(msgspec.Struct):
+    """The number of unloaded sagas of a function, and the start time of the oldest."""
+
+    function: str
+    activity: SagaActivity
+    began_ms: int
+    sagas: int = 0
+
+
+async def count_unloaded(
+    pages: AsyncIterator[Sequence[SagaRun]], activity: SagaActivity
+) -> list[UnloadedCount]:
+    """Count runs by function, without reading their journals or keeping them in memory."""
+    counts: dict[str, UnloadedCount] = {}
+    async for page in pages:
+        for run in page:
+            name, began_ms = run.start.definition, id_time_ms(TransactionId(run.start.run))
+            count = counts.setdefault(name, UnloadedCount(name, activity, began_ms))
+            count.sagas, count.began_ms = count.sagas + 1, min(count.began_ms, began_ms)
+    return list(counts.values())
+
+
 def take_census(
     statuses: Iterable[SagaStatus],
     stuck: Iterable[StuckSaga],
     now_ms: int,
     functions: Iterable[str] = (),
+    unloaded: Iterable[UnloadedCount] = (),
 ) -> SagaCensus:
     """Count sagas by function and step. `functions` are listed even if they have no sagas."""
     census, labels = SagaCensus(now_ms), LabelLimiter()
@@ -131,6 +153,11 @@ def take_census(
         label = labels.function(function)
         return census.steps.setdefault((label, labels.step(label, name), operation), StepCensus())
 
+    def add(counts: FunctionCensus, activity: SagaActivity, began_ms: int, sagas: int) -> None:
+        counts.counts[activity] += sagas
+        oldest = counts.oldest_seconds.get(activity, 0.0)
+        counts.oldest_seconds[activity] = max(oldest, (now_ms - began_ms) / 1000)
+
     for item in stuck:  # first, so that their names get the labels
         status = item.status
         counts = lras if status.is_lra else get_function(status.function)
@@ -139,11 +166,11 @@ def take_census(
             counts.failing += 1
             for failing in () if status.is_lra else item.failing:
                 get_step(status.function, failing.name, failing.operation).failing += 1
+    for group in unloaded:
+        add(get_function(group.function), group.activity, group.began_ms, group.sagas)
     for status in statuses:
         counts = lras if status.is_lra else get_function(status.function)
-        counts.counts[status.activity] += 1
-        oldest = counts.oldest_seconds.get(status.activity, 0.0)
-        counts.oldest_seconds[status.activity] = max(oldest, (now_ms - status.began_ms) / 1000)
+        add(counts, status.activity, status.began_ms, 1)
         if status.is_lra:
             continue
         for operation in status.operations:

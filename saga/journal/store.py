@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -20,8 +20,9 @@ from syncpoint.coordinator.errors import (
     SagaEnded,
     TransactionError,
 )
-from syncpoint.coordinator.log.journal import Journal, SagaRun, get_run
-from syncpoint.coordinator.model import RunId, parse_transaction_id
+from syncpoint.coordinator.log.base import PAGE_SIZE
+from syncpoint.coordinator.log.journal import INDEFINITELY, Journal, SagaRun, get_run
+from syncpoint.coordinator.model import RunId, SagaStart, id_floor, parse_transaction_id
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
@@ -38,6 +39,26 @@ from . import codec, envelopes
 from .envelopes import JournalOutline
 
 ENTRIES_PER_READ = 500
+
+DUE_AT_EVENT, DUE_AT_DEPLOY, DUE_AT_INTERVENTION = range(INDEFINITELY - 2, INDEFINITELY + 1)
+"""The due times of sagas without a timer, which differ so that each kind can be listed.
+
+A saga waits for an event, is parked in its function, which new code may fix, or is parked in a
+compensation.
+"""
+
+
+async def iter_due_pages(
+    journal: Journal, first_ms: int, last_ms: int, functions: Collection[str] | None = None
+) -> AsyncIterator[Sequence[SagaRun]]:
+    """Yield the unfinished runs with a due time in this range. An unmarked run has the time 0."""
+    after = SagaRun(SagaStart("", RunId(id_floor(0)), ""), due_ms=first_ms) if first_ms else None
+    while True:
+        page = await journal.runnable_sagas(last_ms, after, PAGE_SIZE, definitions=functions)
+        yield page
+        if len(page) < PAGE_SIZE:
+            return
+        after = page[-1]
 
 
 async def find_run(journal: Journal, saga: str) -> SagaRun | None:
@@ -229,6 +250,7 @@ def outline_timeline(outline: JournalOutline, parked_notice: str) -> Timeline:
         parked=parked_notice if outline.is_parked else "",
         encoded=True,
         is_idle=bool(outline.is_idle),
+        unloaded=bool(outline.is_idle) and outline.owner == "",
         failing_operations=outline_failures(outline),
     )
 

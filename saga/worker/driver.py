@@ -141,6 +141,8 @@ class SagaDriver:
         self._timers: dict[StepId, CancellableTimer] = {}
         self._is_draining = False
         self._idle = asyncio.Event()
+        self._unchanged = -1, 0.0
+        """A length of the journal, and the time at which `measure_idle_time` first saw it."""
         self._start_record: SagaStart | None = None
         """The start record of a new saga, which is written with its first entry."""
         self._started: asyncio.Future[SagaStart] | None = None  # set until the start is confirmed
@@ -168,6 +170,12 @@ class SagaDriver:
     def expects_entries(self) -> bool:
         """True if it waits for an event or retries a call, so that others are likely to write."""
         return self.machine.awaits_events or any(call.failures for call, _ in self._calls.values())
+
+    def measure_idle_time(self, now: float) -> float:
+        """Return the seconds since the first call after the journal last grew."""
+        if self._unchanged[0] != self.machine.next_entry:
+            self._unchanged = self.machine.next_entry, now
+        return now - self._unchanged[1]
 
     # Starting and stopping.
 

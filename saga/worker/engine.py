@@ -4,6 +4,10 @@ Any process of a service may continue any of its sagas, and none of another serv
 liveness only determines who should try a takeover; the journal decides who owns the saga. A live
 owner that writes nothing also loses the saga after a growing timeout, because it may be hung or
 suspended.
+
+A saga that waits for long is *unloaded*: its owner gives it up with an entry, and then marks it in
+the log with its due time. Scans list only unmarked and due sagas, and any entry removes the mark. A
+process that dies between the two writes leaves a saga without an owner, which the next scan loads.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.model import MemberId, RunId, SagaStart
+from syncpoint.coordinator.model import MemberId, RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
     format_traceback_locations,
@@ -39,6 +43,7 @@ from syncpoint.coordinator.runtime.log_setup import (
 from syncpoint.coordinator.runtime.scheduling import stop_tasks, wait_with_timeout
 
 from ..core.model import (
+    UNLOADED,
     JournalEntry,
     OwnerChanged,
     SagaFinished,
@@ -54,7 +59,7 @@ from ..definition.signature import RecordedFunction
 from ..journal import codec
 from ..journal.envelopes import with_payload_codec
 from ..journal.retention import build_tombstone, purge_sagas, read_start_record
-from ..journal.store import append_events, read_entries, read_outline
+from ..journal.store import DUE_AT_DEPLOY, DUE_AT_EVENT, DUE_AT_INTERVENTION, append_events, iter_due_pages, read_entries, read_outline
 from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
 from .clock import WorkerClock
@@ -113,6 +118,21 @@ FOREIGN_WARNING_DELAY = 10.0
 CLOSE_NOTE_TIMEOUT = 3.0
 """Seconds for noting a clean shutdown in the journals of sagas that were taken over."""
 
+UNLOAD_INTERVAL = 1.0
+UNLOAD_AFTER = 5.0
+"""Seconds for which a saga stays idle in memory, plus a time per entry that a load replays."""
+UNLOAD_AFTER_PER_ENTRY = 0.1
+MIN_UNLOADED_MS = 60_000
+"""A saga that is due sooner stays in memory. That includes every backoff."""
+LOAD_AHEAD_MS = 2_000
+"""How long before its due time a saga is loaded, so that its timer fires on time."""
+UNLIST_PARKED_AFTER = 60.0
+"""Seconds for which scans still list a parked saga, so that a process with other code sees it."""
+
+RECONCILE_DELAY_FACTOR = 100
+MIN_RECONCILE_SCANS = 5
+MAX_RECONCILE_DELAY = 600.0
+
 _T = TypeVar("_T")
 _Suspects = dict[RunId, tuple[Crashes, "SagaEngine", SagaRun, list[JournalEntry]]]
 _suspects = WeakKeyDictionary[object, _Suspects]()  # shared by the engines of a coordinator
@@ -170,7 +190,10 @@ class SagaEngine:
         """Sagas of this process that lost their driver and can be taken over immediately."""
         self._noted: set[RunId] = set()
         """Sagas in whose journal this process may have noted a takeover."""
-        self._taking: set[RunId] = set()  # while the note is being written
+        self._taking: set[RunId] = set()  # while the note is being written, or it is unloaded
+        self._reconciling: asyncio.Task[None] | None = None
+        self._reconcile_at = 0.0
+        self._is_closing = False
         self._suspects = _suspects.setdefault(self.engine, {})
         self._background: list[asyncio.Task[None]] = []
         self._stop_error: BaseException | None = None
@@ -189,12 +212,15 @@ class SagaEngine:
         self._background = [
             loop.create_task(self._scan_loop()),
             loop.create_task(self._event_poll_loop()),
+            loop.create_task(self._unload_loop()),
+            loop.create_task(self._retry_parked()),
             loop.create_task(self._purge_loop()),
             loop.create_task(run_census(self, self._sagas.functions)),
         ]
 
     async def drain(self) -> None:
         """Let running steps end within the drain timeout. Call `abort` afterwards."""
+        self._is_closing = True
         await stop_tasks(self._background)
         for duty in self._duties.values():
             self.engine.duties.withdraw(duty)
@@ -211,7 +237,7 @@ class SagaEngine:
 
     def abort(self, error: BaseException) -> None:
         """Stop immediately, and raise `error` in every caller that waits for a saga."""
-        self._stop_error = error
+        self._stop_error, self._is_closing = error, True
         self._suspects.clear()
         for task in self._background:
             task.cancel()
@@ -289,10 +315,11 @@ class SagaEngine:
         """Drive, without waiting for a scan, a saga that a local commit may have started."""
         self._spawn(self._drive_if_new(saga))
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(coroutine)
         self._background.append(task)
         task.add_done_callback(self._background.remove)
+        return task
 
     async def _drive_if_new(self, saga: str) -> None:
         with suppress(LogUnavailable):  # the next scan finds it
@@ -359,6 +386,110 @@ class SagaEngine:
             waiters.remove(waiter)
             if not waiters and self._waiting.get(run) is waiters:
                 del self._waiting[run]
+
+    # Unloading and loading.
+
+    async def _unload_loop(self) -> None:
+        while True:
+            await asyncio.sleep(UNLOAD_INTERVAL)
+            if self.clock.source is not None:  # a test's clock skips only to timers in memory
+                idle = [driver for driver in self.drivers.values() if self._should_unload(driver)]
+                with suppress(Exception):  # the next round retries, and scans report an outage
+                    await _run_in_batches(self._unload, idle)
+
+    def _should_unload(self, driver: SagaDriver) -> bool:
+        seconds = driver.measure_idle_time(asyncio.get_running_loop().time())
+        return (
+            seconds >= UNLOAD_AFTER + UNLOAD_AFTER_PER_ENTRY * driver.machine.next_entry
+            and driver.machine.idle_until_ms > self.clock.now_ms() + MIN_UNLOADED_MS
+            and driver.run not in self._waiting
+            and not (driver.is_stopped or driver.is_busy(()))
+        )
+
+    async def _unload(self, driver: SagaDriver) -> None:
+        """Give a saga up. The driver stays until that is recorded, since another entry may win."""
+        if not self._should_unload(driver):
+            return
+        run, number = driver.run, driver.machine.next_entry
+        due_ms = int(min(driver.machine.idle_until_ms, DUE_AT_EVENT))
+        if driver.machine.journal_state.cause is not None:
+            due_ms = DUE_AT_INTERVENTION
+        self._taking.add(run)
+        try:
+            if await append_events(self.journal, run, number, (UNLOADED,), self.clock.now_ms):
+                driver.drop()
+                await self.journal.mark_waiting(run, number + 1, due_ms)
+        finally:
+            self._taking.discard(run)
+
+    async def on_appended(self, saga: str, run: RunId, *, may_be_unloaded: bool = True) -> None:
+        """Act on an entry that a caller in this process has written, without waiting for a scan."""
+        if (driver := self.drivers.get(run)) is not None:
+            await driver.poll_journal()
+        elif may_be_unloaded and self._background:
+            self._spawn(self.load(saga))
+
+    async def load(self, saga: str) -> None:
+        """Continue a saga here if it has no owner and this process can."""
+        with suppress(LogUnavailable):  # the next scan finds it
+            if (saga_run := await self.journal.find_saga(saga)) is not None:
+                await self._load(saga_run)
+
+    async def _load(self, saga_run: SagaRun) -> None:
+        run, saga = saga_run.start.run, self._sagas.functions.get(saga_run.start.definition)
+        if saga is None or saga_run.ended_ms or self.explain_blocked(run, saga_run.entries):
+            return
+        with suppress(ValueError):  # scans report an unreadable journal
+            service = read_start_record(saga_run.start).service
+            if service and self._services.explain_foreign(service, saga):
+                return
+            entries = await read_entries(self.journal, run)
+            is_taken = run in self.drivers or run in self._taking or run in self._suspects
+            is_stopping = self._is_closing or self.engine.drain_state.current_order.drains
+            is_free = len(entries) == saga_run.entries and not find_owner(entries).owner
+            state = SagaJournalState.from_entries(entries)
+            needs_scan = find_crashes(entries, ()).total and not state.parked  # knows who is alive
+            if is_free and not (is_taken or is_stopping or needs_scan):
+                self._take_over(saga_run, entries, state)
+
+    async def _retry_parked(self) -> None:
+        """Replay the parked sagas that scans do not list, since this process may have the fix."""
+        while True:
+            await asyncio.sleep(self.engine.settings.sweep_interval)
+            with suppress(LogUnavailable):
+                names = self._sagas.functions
+                async for page in iter_due_pages(self.journal, DUE_AT_DEPLOY, DUE_AT_DEPLOY, names):
+                    await _run_in_batches(self._load, page)
+                return
+
+    async def _unlist_if_parked(self, saga_run: SagaRun) -> None:
+        run, now = saga_run.start.run, asyncio.get_running_loop().time()
+        seen = self._inactivity.get(run)
+        if seen is None or seen.entries != saga_run.entries:
+            self._inactivity[run] = JournalInactivity(saga_run.entries, now)
+        elif now - seen.since > UNLIST_PARKED_AFTER:
+            seen.since = now
+            with suppress(ValueError):
+                state = SagaJournalState.from_entries(await read_entries(self.journal, run))
+                if state.parked:
+                    await self.journal.mark_waiting(run, saga_run.entries, DUE_AT_DEPLOY)
+
+    def _reconcile_if_due(self) -> None:
+        """Find the sagas that releases before 0.4.0 started or woke, in the background."""
+        is_mixed = not all(member.keeps_marks for member in self.engine.known_members.values())
+        is_due = is_mixed or asyncio.get_running_loop().time() >= self._reconcile_at
+        if is_due and (self._reconciling is None or self._reconciling.done()):
+            self._reconciling = self._spawn(self._reconcile(repeat=is_mixed))
+
+    async def _reconcile(self, *, repeat: bool) -> None:
+        clock = asyncio.get_running_loop().time
+        began, after = clock(), None
+        with suppress(LogUnavailable):  # the next scan retries
+            while after := await self.journal.reconcile_marks(after, PAGE_SIZE):
+                pass
+            delay = min((clock() - began) * RECONCILE_DELAY_FACTOR, MAX_RECONCILE_DELAY)
+            delay = max(delay, MIN_RECONCILE_SCANS * self.engine.settings.sweep_interval)
+            self._reconcile_at = 0.0 if repeat else clock() + delay
 
     # Sagas of other processes.
 
@@ -435,37 +566,35 @@ class SagaEngine:
                 await asyncio.gather(*(driver.poll_journal() for driver in drivers))
 
     async def _scan(self) -> None:
-        """Scan unfinished sagas: read operators' entries, and take over those without an owner."""
+        """Scan runnable sagas: read operators' entries, and take over those without an owner."""
         previously_alive, idle_sagas = self._alive, list[SagaRun]()
         driven, to_retake = list(self.drivers.values()), set(self._to_retake)
         seen: set[RunId] = set()
-        after: RunId | None = None
-        while True:
-            page = await self.journal.sagas(after, PAGE_SIZE)
+        self._reconcile_if_due()
+        until_ms = self.clock.now_ms() + LOAD_AHEAD_MS if self.clock.source else DUE_AT_EVENT - 1
+        async for page in iter_due_pages(self.journal, 0, until_ms):
             alive = self.engine.known_members
-            if any(saga_run.start.run not in self.drivers for saga_run in page.runs):
+            if any(saga_run.start.run not in self.drivers for saga_run in page):
                 # After the read, so that a new member is not presumed dead.
                 alive = await self._list_members()
-            if after is None:
+            if not seen:
                 self._alive = set(alive)
             # The first scan may come after all other members have died.
             member_died = not previously_alive or bool(previously_alive - alive.keys())
-            seen.update(saga_run.start.run for saga_run in page.runs)
+            seen.update(saga_run.start.run for saga_run in page)
             # Each member scans in a different order, which reduces contention for takeovers.
-            runs = sorted(page.runs, key=self._scan_order)
+            runs = sorted(page, key=self._scan_order)
             check = partial(
                 self._check_saga, alive=alive, member_died=member_died, idle_sagas=idle_sagas
             )
             await _run_in_batches(check, runs)
-            after = page.after
-            if after is None:
-                break
         await _run_in_batches(self._take_over_if_unchanged, idle_sagas)
         for driver in driven:
             if driver.run not in seen and not driver.is_stopped:
                 await driver.poll_journal()  # another process has finished it
         self._inactivity = {run: info for run, info in self._inactivity.items() if run in seen}
-        self._blocked = {run: info for run, info in self._blocked.items() if run in seen}
+        kept = seen | self._waiting.keys()
+        self._blocked = {run: info for run, info in self._blocked.items() if run in kept}
         self._handed_over = {run: v for run, v in self._handed_over.items() if run in seen}
         self._undecoded &= self._blocked.keys()
         self._noted &= seen
@@ -506,6 +635,7 @@ class SagaEngine:
         if self.engine.drain_state.current_order.drains:
             return  # a draining process takes nothing over
         if self.explain_blocked(run, saga_run.entries) and run not in self._undecoded:
+            await self._unlist_if_parked(saga_run)
             return  # still blocked, since the journal is unchanged
         try:
             saga = self._sagas.functions.get(saga_run.start.definition)
@@ -688,10 +818,13 @@ class SagaEngine:
         now = asyncio.get_running_loop().time()
         inactivity = self._inactivity.get(saga_run.start.run)
         if inactivity is None or inactivity.entries != saga_run.entries:
+            # An old saga that the last scan did not list was unloaded.
+            age_ms = self.clock.now_ms() - id_time_ms(TransactionId(saga_run.start.run))
+            was_unloaded = inactivity is None and age_ms > 1000 * UNLOAD_AFTER
             inactivity = self._inactivity[saga_run.start.run] = JournalInactivity(
                 saga_run.entries, now
             )
-            if not member_died or not saga_run.entries:
+            if not (member_died or was_unloaded) or not saga_run.entries:
                 return False  # the journal is read only once it has stopped growing
         if saga_run.start.run in self._to_retake:
             return True
@@ -752,8 +885,8 @@ async def _run_in_batches(
 def next_poll_delay(seconds: float, interval: float) -> float:
     """Return the delay before the next poll, given that the last one took `seconds`.
 
-    A scan reads every unfinished saga. With many thousands of sleeping sagas it gets slow, and must
-    not take up all of the process's time.
+    A scan lists every runnable saga. With many thousands it gets slow, and must not take up all of
+    the process's time.
     """
     return max(interval, min(seconds * POLL_DELAY_FACTOR, MAX_POLL_DELAY))
 

@@ -120,6 +120,8 @@ class RunHandle:
                 raise self._compensation_error(
                     state.cause, (*remaining, *state.children.blocked.values())
                 )
+            if driver is None and state.parked:  # the code of this process may continue it
+                await engine.load(self._id)
             reason = engine.explain_blocked(self._run, state.entries) if driver is None else ""
             is_blocked = reason or (driver is None and self._saga is None and state.parked)
             if is_blocked and ((step := current_step()) is None or step.has_returned):
@@ -160,9 +162,7 @@ class RunHandle:
             raise self._purged_error()
         if result.is_rejected:
             raise TransactionError(f"saga {self._id} {result.message}")
-        driver = engine.drivers.get(self._run)
-        if driver is not None:
-            await driver.poll_journal()
+        await engine.on_appended(self._id, self._run)
 
     def _check_outside_start_transaction(self) -> None:
         if self._transaction is not None and active_transaction() is self._transaction:

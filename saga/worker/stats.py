@@ -28,8 +28,9 @@ from ..core.model import (
     StepStarted,
     WriterToken,
 )
-from ..journal.monitor import SagaMonitor, find_stuck, read_status, take_census
-from ..journal.store import read_summary
+from ..core.status import SagaActivity
+from ..journal.monitor import SagaMonitor, UnloadedCount, count_unloaded, find_stuck, read_status, take_census
+from ..journal.store import DUE_AT_DEPLOY, DUE_AT_EVENT, DUE_AT_INTERVENTION, iter_due_pages, read_summary
 from .executor import logger
 
 if TYPE_CHECKING:
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 CENSUS_DELAY_FACTOR = 10
 """The delay after a census, as a multiple of its duration."""
 MAX_CENSUS_DELAY = 60.0
+RECOUNT_DELAY_FACTOR = 100
+"""The same factor, without a limit, for counting the waiting sagas that are unloaded."""
 
 _Operation = tuple[StepId, OperationKind]
 
@@ -139,6 +142,8 @@ async def run_census(host: SagaEngine, functions: Collection[str]) -> None:
     stats, monitor, clock = engine.stats.sagas, SagaMonitor(), engine.loop.time
     threshold = FailureThreshold.from_settings(engine.settings)
     read = partial(read_status, read_timeline=partial(read_summary, journal))
+    pages = partial(iter_due_pages, journal, functions=functions)
+    waiting, recount_at = list[UnloadedCount](), 0.0
     for name in functions:
         stats.functions[stats.labels.function(name)]  # `rate()` needs the zeros
     try:
@@ -146,10 +151,18 @@ async def run_census(host: SagaEngine, functions: Collection[str]) -> None:
             started = clock()
             try:
                 if stats.is_exported and stats.log_census is None and host.is_elected("census"):
-                    await monitor.refresh(journal, read, functions)
+                    at_ms = host.clock.now_ms()
+                    if started >= recount_at:
+                        later = pages(at_ms + 1, DUE_AT_EVENT)
+                        waiting = await count_unloaded(later, SagaActivity.WAITING)
+                        recount_at = clock() + (clock() - started) * RECOUNT_DELAY_FACTOR
+                        started = clock()
+                    await monitor.track(pages(0, at_ms), read)
+                    stopped = pages(DUE_AT_DEPLOY, DUE_AT_INTERVENTION)
+                    unloaded = waiting + await count_unloaded(stopped, SagaActivity.PARKED)
                     statuses, at_ms = monitor.statuses, host.clock.now_ms()
                     stuck = find_stuck(statuses, threshold, engine.known_members, at_ms)
-                    stats.censuses[monitor] = take_census(statuses, stuck, at_ms, functions)
+                    stats.censuses[monitor] = take_census(statuses, stuck, at_ms, functions, unloaded)
                 else:
                     stats.censuses.pop(monitor, None)
             except LogUnavailable:

@@ -138,7 +138,7 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
                 "Set payload_codec here to see them.",
             )
         summary = self._explain_work()
-        if self.owner_alive or (self.is_lra and not line.owner):
+        if self.owner_alive or (self.is_lra and not line.owner) or not line.needs_owner(self.now_ms):
             return summary
         process = f"a process of service {self.service}" if self.service else "one of its processes"
         process = "a daemon" if self.is_lra else process
@@ -357,6 +357,7 @@ class SagaView(msgspec.Struct, frozen=True):
     began_ms: int = 0
     ended_ms: int | None = None
     terminated: bool = False
+    unloaded: bool = False
 
 
 class UnreadableSaga(TransactionError):
@@ -448,13 +449,14 @@ async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
         ended_ms=run.ended_ms,
         terminated=timeline.terminated,
         failing=reader.threshold.select(timeline.retrying, now_ms()),
+        unloaded=timeline.unloaded,
     )
 
 
 def _awaited_service(reader: SagaReader, run: SagaRun, timeline: Timeline) -> str:
     service = store.get_service(run)
     is_abandoned = not (timeline.ended_ms or timeline.parked or timeline.owner in reader.alive)
-    return service.display_name if service and is_abandoned else ""
+    return service.display_name if service and is_abandoned and timeline.needs_owner(now_ms()) else ""
 
 
 async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:

@@ -7,6 +7,7 @@ which invariant detects each bug, and after how many seeds.
 from __future__ import annotations
 
 import itertools
+import math
 from typing import Any
 
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
@@ -43,6 +44,13 @@ _may_have_happened = next_action._may_have_happened
 
 def _replace_next_action(instead: Any) -> tuple[Change, ...]:
     return ((protocol, "next_action", instead),)
+
+
+_idle_until_ms = vars(SagaStateMachine)["idle_until_ms"].fget
+
+
+def _idle_without_end(self: SagaStateMachine) -> float:
+    return math.inf if _idle_until_ms(self) else 0
 
 
 # The journal and its writers.
@@ -521,6 +529,11 @@ BUGS = (
         "a function that diverges from its journal is parked",
         ((SagaStateMachine, "_park_diverged", _ignores_divergence),),
         first_seed=230,
+    ),
+    Bug(
+        "unloaded-without-its-timer",
+        "an unloaded saga is due at its earliest timer",
+        ((SagaStateMachine, "idle_until_ms", property(_idle_without_end)),),
     ),
 )
 

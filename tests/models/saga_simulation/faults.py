@@ -24,6 +24,7 @@ KINDS = (
     "deadline",
     "short",
     "operator",
+    "unload",
 )
 
 

@@ -37,6 +37,8 @@ MIN_COVERAGE = {
     "repeated a step": 100,
     "closed a step that had happened": 100,
     "ran short": 100,
+    "unloaded": 100,
+    "an entry overtook an unloading": 10,
     "terminated": 30,
     "marked a step": 50,
     "marked a compensation": 10,
@@ -64,7 +66,7 @@ def test_invariants_hold_and_coverage_is_reached(seeds: int) -> None:
 
 @pytest.mark.parametrize("seed", [1520, 9778, 11833])
 def test_skip_counts_although_the_compensation_has_just_ended(seed: int) -> None:
-    World(Options(seed)).run()
+    World(Options(seed, dropped=("unload",))).run()
 
 
 def test_failing_world_prints_replay_command() -> None:

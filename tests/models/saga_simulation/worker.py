@@ -33,6 +33,7 @@ from syncpoint.saga.core.events import (
     TimerDue,
 )
 from syncpoint.saga.core.model import (
+    UNLOADED,
     JournalEntry,
     MarkValidated,
     OperationKind,
@@ -44,6 +45,7 @@ from syncpoint.saga.core.model import (
 )
 from syncpoint.saga.core.protocol import SagaPhase, SagaStateMachine
 from syncpoint.saga.journal import codec
+from syncpoint.saga.journal.store import DUE_AT_EVENT
 from tests.models.saga_simulation.checker import BY_HAND
 from tests.models.saga_simulation.function import SimulatedFunction
 from tests.models.saga_simulation.services import Unavailable
@@ -117,7 +119,7 @@ class Worker:
         if world.now < self.awake_at:
             world.at(self.awake_at - world.now, self.scan, member)
             return
-        for saga in world.register.sagas.page(None, 10).runs:
+        for saga in world.register.sagas.runnable(world.clock_ms, None, 10, None):
             run = saga.start.run
             session = self.sessions.get(run)
             if session is not None and not session.has_left:
@@ -237,6 +239,28 @@ class Session:
             self.world.trace_event(self.worker.name, self._events[0])
             for action in self.core.step(self._events.popleft()):
                 self.perform(action)
+        is_idle = not self.has_left and self.core.idle_until_ms > self.world.clock_ms
+        if is_idle and self.world.chance("unload", 0.5):
+            self._unload()
+
+    def _unload(self) -> None:
+        """Give the saga up with an entry, and mark it in a second request. Neither is retried."""
+        world, run, number = self.world, self.run, self.core.next_entry
+        due_ms = int(min(self.core.idle_until_ms, DUE_AT_EVENT))
+        entry = JournalEntry(world.token(), world.clock_ms, (UNLOADED,))
+        written = codec.encode_entry(entry, run=run, number=number)
+
+        def mark() -> bool:
+            return world.register.sagas.mark_waiting(run, number + 1, due_ms)
+
+        def appended(stored: JournalEntry | Unavailable | None) -> None:
+            if stored == entry:
+                self.request("log", mark, lambda _: None)
+                self.has_left = True
+            elif isinstance(stored, JournalEntry):
+                world.coverage["an entry overtook an unloading"] += 1
+
+        self.request("log", lambda: world.append(run, number, written, {}), appended)
 
     def perform(self, action: Any) -> None:
         match action:

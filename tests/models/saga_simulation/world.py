@@ -169,6 +169,9 @@ class World:
         self.trace_event("log", AppendEntry(number, entry.events))
         for event in entry.events:
             match event:
+                case OwnerChanged("", True):
+                    self.coverage["unloaded"] += 1
+                    self.owners.pop(run, None)
                 case OwnerChanged(member, True):
                     self.coverage["a live owner confirmed a request"] += 1
                     self.owners[run] = member

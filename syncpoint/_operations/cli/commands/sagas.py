@@ -155,6 +155,7 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
     duration = (timeline.ended_ms or now_ms()) - started_ms
     state = f"{timeline.state}, parked" if timeline.parked else str(timeline.state)
     summary = detail.summarize()
+    no_owner = "none while it waits" if timeline.unloaded else "none yet"
     fields = {
         "saga": detail.run.start.saga,
         "function": detail.run.start.definition,
@@ -164,7 +165,7 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
         "next": summary.next,
         "started": format_clock(started_ms),
         "arguments": format_arguments(timeline.arguments, 5 * MAX_VALUE_LENGTH),
-        "owner": f"{timeline.owner or 'none yet'}{_format_liveness(detail)}",
+        "owner": f"{timeline.owner or no_owner}{_format_liveness(detail)}",
         "service": detail.service.display_name if detail.service else "",
         "parent": _describe_relative(detail.parent) if detail.parent else "",
         "locks": ", ".join(detail.locks),
@@ -428,6 +429,8 @@ def _describe_activity(view: SagaView) -> list[str]:
 def _describe_owner(view: SagaView) -> list[str]:
     if view.state in FINAL_STATES and not view.parked:
         return []
+    if view.unloaded:
+        return ["unloaded"]
     return [f"owner {'alive' if view.owner_alive else 'dead'}" if view.owner else "no owner yet"]
 
 
