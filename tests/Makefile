@@ -2,7 +2,7 @@
 
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
-	torture-sagas torture-lras tck powercuts leaks docs-serve
+	sleeping-sagas torture-sagas torture-lras tck powercuts leaks docs-serve
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -45,6 +45,9 @@ log-scale: setup  ## LOGS=consul,etcd: measure the periodic jobs at 10,000 and 1
 
 cluster-scale: setup  ## PROCESSES=200: measure the load of many processes on a PostgreSQL log, and recovery
 	@$(BIN)/python -m benchmarks.cluster_scale $(if $(PROCESSES),--processes $(PROCESSES))
+
+sleeping-sagas: setup  ## SAGAS=200000 LOG=postgresql: measure a worker's memory and a takeover beside sleeping sagas
+	@$(BIN)/python -m benchmarks.sleeping_sagas --sagas $(or $(SAGAS),200000) $(if $(LOG),--log $(LOG))
 
 exhaustive: setup  ## model-check the protocol core with larger bounds
 	@$(BIN)/python -m tests.models.exhaustive

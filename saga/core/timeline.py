@@ -20,8 +20,8 @@ from syncpoint.coordinator.values.stored import SECRET, learn_secrets, to_plain
 from ..serialization.exceptions import format_declared_error
 from .failing import FailingOperation
 from .model import (
-    UNLOADED,
     MARKED_AS_FAILED,
+    UNLOADED,
     AttemptFailed,
     CancelRequested,
     CompensationCause,

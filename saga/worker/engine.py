@@ -59,7 +59,15 @@ from ..definition.signature import RecordedFunction
 from ..journal import codec
 from ..journal.envelopes import with_payload_codec
 from ..journal.retention import build_tombstone, purge_sagas, read_start_record
-from ..journal.store import DUE_AT_DEPLOY, DUE_AT_EVENT, DUE_AT_INTERVENTION, append_events, iter_due_pages, read_entries, read_outline
+from ..journal.store import (
+    DUE_AT_DEPLOY,
+    DUE_AT_EVENT,
+    DUE_AT_INTERVENTION,
+    append_events,
+    iter_due_pages,
+    read_entries,
+    read_outline,
+)
 from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
 from .clock import WorkerClock

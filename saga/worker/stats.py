@@ -29,8 +29,21 @@ from ..core.model import (
     WriterToken,
 )
 from ..core.status import SagaActivity
-from ..journal.monitor import SagaMonitor, UnloadedCount, count_unloaded, find_stuck, read_status, take_census
-from ..journal.store import DUE_AT_DEPLOY, DUE_AT_EVENT, DUE_AT_INTERVENTION, iter_due_pages, read_summary
+from ..journal.monitor import (
+    SagaMonitor,
+    UnloadedCount,
+    count_unloaded,
+    find_stuck,
+    read_status,
+    take_census,
+)
+from ..journal.store import (
+    DUE_AT_DEPLOY,
+    DUE_AT_EVENT,
+    DUE_AT_INTERVENTION,
+    iter_due_pages,
+    read_summary,
+)
 from .executor import logger
 
 if TYPE_CHECKING:
@@ -162,7 +175,9 @@ async def run_census(host: SagaEngine, functions: Collection[str]) -> None:
                     unloaded = waiting + await count_unloaded(stopped, SagaActivity.PARKED)
                     statuses, at_ms = monitor.statuses, host.clock.now_ms()
                     stuck = find_stuck(statuses, threshold, engine.known_members, at_ms)
-                    stats.censuses[monitor] = take_census(statuses, stuck, at_ms, functions, unloaded)
+                    stats.censuses[monitor] = take_census(
+                        statuses, stuck, at_ms, functions, unloaded
+                    )
                 else:
                     stats.censuses.pop(monitor, None)
             except LogUnavailable:

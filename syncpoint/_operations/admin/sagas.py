@@ -138,7 +138,11 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
                 "Set payload_codec here to see them.",
             )
         summary = self._explain_work()
-        if self.owner_alive or (self.is_lra and not line.owner) or not line.needs_owner(self.now_ms):
+        if (
+            self.owner_alive
+            or (self.is_lra and not line.owner)
+            or not line.needs_owner(self.now_ms)
+        ):
             return summary
         process = f"a process of service {self.service}" if self.service else "one of its processes"
         process = "a daemon" if self.is_lra else process
@@ -456,7 +460,9 @@ async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
 def _awaited_service(reader: SagaReader, run: SagaRun, timeline: Timeline) -> str:
     service = store.get_service(run)
     is_abandoned = not (timeline.ended_ms or timeline.parked or timeline.owner in reader.alive)
-    return service.display_name if service and is_abandoned and timeline.needs_owner(now_ms()) else ""
+    return (
+        service.display_name if service and is_abandoned and timeline.needs_owner(now_ms()) else ""
+    )
 
 
 async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import msgspec
 import pytest
 
-from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError
+from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError, Unknown
 from syncpoint._operations.admin.sagas import SagaReader, describe_saga
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.timeline import read_timeline
@@ -43,7 +43,7 @@ class Process:
             calls.append(text)
 
         @note.compensation
-        async def erase(result: None, text: str) -> None:
+        async def erase(result: Unknown | None, text: str) -> None:
             calls.append(f"undo {text}")
 
         @sagas.step(compensation_attempts=1)
@@ -51,7 +51,7 @@ class Process:
             pass
 
         @book.compensation
-        async def refund(result: None) -> None:
+        async def refund(result: Unknown | None) -> None:
             if "mended" not in calls:
                 raise ValueError("no refunds")
 
@@ -88,7 +88,13 @@ class Process:
             await book()
             raise ValueError("no seats")
 
-        self.nap, self.approval, self.offer, self.buggy, self.trip = nap, approval, offer, buggy, trip
+        self.nap, self.approval, self.offer, self.buggy, self.trip = (
+            nap,
+            approval,
+            offer,
+            buggy,
+            trip,
+        )
 
     @property
     def journal(self):
@@ -222,7 +228,7 @@ async def test_unloaded_sagas_are_counted_and_are_not_reported_as_abandoned(laun
     assert not monitor.statuses
     assert census.functions["nap"].counts == {"waiting": 1}
     assert census.functions["trip"].counts == {"parked": 1}
-    detail = await describe_saga(await SagaReader.open(process.coordinator), napping.id)
+    detail = await describe_saga(SagaReader(process.journal, {}), napping.id)
     assert (detail.line.unloaded, detail.waits_for) == (True, "")
     assert "No process" not in detail.summarize().next
     assert "takeover" not in [wait.kind for wait in detail.line.waits]
