@@ -14,8 +14,7 @@ from syncpoint.coordinator.errors import (
     SagaCompensated,
     StepFailed,
 )
-from syncpoint.coordinator.log.journal import SagaPage
-from syncpoint.coordinator.model import MemberId, RunId
+from syncpoint.coordinator.model import MemberId
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.store import intervene
@@ -249,15 +248,15 @@ async def test_member_that_joins_during_scan_is_not_presumed_dead(
         engine = scanner.sagas.engine()
         for task in engine._background:
             task.cancel()
-        read = engine.journal.sagas
+        read = engine.journal.runnable_sagas
 
-        async def join_first(after: RunId | None, limit: int) -> SagaPage:
+        async def join_first(*arguments, **options):
             await busy.coordinator.open()
             await busy.place_order.start(Order("ada"))
             await until(lambda: busy.did)
-            return await read(after, limit)
+            return await read(*arguments, **options)
 
-        monkeypatch.setattr(engine.journal, "sagas", join_first)
+        monkeypatch.setattr(engine.journal, "runnable_sagas", join_first)
         engine._alive = {MemberId("dead")}  # makes the first scan check the owners
         try:
             await engine._scan()

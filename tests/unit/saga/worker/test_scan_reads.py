@@ -17,7 +17,7 @@ async def test_scan_skips_journal_of_saga_that_ended_here_meanwhile(monkeypatch)
     async with shop.coordinator:
         handle = await shop.place_order.start(Order("ada"))
         engine, log = shop.sagas.engine(), shop.coordinator.engine().log
-        list_sagas, read_entries = log.sagas, log.entries
+        list_sagas, read_entries = log.runnable_sagas, log.entries
         scanning_task, scans, reads = asyncio.current_task(), [], []
 
         async def list_after_saga_ends(*args, **options):
@@ -32,7 +32,7 @@ async def test_scan_skips_journal_of_saga_that_ended_here_meanwhile(monkeypatch)
             return read_entries(*args)
 
         with monkeypatch.context() as patch:
-            patch.setattr(log, "sagas", list_after_saga_ends)
+            patch.setattr(log, "runnable_sagas", list_after_saga_ends)
             patch.setattr(log, "entries", record_read)
             await engine._scan()
         assert scans
