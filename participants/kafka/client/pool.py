@@ -23,7 +23,7 @@ from typing import Any
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS, enable_keepalive
 from syncpoint.coordinator.runtime.retry import Backoff
-from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
+from syncpoint.coordinator.runtime.scheduling import IdleTimeout, get_deadline_timer
 
 from ..config import Address, KafkaConnectionConfig
 from . import aiokafka_compat
@@ -64,7 +64,7 @@ class BrokerConnection(asyncio.Protocol):
     task and timer for each response cost more CPU time than the response itself.
     """
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Any, idle_timeout: IdleTimeout | None = None) -> None:
         self.in_flight = 0
         """Number of unanswered requests, including those whose caller was cancelled."""
         self.is_throttled = False
@@ -82,7 +82,9 @@ class BrokerConnection(asyncio.Protocol):
         )
         self._is_retired = False
         self._throttle_timer: asyncio.TimerHandle | None = None
-        self._idle_timer = self._loop.call_later(MAX_IDLE_SECONDS, self._close_if_idle)
+        self._idle_timeout = idle_timeout or IdleTimeout()
+        self._idle_timeout.note_connect(now)
+        self._idle_timer = self._loop.call_later(self._idle_timeout.seconds, self._close_if_idle)
         self._transport, self._previous_protocol = aiokafka_compat.take_over(connection, self)
         enable_keepalive(self._transport)
 
@@ -193,11 +195,12 @@ class BrokerConnection(asyncio.Protocol):
             )
 
     def _close_if_idle(self) -> None:
-        remaining = self._used_at + MAX_IDLE_SECONDS - self._loop.time()
+        remaining = self._used_at + self._idle_timeout.seconds - self._loop.time()
         if remaining <= 0 and not self._pending:
+            self._idle_timeout.note_expiry(self._loop.time())
             self.abort()
         else:
-            seconds = MAX_IDLE_SECONDS if self._pending else remaining
+            seconds = self._idle_timeout.seconds if self._pending else remaining
             self._idle_timer = self._loop.call_later(seconds, self._close_if_idle)
 
 
@@ -256,6 +259,7 @@ class BrokerConnectionPool:
         self._open: defaultdict[Address, list[BrokerConnection]] = defaultdict(list)
         self._connect_locks: defaultdict[Address, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._retired: list[BrokerConnection] = []
+        self._idle_timeout = IdleTimeout()
         self._closed = False
 
     async def request(self, address: Address, request: KafkaRequest, seconds: float) -> Any:
@@ -373,7 +377,7 @@ class BrokerConnectionPool:
 
     async def _connect(self, address: Address) -> BrokerConnection:
         self._check_open()
-        connection = BrokerConnection(await self._handshake(address))
+        connection = BrokerConnection(await self._handshake(address), self._idle_timeout)
         try:
             self._check_open()
         except KafkaUnavailable:
