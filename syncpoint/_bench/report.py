@@ -302,7 +302,7 @@ def _sequential_table(clients: int, rows: Sequence[BenchResult]) -> Table:
         columns = {"vs.\nordered": [_format_float(row.ratio_to_baseline) for row in rows]}
         columns["slowest\nms"] = [f"{row.max_ms:,.0f}" for row in rows]
     if any(row.ratio_to_narayana for row in rows):
-        columns["vs. Na-\nrayana"] = [_format_float(row.ratio_to_narayana) for row in rows]
+        columns["vs.\nNara-\nyana"] = [_format_float(row.ratio_to_narayana) for row in rows]
     if two_way or rows[0].hot_row:
         columns["vic-\ntims"] = [_format_int(row.deadlocks) for row in rows]
     table = _create_table(

@@ -238,3 +238,12 @@ def test_widest_tables_fit_without_truncation(capsys: pytest.CaptureFixture[str]
         (line,) = [item for item in output.splitlines() if item.startswith(f" {label} ")][-1:]
         assert "10,000-10,000" in line
     assert "met\n" in output
+
+
+def test_hot_row_table_fits_without_truncation(capsys: pytest.CaptureFixture[str]) -> None:
+    ratios = {"ratio_to_two_commits": 0.99, "ratio_to_floor": 0.99, "ratio_to_narayana": 1.11}
+    row = BenchResult("", 32, 1999, 999.99, 9999.9, 7, 1999, 1999, 9.99, 9.99, hot_row=True)
+    rows = [replace(row, case=name, deadlocks=0, **ratios) for name in SEQUENTIAL_CASES]
+    print_results(rows, "a machine", as_json=False)
+    output = capsys.readouterr().out
+    assert "…" not in output and output.count("9.99 / 9.99") == len(rows)
