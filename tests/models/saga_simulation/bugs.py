@@ -404,7 +404,7 @@ BUGS = (
         "raise-before-undone",
         "a failed step is undone before its exception is raised",
         _replace_next_action(_ends_before_undone(protocol.StepFailure)),
-        first_seed=44,
+        first_seed=46,
     ),
     Bug(
         "given-up-is-left",

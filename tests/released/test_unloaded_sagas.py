@@ -1,0 +1,49 @@
+"""Earlier releases continue an unloaded saga, and their events wake it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.released.versions import run
+
+pytestmark = pytest.mark.long
+
+PROGRAM = """
+import asyncio, sys
+from coordinator import Coordinator
+from saga import Sagas
+
+url, action = sys.argv[1:]
+coordinator = Coordinator(url, cluster="shop")
+sagas = Sagas(coordinator, service="shop")
+
+async def publish() -> str:
+    return await sagas.event("go", str)
+
+if action != "send":
+    publish = sagas.saga(publish)
+
+async def main():
+    async with coordinator:
+        if action == "unload":
+            await publish.with_id("p").start()
+            while not (await sagas.engine().journal.find_saga("p")).due_ms:
+                await asyncio.sleep(0.1)
+        elif action == "send":
+            await sagas.send("p", "go", "published")
+        else:
+            print(await sagas.handle("p").result())
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("finisher", ["release", "present"])
+@pytest.mark.parametrize(
+    ("release", "log_url"), [("second", "sqlite"), ("third", "postgresql")], indirect=True
+)
+def test_unloaded_saga_gets_event_of_release(release, present, log_url, finisher, tmp_path):
+    run(present, "-c", PROGRAM, log_url, "unload", cwd=tmp_path)
+    run(release, "-c", PROGRAM, log_url, "send", cwd=tmp_path)
+    version = release if finisher == "release" else present
+    assert run(version, "-c", PROGRAM, log_url, "finish", cwd=tmp_path) == "published\n"
