@@ -19,7 +19,7 @@ from tests.released.record_surface import (
     observe_text,
 )
 from tests.released.surface_pages import generated_pages
-from tests.released.versions import COMMITS, FIRST, SECOND
+from tests.released.versions import COMMITS, FIRST, SECOND, THIRD
 
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
@@ -29,8 +29,11 @@ EXEMPT = {
             "it is now an object that can be called as before"
         ),
     },
+    THIRD: {
+        "had failure_detection_timeout=1.0": "the old default repeated the steps of live processes",
+    },
 }
-"""Reported differences that break no program, each with the reason."""
+"""The ends of reported differences that break no program, each with the reason."""
 
 releases = pytest.mark.parametrize("release", COMMITS, ids=lambda release: release.name)
 
@@ -39,7 +42,7 @@ def differences(release: Path, observed: dict[str, Any]) -> list[str]:
     """Compare the observed parts of an API with the same parts of a release."""
     recorded = json.loads((release / "surface.json").read_text())
     reports = incompatibilities({part: recorded[part] for part in observed}, observed)
-    return [report for report in reports if report not in EXEMPT.get(release, ())]
+    return [report for report in reports if not report.endswith(tuple(EXEMPT.get(release, ())))]
 
 
 def assert_compatible(release: Path, observed: dict[str, Any]) -> None:

@@ -25,6 +25,7 @@ SETTINGS = Settings(
     retention=40,
     sweep_interval=0.5,
     beat_interval=0.25,
+    failure_detection_timeout=1,
     scan_timeout=2,
     drain_timeout=5,
 )

@@ -95,6 +95,7 @@ async def test_statements_are_prepared_once_for_each_session(url):
 async def test_prepared_statements_are_limited(url, monkeypatch):
     monkeypatch.setattr(store_session, "MAX_PREPARED", 1)
     async with opened(url) as store:
+        await store.perform(KVTransaction(GUARDS, (Put(b"first", b""),)))
         before = await run_in_session(store, PREPARED)
         await run_every_request(store, b"key")
         assert await run_in_session(store, PREPARED) == before

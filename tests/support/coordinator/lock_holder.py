@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint import Coordinator, Lock, LockLost, TransactionAborted
+from syncpoint import Coordinator, Lock, LockLost, Settings, TransactionAborted
 
 NAME = "stock/17"
 TTL_SECONDS = 0.3
@@ -54,7 +54,9 @@ def report_and_wait(step: str) -> None:
 
 
 async def main(url: str, resource: FencedCounter) -> None:
-    async with Coordinator(url, cluster="trial") as coordinator:
+    async with Coordinator(
+        url, cluster="trial", settings=Settings(failure_detection_timeout=1)
+    ) as coordinator:
         try:
             async with coordinator.lock(NAME, ttl=TTL_SECONDS) as lock:
                 seen = resource.arrive(lock.token)
