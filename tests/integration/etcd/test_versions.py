@@ -163,5 +163,7 @@ async def test_current_writes_match_format_1(client: EtcdStore, url: EtcdURL) ->
         for pair in (await client.get(Get(*prefix))).pairs
     }
     # The label contains values specific to this cluster.
+    (index_key,) = (key for key in stored if key.startswith("due/"))  # older releases ignore it
+    del stored[index_key]
     assert stored.keys() == sample.keys()
     assert {**stored, "log": ""} == {**sample, "log": ""}

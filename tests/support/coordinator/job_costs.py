@@ -64,6 +64,9 @@ class History:
             )
             yield gone
             yield Put(layout.active_runs.key(id), b"") if item < self.due else ending
+            # For the other items, the key stands for a run that sleeps.
+            due_ms = 0 if item < self.due else self.now_ms + DAY_MS + item * self.step_ms
+            yield Put(journals.due_key(id, due_ms, layout), b"place")
             if complete:
                 yield from (kept, Put(layout.sagas.key(name.encode()), id))
                 yield Put(layout.claims.key(key), record_value(None, id))
@@ -153,6 +156,9 @@ def _jobs(log, history: History, kept: int):
         assert len(runs) == history.due
         assert not await log.runs_with_entry({run.start.run: run.entries for run in runs})
 
+    async def list_runnable() -> None:
+        assert len(await log.runnable_sagas(history.now_ms, None, PAGE_SIZE)) == history.due
+
     async def purge_keys() -> None:
         await log.forget(PAGE_SIZE, claims_before_ms=before_ms)
         assert (await log.read_key(Claim("key", f"order-{kept}"))).holder is None
@@ -174,6 +180,7 @@ def _jobs(log, history: History, kept: int):
     return {
         "sweep": sweep,
         "watch sagas": watch_sagas,
+        "list runnable sagas": list_runnable,
         "purge keys": purge_keys,
         "purge sagas": purge_sagas,
         "purge ids": purge_ids,
