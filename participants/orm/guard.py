@@ -306,8 +306,6 @@ class ConnectionGuard(Guard):
             execution_options=self._set_options,
         )
         # Removing listeners is slow, so they stay. SQLAlchemy ignores a repeated registration.
-        event.listen(connection, "before_cursor_execute", _before_execute, retval=True)
-        event.listen(connection, "after_cursor_execute", _after_execute)
         if connection.dialect.name != "postgresql":
             event.listen(connection, "after_execute", _note_stream)
         with _lock:
@@ -484,6 +482,14 @@ def _leave_demoted_server(connection: Connection, branch_or_error: object) -> No
         sqlalchemy_compat.expire_pool(connection.engine.pool)
 
 
+def listen() -> None:
+    """Route the statements of all enlisted connections through their guards, before others."""
+    with _lock:
+        if not event.contains(Engine, "after_cursor_execute", _after_execute):
+            event.listen(Engine, "before_cursor_execute", _before_execute, retval=True, insert=True)
+            event.listen(Engine, "after_cursor_execute", _after_execute, insert=True)
+
+
 def _before_execute(
     connection: Connection, _: object, statement: str, parameters: Any, *__: object
 ) -> tuple[str, Any]:
@@ -494,6 +500,7 @@ def _before_execute(
 
 def _after_execute(connection: Connection, cursor: Any, statement: str, *_: object) -> None:
     if isinstance(guard := guards.get(connection), ConnectionGuard):
+        guard.shared.note_access(cursor, is_executed=True)
         guard.after_execute(statement, cursor.rowcount)
 
 

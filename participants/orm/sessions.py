@@ -44,6 +44,7 @@ from .guard import (
     begin_guarded,
     find_guard,
     get_scope,
+    listen,
     reject_twophase,
 )
 from .handover import SessionHandover, apply_settings, hand_over_connection
@@ -84,6 +85,8 @@ class SQLAlchemyIntegration:
         auto_enlist: bool = False,
     ) -> None:
         sqlalchemy_compat.verify()
+        listen()
+        self._given_engine: Any = engine
         self._name, self._get_database = name, get_database
         self.engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         problem = ""
@@ -164,8 +167,9 @@ class SQLAlchemyIntegration:
             if transaction.blocking:
                 session = target = Session(connection, **options)
             else:
-                bind = AsyncConnection(AsyncEngine(connection.engine), connection)
-                session = _TrackedSession(bind, **options)
+                is_own = connection.engine is self.engine
+                engine = self._given_engine if is_own else AsyncEngine(connection.engine)
+                session = _TrackedSession(AsyncConnection(engine, connection), **options)
                 session.global_transaction, target = transaction, session.sync_session
             guard = SessionGuard(scope, target, lambda _: vars(target).update(_REJECTIONS))
             guard.bind_to(connection)

@@ -99,11 +99,17 @@ class TransactionLock:
     def __init__(self, transaction: Transaction) -> None:
         self._transaction = transaction
         self._lock: Any = threading.Lock() if transaction.blocking else asyncio.Lock()
+        self._is_contended = False
 
     def __enter__(self) -> None:
         acquired = self._lock.acquire()
-        if not self._transaction.blocking:
+        if self._transaction.blocking:
+            return
+        self._is_contended |= self._lock.locked()
+        if self._is_contended:
             run_coroutine(self._transaction, acquired)
+        else:  # it cannot suspend, so it needs no switch of greenlets
+            next(acquired.__await__(), None)
 
     def __exit__(self, *_: object) -> None:
         self._lock.release()
@@ -133,6 +139,9 @@ class SharedConnection:
         """Serializes threads, which some drivers do not. SQLAlchemy itself serializes tasks."""
         self._begin_lock = TransactionLock(transaction)
         self._settings: Sequence[Statement] = ()
+        self._is_private = False
+        self._cursors: set[int] = set()
+        """The ids of the cursors on which SQLAlchemy has run no statement: the user's own."""
 
     @property
     def is_lost(self) -> bool:
@@ -142,6 +151,14 @@ class SharedConnection:
     def end_listeners_work(self, pool: Pool) -> None:
         """Prepare a connection that was just checked out from `pool`."""
         self._settings = end_listeners_work(pool, self.dialect, self.proxy, self.database)
+        self._is_private = True
+
+    def note_access(self, cursor: object = None, *, is_executed: bool = False) -> None:
+        """Record that a cursor, or else the driver's connection, was handed out or executed."""
+        self._is_private &= cursor is not None
+        (self._cursors.discard if is_executed else self._cursors.add)(id(cursor))
+        if set_private := getattr(self.branch, "set_private", None):
+            set_private(self._is_private and not self._cursors)
 
     def begin(self, lock: Any = None) -> ORMBranch:
         """Begin the branch unless it has begun, and check the fencing token of `lock`."""
@@ -233,6 +250,8 @@ class ConnectionHandle(BaseProxy):
         return self.own
 
     def __getattr__(self, name: str) -> Any:
+        if name not in ("info", "record_info", "is_detached"):
+            self.shared.note_access()
         return getattr(self.target, name)
 
     @property
@@ -242,10 +261,13 @@ class ConnectionHandle(BaseProxy):
     @property
     def driver_connection(self) -> Any:
         driver = self._use().driver_connection
+        self.shared.note_access()
         return getattr(driver, "borrowed", driver)
 
     def cursor(self, *args: Any, **options: Any) -> Any:
-        return self._use().cursor(*args, **options)
+        cursor = self._use().cursor(*args, **options)
+        self.shared.note_access(cursor)
+        return cursor
 
     def _use(self) -> Any:
         if not self.shared.is_over and self.shared.branch is None:

@@ -83,6 +83,24 @@ def replace_proxy(connection: Connection, proxy: Any) -> None:
         connection._dbapi_connection = proxy
 
 
+def can_track_transaction(adapter: Any) -> bool:
+    """Return True if the DBAPI adapter of asyncpg has the names that the next two functions use."""
+    names = ("_transaction", "isolation_level", "readonly", "deferrable")
+    return all(hasattr(adapter, name) for name in names)
+
+
+def get_asyncpg_modes(adapter: Any) -> tuple[str | None, bool, bool]:
+    """Return the isolation level, READ ONLY and DEFERRABLE with which the adapter would begin."""
+    return adapter.isolation_level, bool(adapter.readonly), bool(adapter.deferrable)
+
+
+def track_transaction(adapter: Any, transaction: object) -> None:
+    """Tell the adapter that an asyncpg transaction is open, or with None that it has ended."""
+    adapter._transaction = transaction
+    if hasattr(adapter, "_started"):  # before SQLAlchemy 2.1
+        adapter._started = transaction is not None
+
+
 class BaseProxy:
     """Base class of a substitute for the pool's proxy, whose `close` receives every close."""
 

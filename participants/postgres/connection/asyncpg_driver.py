@@ -86,12 +86,17 @@ class AsyncpgDriver(Driver):
         async def collect(data: bytes) -> None:
             output.extend(data)
 
-        await self.raw.copy_from_query(
-            query, output=collect, timeout=timeout, format="csv", null=_NULL
-        )
+        with collect_replication_warnings(self.raw) as warnings:
+            tag = await self._copy(query, collect, timeout)
         records = csv.reader(io.StringIO(output.decode("utf-8", "replace"), newline=""))
         rows = tuple(tuple(None if value == _NULL else value for value in row) for row in records)
-        return PostgresReply(tag="SELECT", rows=rows)
+        return PostgresReply(tag=tag, rows=rows, replication_unconfirmed=bool(warnings))
+
+    async def _copy(self, query: str, output: object, timeout: float) -> str:
+        """Run a query as a COPY, and return the command tag."""
+        options = {"output": output, "timeout": timeout, "format": "csv", "null": _NULL}
+        await self.raw.copy_from_query(query, **options)
+        return "SELECT"
 
     def _build_error_reply(self, fields: dict[str, str], error: Exception) -> PostgresReply:
         is_from_server = "severity" in fields  # asyncpg raises one itself for a lost connection

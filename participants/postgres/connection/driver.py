@@ -1,8 +1,8 @@
-"""The interface to a connection of asyncpg or psycopg2, through their public APIs.
+"""The interface to a connection of asyncpg or psycopg2.
 
 Only the work and the vote run on such a connection. Phase two and recovery use psycopg 3.
 
-These drivers send their own BEGIN and ROLLBACK and cannot pipeline, so they need more round trips.
+These drivers cannot pipeline and mostly send their own BEGIN and ROLLBACK, which costs round trips.
 On asyncpg without SQLAlchemy, a timeout error does not name the lock that a statement waited for.
 Supported are asyncpg from 0.30 and psycopg2 from 2.9.10.
 """
@@ -31,6 +31,8 @@ class Driver(ABC):
 
     name: ClassVar[str]
     is_async: ClassVar[bool]
+    merges_messages = False
+    """True if `end` sends nothing on an idle connection, and `execute` returns a script's COPY."""
 
     def __init__(self, raw: Any) -> None:
         self.raw = raw
@@ -83,8 +85,8 @@ class Driver(ABC):
     async def execute(self, statement: str, seconds: float, *, rows: bool) -> PostgresReply:
         """Send a message and return its reply, also for errors and lost connections.
 
-        With `rows` the message must be one SELECT, and its values are returned as text. The caller
-        enforces the limit of `seconds`, which only overrides the driver's own timeout.
+        With `rows` the message must be one SELECT, or see `merges_messages`; values are returned as
+        text. The caller enforces the limit of `seconds`, which only overrides the driver's timeout.
         """
 
     @abstractmethod

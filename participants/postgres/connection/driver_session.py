@@ -7,6 +7,9 @@ These drivers do not allow their methods to be replaced, so the server enforces 
 - `default_transaction_read_only` rejects writes that follow a ROLLBACK, the vote or the deadline.
   It is a setting of the session, so it is not used behind a pooler.
 
+If only SQLAlchemy has had the connection, it rejects whatever follows the vote, so the message that
+prepares or commits also restores the setting.
+
 The cursor takes the transaction's snapshot, so the isolation level must be chosen before it opens.
 Behind a pooler in transaction mode, later writes are rejected only with SQLAlchemy, and after
 psycopg2's `commit()` and `rollback()`.
@@ -57,11 +60,17 @@ _SET_READ_ONLY = """SELECT pg_catalog.set_config('syncpoint.read_only',
 FROM (SELECT pg_catalog.pg_show_all_settings() AS own) AS settings
 WHERE (own).name = 'default_transaction_read_only' LIMIT 1;
 SET default_transaction_read_only = on; COMMIT AND CHAIN"""
-# NULL resets the setting. A DEFERRABLE transaction would wait for a snapshot.
-_RESTORE_READ_ONLY = """SET TRANSACTION NOT DEFERRABLE;
+# NULL resets the setting.
+_RESTORE_READ_ONLY = """\
 SELECT pg_catalog.set_config('default_transaction_read_only', nullif(saved, 'default'), false)
 FROM pg_catalog.current_setting('syncpoint.read_only', true) AS saved WHERE saved <> '';
-RESET syncpoint.read_only; COMMIT AND CHAIN"""
+RESET syncpoint.read_only; """
+_NEEDS_CHECK = "the branch needs a separate check, which Syncpoint makes now"
+# Returns the marker and the xid of an intact branch that has written, and otherwise fails.
+_REQUIRE_WRITER = f"""SAVEPOINT syncpoint_check; COPY (
+SELECT current_setting('syncpoint.branch', true), CASE WHEN {{}} AND xid IS NOT NULL THEN xid::text
+ELSE current_setting('{_NEEDS_CHECK}') END FROM pg_current_xact_id_if_assigned() AS xid
+) TO STDOUT (FORMAT csv); """
 
 _QUERY = re.compile(r"(?P<settings>(?:\s*SET [^;]*;)*)(?P<select>\s*SELECT\b.*)", re.DOTALL)
 
@@ -98,6 +107,8 @@ class DriverSession:
         """True while the guard cursor is expected to be open."""
         self.has_sent_write = False
         """True if a statement was seen to change rows, so that the branch probably has an xid."""
+        self.is_private = False
+        """True while the user can send statements only through SQLAlchemy."""
         self.is_aborted = False
         """True once the server has reported that an earlier statement failed."""
         self.statement = ""
@@ -112,6 +123,8 @@ class DriverSession:
         self.needs_termination = False
         """True if it was disconnected while its backend may be running an abortable statement."""
         self.is_pooled = self._is_lost = self._is_committing = self._is_restored = False
+        self._has_own_default = False
+        """True once a commit or PREPARE has restored `default_transaction_read_only`."""
         self._run_lock = asyncio.Lock()
         self._released = asyncio.Event()
         self._released.set()
@@ -138,11 +151,12 @@ class DriverSession:
                 driver, info = self.driver, None
                 if not self.closed:
                     info = identities.get(driver.identity_key, driver.backend_pid)
-                await (driver.begin() if info is None else driver.begin_direct())
-                user = driver.get_parameter("session_authorization")
+                user = None if info is None else driver.get_parameter("session_authorization")
                 if info is None or user is None:
+                    await driver.begin()
                     await self._identify()
                 else:
+                    await driver.begin_direct()
                     self.server_info, self.user = info, user
         except BaseException as error:
             self.found_dead = not isinstance(error, TimeoutError) and self.closed
@@ -200,12 +214,33 @@ class DriverSession:
         had_guard, self.has_guard = self.has_guard, False
         return CLOSE_GUARD + message if had_guard else message
 
-    async def execute(self, statement: bytes, seconds: float = RESPONSE_TIMEOUT) -> PostgresReply:
+    async def prepare_writer(
+        self, statement: bytes, has_marker: str, seconds: float
+    ) -> PostgresReply | None:
+        """Send a PREPARE whose reply has the marker and the xid; see `Driver.merges_messages`.
+
+        Returns None, with the branch as it was, if it is not intact or has not written.
+        """
+        had_guard = self.has_guard
+        reply = await self.execute(statement, seconds, check=_REQUIRE_WRITER.format(has_marker))
+        if reply.connected and _NEEDS_CHECK in reply.message:
+            await self.execute(b"ROLLBACK TO syncpoint_check")  # or the separate check fails too
+        elif reply.sqlstate != IN_FAILED_TRANSACTION:
+            return reply
+        self.has_guard = had_guard
+        return None
+
+    async def execute(
+        self, statement: bytes, seconds: float = RESPONSE_TIMEOUT, *, check: str = ""
+    ) -> PostgresReply:
         """Send a protocol statement. A timeout or a cancellation closes the connection."""
         if self.closed or self._is_restored:
             return PostgresReply(message="the connection is closed", connected=False)
         ends = statements.ends_transaction(statement)
         self._is_committing = ends and statement != statements.ROLLBACK
+        restores = self._is_committing and self.is_private and not self.is_pooled
+        if restores:  # first, so that it takes effect exactly if the rest does
+            statement = _RESTORE_READ_ONLY.encode() + statement
         if self._is_committing:
             self.statement = "PREPARE TRANSACTION" if b"PREPARE TRANS" in statement else "COMMIT"
             statement = self.without_guard(statement)
@@ -213,18 +248,23 @@ class DriverSession:
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    reply = await self._send(statement.decode(), seconds, ends=ends)
+                    if ends:
+                        text = check + statement.decode()
+                        reply = await self.driver.execute(text, seconds, rows=bool(check))
+                    else:
+                        reply = await self._send(statement.decode(), seconds)
         finally:
             self.statement = ""
             if not reply.connected:
                 self.close()
             self._is_committing = False
+        self._has_own_default |= restores and reply.succeeded
         self.is_aborted |= reply.sqlstate == IN_FAILED_TRANSACTION
         return reply
 
-    async def _send(self, message: str, seconds: float, *, ends: bool) -> PostgresReply:
+    async def _send(self, message: str, seconds: float) -> PostgresReply:
         """Send a message. A query goes separately, since asyncpg returns rows only for that."""
-        query = None if ends else _QUERY.fullmatch(message)
+        query = _QUERY.fullmatch(message)
         if query is None:
             return await self.driver.execute(message, seconds, rows=False)
         if settings := query["settings"]:
@@ -287,10 +327,16 @@ class DriverSession:
                 if not self._released.is_set():
                     async with asyncio.timeout(RELEASE_TIMEOUT):
                         await self._released.wait()
-                async with asyncio.timeout(RESTORE_TIMEOUT):
+                async with asyncio.timeout(None if self._is_as_found else RESTORE_TIMEOUT):
                     is_clean = await self._restore_defaults()
         finally:
             self._finish(is_clean=is_clean)
+
+    @property
+    def _is_as_found(self) -> bool:
+        """True if `restore` has nothing to send or to wait for."""
+        is_idle = self._released.is_set() and self.driver.state is ConnectionState.IDLE
+        return is_idle and self._has_own_default
 
     def _finish(self, *, is_clean: bool) -> None:
         if self._is_restored:
@@ -302,15 +348,16 @@ class DriverSession:
             del _enlisted[id(self.driver.raw)]
 
     async def _restore_defaults(self) -> bool:
-        """Undo the setting, and leave an empty transaction for the driver to end silently."""
+        """Undo the setting, and leave an empty transaction if the driver will end one."""
         if not self.participant:  # nothing was sent
             return True
         if self.closed or self.driver.state is ConnectionState.BUSY:
             return False
         text = "BEGIN" if self.driver.state is ConnectionState.IDLE else "ROLLBACK AND CHAIN"
-        if not self.is_pooled:
-            text += f"; {_RESTORE_READ_ONLY}"
-        if not (await self.execute(text.encode())).succeeded:
+        if not self.is_pooled:  # a DEFERRABLE transaction would wait for a snapshot
+            end = "END" if self.driver.merges_messages else "COMMIT AND CHAIN"
+            text += f"; SET TRANSACTION NOT DEFERRABLE; {_RESTORE_READ_ONLY}{end}"
+        if not self._is_as_found and not (await self.execute(text.encode())).succeeded:
             return False
         await self.driver.end()
         return self.driver.state is ConnectionState.IDLE
@@ -323,9 +370,10 @@ async def restore_sessions(sessions: Sequence[DriverSession], _: object = None) 
     """Return the connections of one transaction to their owners, all in the same round trips."""
     pending = [session for session in sessions if not session._is_restored]
     try:
-        if len(pending) == 1:
-            await pending[0].restore()
-        elif pending:
+        if sum(not session._is_as_found for session in pending) <= 1:
+            for session in sorted(pending, key=lambda each: not each._is_as_found):
+                await session.restore()
+        else:
             await asyncio.gather(*[session.restore() for session in pending])
     finally:
         for session in pending:  # a task that is cancelled before it starts does nothing

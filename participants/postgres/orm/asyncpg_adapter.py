@@ -1,14 +1,26 @@
-"""The adapter for an asyncpg connection that SQLAlchemy owns."""
+"""The adapter for an asyncpg connection that SQLAlchemy owns.
+
+Both libraries track transactions, and have no public way to do that without messages of their own.
+This module sets their private state instead. If a name is missing, it lets them send the messages.
+"""
 
 from __future__ import annotations
 
-from contextlib import closing
 from typing import Any
 
+import asyncpg
 from sqlalchemy.util import greenlet_spawn
 
+from ...orm import sqlalchemy_compat
 from ..connection.asyncpg_driver import AsyncpgDriver
 from ..connection.driver import ConnectionState
+
+_STARTED = getattr(getattr(asyncpg.transaction, "TransactionState", None), "STARTED", None)
+_HAS_PRIVATE_NAMES = (
+    _STARTED is not None
+    and all(hasattr(asyncpg.Connection, name) for name in ("_top_xact", "_copy_out"))
+    and hasattr(asyncpg.transaction.Transaction, "_state")
+)
 
 
 class AdaptedAsyncpgDriver(AsyncpgDriver):
@@ -17,22 +29,42 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
     def __init__(self, dbapi_connection: Any) -> None:
         super().__init__(dbapi_connection.driver_connection)
         self._dbapi_connection = dbapi_connection
+        self._restart_sql = super().restart_sql
+        self.merges_messages = (
+            _HAS_PRIVATE_NAMES
+            and not hasattr(type(self.raw), "__getattr__")  # the proxy of an asyncpg pool
+            and sqlalchemy_compat.can_track_transaction(dbapi_connection)
+        )
 
     async def begin(self) -> None:
         await self.run_queued("SELECT 1")  # that layer begins only for a statement
 
     async def begin_direct(self) -> None:
-        """Begin with an empty batch, for which asyncpg sends nothing once it has prepared it.
-
-        asyncpg names that prepared statement itself, so the name could collide behind a pooler.
-        """
-        await greenlet_spawn(self._run_empty_batch)
-        if self.state is ConnectionState.IDLE:  # DBAPI allows that layer to skip an empty batch
+        """Make both libraries track the transaction that `restart_sql` will begin."""
+        layer = self._dbapi_connection
+        if not self.merges_messages or layer.autocommit:
             await self.begin()
+            return
+        level, is_read_only, is_deferrable = sqlalchemy_compat.get_asyncpg_modes(layer)
+        transaction = self.raw.transaction(isolation=level)
+        transaction._state = _STARTED
+        self._track(transaction)
+        isolation = f" ISOLATION LEVEL {level.replace('_', ' ')}" if level else ""
+        modes = " READ ONLY" * is_read_only + " DEFERRABLE" * is_deferrable
+        self._restart_sql = f"BEGIN{isolation}{modes}"
 
-    def _run_empty_batch(self) -> None:
-        with closing(self._dbapi_connection.cursor()) as cursor:
-            cursor.executemany("SELECT 1", [])
+    def _track(self, transaction: object) -> None:
+        self.raw._top_xact = transaction
+        sqlalchemy_compat.track_transaction(self._dbapi_connection, transaction)
+
+    @property
+    def restart_sql(self) -> str:
+        return self._restart_sql
+
+    async def _copy(self, query: str, output: object, timeout: float) -> str:
+        if query.lstrip().startswith("SELECT"):
+            return await super()._copy(query, output, timeout)
+        return str(await self.raw._copy_out(query, output, timeout))
 
     async def run_queued(self, statement: str) -> int:
         """Use that layer's lock. `run` avoids the layer, which caches every statement."""
@@ -47,4 +79,7 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
             cursor.close()
 
     async def end(self) -> None:
-        await greenlet_spawn(self._dbapi_connection.rollback)
+        if self.merges_messages and self.state is ConnectionState.IDLE:
+            self._track(None)
+        else:
+            await greenlet_spawn(self._dbapi_connection.rollback)

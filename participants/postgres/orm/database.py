@@ -514,3 +514,7 @@ class _DriverBranch:
 
     def note_error(self, error: BaseException) -> None:
         self._session.statement = ""
+
+    def set_private(self, is_private: bool) -> None:
+        """Record whether the user can send statements only through SQLAlchemy."""
+        self._session.is_private = is_private and self._session.driver.merges_messages

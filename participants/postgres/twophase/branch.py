@@ -202,6 +202,11 @@ class PostgresBranch:
         """
         try:
             session = self._connection.end_for_commit()
+        except BaseException as error:
+            return await self._vote_no_or_raise(error)
+        if (vote := await self._prepare_driver_writer(session, slots, log_location)) is not None:
+            return vote
+        try:
             checked = await self._check_before_vote(session, log_location)
             if isinstance(checked, Vote):
                 return checked
@@ -226,6 +231,36 @@ class PostgresBranch:
             return vote
         finally:
             await self._connection.release()
+
+    async def _prepare_driver_writer(
+        self, session: AnySession, slots: PreparedSlots, location: LogLocation | None
+    ) -> Vote | None:
+        """Like `prepare_nowait`, on asyncpg. Return None if the branch needs a separate check."""
+        info = session.server_info
+        if (
+            not isinstance(session, DriverSession)
+            or not (session.driver.merges_messages and session.has_sent_write)
+            or session.is_pooled
+            or not (info.backend_start_us and info.max_prepared_transactions)
+            or (location is not None and location.identity == info.identity)
+            or not slots.try_acquire(self.xid.branch)
+        ):
+            return None
+        statement = statements.prepare_as(self.xid, self._leave_role(session))
+        self.in_doubt, needs_check = info, False
+        try:
+            marker = statements.has_marker(self.xid)
+            reply = await session.prepare_writer(statement, marker, self._commit_timeout)
+            if reply is not None:
+                return self._parse_vote(reply, None, info)
+            self.in_doubt, needs_check = None, True
+            slots.release(self.xid.branch)
+            return None
+        finally:
+            if self.in_doubt is info:
+                session.close()  # the rollback will terminate its backend
+            if not needs_check:
+                await self._connection.release()
 
     async def _check_before_vote(
         self, session: AnySession, location: LogLocation | None

@@ -4,8 +4,8 @@ With libpq, BEGIN usually travels with the user's first statement. It is sent im
 pooler, and on an enlisted connection, whose owner may already hold its libpq object. An enlisted
 connection must log in as the participant's role, which has to own the prepared branch.
 
-asyncpg and psycopg2 have no fast path, because they do not return the rows of a check that precedes
-PREPARE in one message.
+asyncpg and psycopg2 have no fast path. With SQLAlchemy, asyncpg still checks and prepares a known
+writer in one message.
 """
 
 from __future__ import annotations

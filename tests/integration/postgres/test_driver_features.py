@@ -156,7 +156,8 @@ async def test_driver_branch_votes_no_without_a_synchronous_standby(bank, client
     await assert_aborted_cleanly(bank, client)
 
 
-async def test_asyncpg_write_after_the_vote_fails(database, second_database):
+@pytest.mark.parametrize("way", ["enlisted", "driver_connection", "dbapi_connection", "cursor"])
+async def test_asyncpg_write_after_the_vote_fails(way, database, second_database):
     query(
         second_database,
         "CREATE OR REPLACE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS "
@@ -164,13 +165,18 @@ async def test_asyncpg_write_after_the_vote_fails(database, second_database):
         "CREATE CONSTRAINT TRIGGER gate AFTER UPDATE ON account INITIALLY DEFERRED "
         "FOR EACH ROW EXECUTE FUNCTION gate()",
     )
-    bank, client, enlisted = Bank((database, second_database)), Client("asyncpg", database), []
+    client, enlisted = Client("asyncpg" if way == "enlisted" else "asyncpg-engine", database), []
+    bank = Bank((database, second_database), (client.target, second_database))
     gate = await asyncpg.connect(second_database)
     await gate.execute("SELECT pg_advisory_lock(1)")
 
-    def take(connection):
-        enlisted.append(connection)
-        return connection.execute(TAKE)
+    async def take(target):
+        raw = target
+        if way != "enlisted":
+            pooled = await (await target.connection()).get_raw_connection()
+            raw = pooled.cursor()._connection if way == "cursor" else getattr(pooled, way)
+        enlisted.append(getattr(raw, "driver_connection", raw))
+        await client.execute(target, TAKE)
 
     async with bank.coordinator:
         transfer = asyncio.create_task(client.transfer(bank, take))

@@ -40,12 +40,14 @@ async def logging_bank(client, database, second_database):
 
 @pytest.fixture
 def sent(monkeypatch):
-    """The protocol statements that driver branches send."""
+    """The protocol statements that have succeeded on driver branches."""
     messages, execute = [], DriverSession.execute
 
-    def record(session, statement, *args, **options):
-        messages.append(statement.decode())
-        return execute(session, statement, *args, **options)
+    async def record(session, statement, *args, **options):
+        reply = await execute(session, statement, *args, **options)
+        if reply.succeeded:
+            messages.append(statement.decode())
+        return reply
 
     monkeypatch.setattr(DriverSession, "execute", record)
     return messages

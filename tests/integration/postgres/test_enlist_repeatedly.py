@@ -12,10 +12,10 @@ from sqlalchemy import text
 from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from syncpoint import ConfigurationError, Coordinator, TransactionAborted
+from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
 from tests.support.participants.postgres.driver_fixtures import assert_aborted_cleanly, bank, client
-from tests.support.participants.postgres.drivers import Client
+from tests.support.participants.postgres.drivers import Client, Ignored
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.postgres import query
 
@@ -60,6 +60,9 @@ async def test_driver_connection_keeps_each_setting_and_its_source(bank, client,
     before = await fetch_settings(client)
     await client.transfer(bank, "SELECT 1")
     assert await fetch_settings(client) == before
+    if setting != "on":
+        await client.transfer(bank, TAKE)
+        assert await fetch_settings(client) == before
     with pytest.raises(Exception, match="division by zero"):
         await client.transfer(bank, "SELECT 1 / 0")
     assert await fetch_settings(client) == before
@@ -107,6 +110,29 @@ async def test_identified_connection_that_died_in_its_pool_is_replaced(bank, cli
     await asyncio.to_thread(query, bank.direct[0], f"SELECT pg_terminate_backend({pid}, 9000)")
     await client.transfer(bank, TAKE, attempts=1)
     assert bank.balances() == (98, 102)
+
+
+async def test_identified_asyncpg_connection_tracks_its_transactions(database, second_database):
+    client = Client("asyncpg-engine", database, isolation_level="REPEATABLE READ")
+    bank = Bank((database, second_database), (client.target, second_database))
+
+    async def undo_on_driver(session):
+        assert await session.scalar(text("SHOW transaction_isolation")) == "repeatable read"
+        raw = (await (await session.connection()).get_raw_connection()).driver_connection
+        await (savepoint := raw.transaction()).start()
+        await raw.execute(TAKE)
+        await savepoint.rollback()
+
+    async with bank.coordinator, AsyncExitStack() as stack:
+        stack.push_async_callback(client.close)
+        for steps in ([TAKE], [TAKE, undo_on_driver], [TAKE]):
+            await client.transfer(bank, *steps)
+            async with client.checkout() as session:  # it must begin, and so can roll back
+                await client.execute(session, TAKE)
+        for end in ("COMMIT", "ROLLBACK", "ROLLBACK AND CHAIN"):
+            with pytest.raises(TransactionError):
+                await client.transfer(bank, TAKE, Ignored(end), TAKE)
+    assert bank.balances() == (97, 103)
 
 
 @pytest.mark.parametrize("statement", [TAKE, "SELECT 1"])
