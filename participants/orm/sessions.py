@@ -202,7 +202,8 @@ class SQLAlchemyIntegration:
 
     def _skip_dead_connections(self, transaction: Transaction, begin: Callable[[], _T]) -> _T:
         """Repeat a checkout and `begin`, at most once for each idle connection of the pool."""
-        run_coroutine(transaction, transaction.admit())
+        if getattr(transaction, "token", None) is None:  # it has no slot yet
+            run_coroutine(transaction, transaction.admit())
         pool = self.engine and self.engine.pool
         for _ in range(pool.checkedin() if isinstance(pool, QueuePool) else 1):
             try:

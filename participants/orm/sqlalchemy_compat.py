@@ -84,14 +84,9 @@ def replace_proxy(connection: Connection, proxy: Any) -> None:
 
 
 def can_track_transaction(adapter: Any) -> bool:
-    """Return True if the DBAPI adapter of asyncpg has the names that the next two functions use."""
+    """Return True if the DBAPI adapter of asyncpg has its modes and transaction where expected."""
     names = ("_transaction", "isolation_level", "readonly", "deferrable")
     return all(hasattr(adapter, name) for name in names)
-
-
-def get_asyncpg_modes(adapter: Any) -> tuple[str | None, bool, bool]:
-    """Return the isolation level, READ ONLY and DEFERRABLE with which the adapter would begin."""
-    return adapter.isolation_level, bool(adapter.readonly), bool(adapter.deferrable)
 
 
 def track_transaction(adapter: Any, transaction: object) -> None:

@@ -31,6 +31,8 @@ class Driver(ABC):
 
     name: ClassVar[str]
     is_async: ClassVar[bool]
+    restart_sql = "COMMIT AND CHAIN"
+    """After `begin`, SQL that replaces its transaction by one that has its owner's modes."""
     merges_messages = False
     """True if `end` sends nothing on an idle connection, and `execute` returns a script's COPY."""
 
@@ -63,11 +65,6 @@ class Driver(ABC):
     async def begin_direct(self) -> None:
         """Like `begin`, on a connection that is known not to lead through a pooler."""
         await self.begin()
-
-    @property
-    def restart_sql(self) -> str:
-        """SQL that replaces the transaction of `begin` by one that has its owner's modes."""
-        return "COMMIT AND CHAIN"
 
     @abstractmethod
     async def end(self) -> None:

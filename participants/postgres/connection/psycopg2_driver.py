@@ -90,6 +90,7 @@ class Psycopg2Driver(Driver):
         if self.raw.autocommit:
             await run_in_thread(self._leave_autocommit)
         self.raw.readonly = True
+        self.restart_sql = self._build_restart_sql()
 
     def _leave_autocommit(self) -> None:
         raw = self.raw
@@ -99,8 +100,7 @@ class Psycopg2Driver(Driver):
                 self._set_modes = _to_text(cursor.fetchall()[0][0])
         raw.autocommit = False
 
-    @property
-    def restart_sql(self) -> str:
+    def _build_restart_sql(self) -> str:
         """Name only the modes that the owner has set, so that the server chooses the others."""
         modes = (
             _ISOLATION_LEVELS.get(self.raw.isolation_level),

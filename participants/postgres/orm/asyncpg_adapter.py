@@ -29,7 +29,6 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
     def __init__(self, dbapi_connection: Any) -> None:
         super().__init__(dbapi_connection.driver_connection)
         self._dbapi_connection = dbapi_connection
-        self._restart_sql = super().restart_sql
         self.merges_messages = (
             _HAS_PRIVATE_NAMES
             and not hasattr(type(self.raw), "__getattr__")  # the proxy of an asyncpg pool
@@ -45,21 +44,17 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
         if not self.merges_messages or layer.autocommit:
             await self.begin()
             return
-        level, is_read_only, is_deferrable = sqlalchemy_compat.get_asyncpg_modes(layer)
+        level = layer.isolation_level
         transaction = self.raw.transaction(isolation=level)
         transaction._state = _STARTED
         self._track(transaction)
         isolation = f" ISOLATION LEVEL {level.replace('_', ' ')}" if level else ""
-        modes = " READ ONLY" * is_read_only + " DEFERRABLE" * is_deferrable
-        self._restart_sql = f"BEGIN{isolation}{modes}"
+        modes = " READ ONLY" * bool(layer.readonly) + " DEFERRABLE" * bool(layer.deferrable)
+        self.restart_sql = f"BEGIN{isolation}{modes}"
 
     def _track(self, transaction: object) -> None:
         self.raw._top_xact = transaction
         sqlalchemy_compat.track_transaction(self._dbapi_connection, transaction)
-
-    @property
-    def restart_sql(self) -> str:
-        return self._restart_sql
 
     async def _copy(self, query: str, output: object, timeout: float) -> str:
         if query.lstrip().startswith("SELECT"):

@@ -435,11 +435,6 @@ def check_and_prepare(xid: Xid, login_role: bytes) -> bytes:
     ).encode()
 
 
-def prepare_as(xid: Xid, login_role: bytes) -> bytes:
-    """Build the PREPARE of a branch whose role and settings were not checked."""
-    return login_role + b"; " + REPLICATE + b"; " + prepare(xid)
-
-
 def has_marker(xid: Xid) -> str:
     """Build a condition that holds while the session is in the branch that was begun."""
     return f"current_setting('syncpoint.branch', true) = '{format_gid(xid)}'"

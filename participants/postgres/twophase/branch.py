@@ -246,11 +246,11 @@ class PostgresBranch:
             or not slots.try_acquire(self.xid.branch)
         ):
             return None
-        statement = statements.prepare_as(self.xid, self._leave_role(session))
+        parts = self._leave_role(session), statements.REPLICATE, statements.prepare(self.xid)
         self.in_doubt, needs_check = info, False
         try:
             marker = statements.has_marker(self.xid)
-            reply = await session.prepare_writer(statement, marker, self._commit_timeout)
+            reply = await session.prepare_writer(b"; ".join(parts), marker, self._commit_timeout)
             if reply is not None:
                 return self._parse_vote(reply, None, info)
             self.in_doubt, needs_check = None, True
