@@ -32,6 +32,7 @@ from .drivers import (
     BlockingServerSession,
     DatabaseUnavailable,
     ReadOnlyServer,
+    Rows,
     ServerError,
     ServerSession,
     format_lock_name,
@@ -42,6 +43,7 @@ from .drivers import (
     is_read_only_error,
     is_rollback_to_savepoint,
     may_change_session,
+    select_on_primary,
 )
 from .recovery import BranchRecovery
 
@@ -50,7 +52,7 @@ POLL_SECONDS = 0.2
 IDLE_GRACE_SECONDS = 60
 """How long after the deadline the server ends the session of a process that has stalled."""
 _WRITES = ("Handler_write", "Handler_update", "Handler_delete")
-_COMMANDS = ("Com_set_option", "Com_show_status", "Com_create_table")
+_COMMANDS = ("Com_set_option", "Com_xa_start", "Com_create_table")
 _RECOVERIES = ("Com_rollback_to_savepoint", "Com_call_procedure", "Com_compound_sql")
 """The statements that can recover from an error. A stored program does so with a handler."""
 _COUNTERS = (*_WRITES, "Handler_rollback", *_COMMANDS)
@@ -62,7 +64,7 @@ _RESET_POOLED = (
     "SET wait_timeout = DEFAULT, autocommit = IF(concat(@@read_only) IN ('0', 'OFF'), "
     "RELEASE_ALL_LOCKS() < LAST_INSERT_ID(0), 2)"  # the comparison gives 0
 )
-"""Resets a session in one round trip. On a read-only server it fails, by an invalid value."""
+"""Makes a session idle in one statement. On a read-only server it fails, by an invalid value."""
 _CONFLICTS = (ER.LOCK_DEADLOCK, ER.CHECKREAD)
 _ROLLED_BACK_BY_SERVER = (*_CONFLICTS, ER.XAER_RMFAIL, ER.XA_RBROLLBACK, 1613, 1614)
 
@@ -141,13 +143,21 @@ class MySQLBranch:
         session.connection.summaries = None
         remaining = max(self.transaction.deadline - asyncio.get_running_loop().time(), 0)
         limit = f"SET wait_timeout = {int(remaining + IDLE_GRACE_SECONDS)}"
+        start = limit, self._start[0], select_on_primary(self._start[1], "connection_id()")
+        previous, results = session.counters, list[Rows]()
         try:
-            previous, session.counters = session.counters, await _read_counters(session, limit)
-            # The adapter's own two changes are this limit and the removal of the previous one.
-            if previous and _count_changes(session.counters) != _count_changes(previous) + 2:
-                raise DatabaseUnavailable("a trigger or stored function has changed the session")
-            await session.execute(self._start[0])
-            _, self._session_id = await session.require_primary(self._start[1], "connection_id()")
+            # A reset is cheaper than reading the counters. It is not sent behind XA COMMIT, where
+            # it would also run after a failure, and release the lock of a prepared branch.
+            if previous and session.setup:
+                rows = await session.execute(*session.setup, *start, reset=True)
+                session.counters = dict.fromkeys(previous, 0)
+            else:
+                await session.execute(*start, _READ_COUNTERS, results=results)
+                rows, session.counters = results[-2], _parse_counters(session, results[-1])
+                # The adapter's own two changes are this limit and the removal of the previous one.
+                if previous and _count_changes(session.counters) != _count_changes(previous) + 2:
+                    raise DatabaseUnavailable("a trigger or function has changed the session")
+            _, self._session_id = session.check_primary(rows)
         except BaseException:
             session.close()
             raise
@@ -158,18 +168,11 @@ class MySQLBranch:
         session = self.session = kind(self.name, connection)  # the caller may leave at XA START
         session.is_enlisted = True
         self.transaction.after_end(lambda _: self._give_back(session), first=True)
+        select = select_on_primary(self._start[1], "database(), user(), connection_id()")
+        results: list[Rows] = []
         try:
-            await session.execute(self._start[0])
-        except ServerError as error:
-            self.session = None
-            raise ConfigurationError(f"{refusal}: it is in a transaction. Fix: {fix}") from error
-        except BaseException:
-            self.session = None
-            raise
-        try:
-            _, schema, user, self._session_id = await session.require_primary(
-                self._start[1], "database(), user(), connection_id()"
-            )
+            await session.execute(self._start[0], select, _READ_COUNTERS, results=results)
+            _, schema, user, self._session_id = session.check_primary(results[1])
             # The lock is visible only on the same server, and only the same user may KILL.
             owner = await database.find_lock_owner(format_lock_name(self.xid))
             expected = database.schema, database.user, self._session_id
@@ -177,8 +180,14 @@ class MySQLBranch:
                 await session.require_primary()  # a switchover may have come between the two
                 fix = f"connect as {database.user!r} to {database.url}"
                 raise ConfigurationError(f"{refusal}: its server, database or user differs: {fix}")
-            session.counters = await _read_counters(session)
+            session.counters = _parse_counters(session, results[2])
         except BaseException as error:
+            if not results:  # XA START was rejected, or the session is closed
+                self.session = None
+                if isinstance(error, ServerError):
+                    problem = f"{refusal}: it is in a transaction. Fix: {fix}"
+                    raise ConfigurationError(problem) from error
+                raise
             self.is_demoted = isinstance(error, ReadOnlyServer)
             await self._end_on_session(f"XA END {self._xa_id}", f"XA ROLLBACK {self._xa_id}")
             raise
@@ -282,8 +291,11 @@ class MySQLBranch:
             "propagate, or roll back to a savepoint"
         )
 
-    async def _end_work(self) -> bool:
-        """Send XA END, and return True if the branch has written. It then has its marker."""
+    async def _end_work(self, *, prepare: bool = False) -> bool:
+        """Send XA END, and return True if the branch has written.
+
+        It then has its marker, and with `prepare` it is prepared.
+        """
         session = self.session
         if session is None:
             unstarted = TransactionAborted(f"{self.name} could not start its branch")
@@ -291,31 +303,41 @@ class MySQLBranch:
         changed: set[str] = set()
         # Reading the counters is slow, but it also waits for a statement that is still running.
         if not self.has_written or session.lock.locked():
-            counters = await _read_counters(session)
+            counters = _parse_counters(session, await session.execute(_READ_COUNTERS))
             changed = {name for name in counters if counters[name] != session.counters[name]}
             # On MySQL, FLUSH STATUS in any session resets the counters, which hides earlier writes.
-            is_reset = counters["Com_show_status"] != session.counters["Com_show_status"] + 1
-            self.has_written |= is_reset or not changed.isdisjoint(_WRITES)
+            self.has_written |= not (counters["Com_xa_start"] and changed.isdisjoint(_WRITES))
         if self._failure is not None:
             raise self._explain(self._failure)
-        marker = [self._database.markers.format_insert(self.xid)] if self.has_written else []
-        await session.execute(*marker, f"XA END {self._xa_id}")
-        self._state = XAState.IDLE
         # The statements of an enlisted connection are not visible here, but the server counts them.
         is_swallowed = "Handler_rollback" in changed and changed.isdisjoint(_RECOVERIES)
-        if is_swallowed and not self._is_pooled:
+        is_swallowed &= not self._is_pooled
+        marker = [self._database.markers.format_insert(self.xid)] if self.has_written else []
+        end, results = [*marker, f"XA END {self._xa_id}"], list[Rows]()
+        if prepare and self.has_written and not is_swallowed:
+            self._state = XAState.PREPARED
+            # A demoted server prepares what its successor lacks.
+            following = [f"XA PREPARE {self._xa_id}", select_on_primary()]
+        else:  # by this lock, `list_in_doubt` recognizes a one-phase commit on MySQL
+            self._state = XAState.IDLE
+            lock = f"DO GET_LOCK({format_one_phase_lock_name(self.xid)}, 0)"
+            following = [] if self._database.is_mariadb else [lock]
+        try:
+            rows = await session.execute(*end, *following, results=results)
+        finally:  # the server stops at a rejected statement; a missing response proves nothing
+            if len(results) < len(end) and not session.is_closed:
+                self._state = XAState.ACTIVE
+        if self._state is XAState.PREPARED:
+            session.check_primary(rows)
+        if is_swallowed:
             raise TransactionAborted(self._describe_swallowed("failed"))
         return self.has_written
 
     async def prepare(self) -> Vote:
         """Prepare the branch if it has written. A read-only one stays open, and keeps its locks."""
         try:
-            if not await self._end_work():
+            if not await self._end_work(prepare=True):
                 return Vote(VoteKind.READ_ONLY, READ_ONLY_TOKEN)
-            assert self.session is not None
-            self._state = XAState.PREPARED
-            await (session := self.session).execute(f"XA PREPARE {self._xa_id}")
-            await session.require_primary()  # a demoted server prepares what its successor lacks
         except TransactionError as error:
             aborted = self._explain(error)
             return Vote(VoteKind.ABORTED, reason=str(aborted), retryable=aborted.retryable)
@@ -351,11 +373,8 @@ class MySQLBranch:
             raise TransactionError(f"{aborted}; {outcome.evidence}")
         return Verdict.ABORT, str(aborted), aborted.retryable
 
-    async def _commit_unprepared(self) -> list[tuple[str, ...]] | None:
-        """Send XA COMMIT ONE PHASE, under the lock by which `list_in_doubt` recognizes it."""
-        lock = f"DO GET_LOCK({format_one_phase_lock_name(self.xid)}, 0)"
-        commit = f"XA COMMIT {self._xa_id} ONE PHASE"
-        return await self._end_on_session(*([] if self._database.is_mariadb else [lock]), commit)
+    async def _commit_unprepared(self) -> Rows | None:
+        return await self._end_on_session(f"XA COMMIT {self._xa_id} ONE PHASE")
 
     async def _wait_for_marker(self) -> bool:
         while self._database.is_open:
@@ -394,30 +413,32 @@ class MySQLBranch:
         elif warnings is not None and is_observed:
             self._rollback_outcome = FINISHED
 
-    async def _end_on_session(self, *statements: str) -> list[tuple[str, ...]] | None:
+    async def _end_on_session(self, *statements: str) -> Rows | None:
         """Run the final statements and release the session. Return the rows, or None on failure.
 
         MySQL finishes a prepared branch even after its successor has taken it over, so that counts
         only if the reset then finds the server writable.
         """
-        session, rows, is_clean = self.session, None, False
+        session, results, is_clean = self.session, list[Rows](), False
         is_prepared = self._state is XAState.PREPARED
         locks = format_lock_name(self.xid), format_one_phase_lock_name(self.xid)
         release = f"RELEASE_LOCK({locks[0]}), RELEASE_LOCK({locks[1]})"
+        is_checked = is_prepared and not self._is_pooled
+        reset = select_on_primary(release) if is_checked else f"DO {release}"
         try:
             if session is not None:
-                rows = await session.execute(*statements)
-                if is_prepared and not self._is_pooled:
-                    await session.require_primary(release)
-                else:
-                    await session.execute(_RESET_POOLED if self._is_pooled else f"DO {release}")
-                is_clean = not self._has_changed_session  # the drivers cannot reset a session
+                reset = _RESET_POOLED if self._is_pooled else reset
+                rows = await session.execute(*statements, reset, results=results)
+                if is_checked:
+                    session.check_primary(rows)
+                is_clean = not self._has_changed_session  # a reset does not undo SET ROLE
         except TransactionError as error:
             self.is_demoted |= isinstance(error, ReadOnlyServer)
-            rows = None if is_prepared else rows
+            if is_prepared:
+                return None
         finally:
             self.release(close=not is_clean)
-        return rows
+        return results[len(statements) - 1] if len(results) >= len(statements) else None
 
     def release(self, *, close: bool) -> None:
         """Give up the session, if the branch still has one."""
@@ -434,8 +455,9 @@ def _count_changes(counters: Mapping[str, int]) -> int:
     return sum(counters[name] for name in counters if name.startswith(("Com_set", "Com_create")))
 
 
-async def _read_counters(session: ServerSession, *first: str) -> dict[str, int]:
-    counters = {name: int(value) for name, value in await session.execute(*first, _READ_COUNTERS)}
+def _parse_counters(session: ServerSession, rows: Rows) -> dict[str, int]:
+    counters = {name: int(value) for name, value in rows}
     if not counters.keys() >= set(_COUNTERS):
         raise TransactionAborted(f"{session.name} did not return {', '.join(_COUNTERS)}")
+    counters["Com_set_option"] -= session.option_changes
     return counters

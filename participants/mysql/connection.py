@@ -12,7 +12,7 @@ from typing import Any, NoReturn, Self
 from syncpoint.adapter import TransactionAborted, TransactionError, require_await
 
 from .branch import MySQLBranch
-from .drivers import count_found_rows
+from .drivers import count_found_rows, is_unbuffered
 
 _LOCAL_METHODS = re.compile(  # these send nothing to the server
     r"get_\w+|escape\w*|set\w+putsizes|literal|mogrify|affected_rows|\w+_id|character_set_name"
@@ -53,8 +53,7 @@ class _CursorProxy:
         vars(self).update(connection=connection, _cursor=cursor)
 
     def __getattr__(self, name: str) -> Any:
-        is_unbuffered = any(base.__name__.startswith("SS") for base in type(self._cursor).__mro__)
-        if name in _FETCH_METHODS and not is_unbuffered:
+        if name in _FETCH_METHODS and not is_unbuffered(self._cursor):
             return getattr(self._cursor, name)
         if name in (*_FETCH_METHODS, "nextset"):
             return partial(self._call, name, None)

@@ -28,6 +28,7 @@ from .drivers import (
     Rows,
     ServerError,
     ServerSession,
+    quote_name,
 )
 from .markers import CREATE_TABLES, SCHEMA_FIX, MarkerTable
 from .url import MySQLURL
@@ -40,6 +41,10 @@ STARTUP_IDLE_SECONDS = 8.0
 """How long an unused session is kept before the first branch, when none may ever come."""
 _CONTROL_SETUP = (OVERRIDE_DEFAULTS, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 LOCATION = "@@hostname, @@port, @@datadir, database()"
+_IS_RESTORABLE = (
+    "@@init_connect = '' /*M! AND @@max_statement_time = @@global.max_statement_time */"
+)
+"""A reset discards the effects of `init_connect`, and MariaDB's time limit for the account."""
 _IDENTITY = "SELECT identity FROM syncpoint_state LIMIT 1"  # whatever sql_select_limit is
 
 
@@ -48,7 +53,8 @@ class MySQLDatabase:
 
     def __init__(self, name: str, url: MySQLURL, pool_size: int, level: str | None) -> None:
         self.name, self.url = name, url
-        setup = ["SET autocommit = 0"]  # as the drivers do by default
+        setup = [f"SET NAMES {url.charset}, autocommit = 0"]  # as the drivers do by default
+        setup.append(f"USE {quote_name(url.database)}")  # a reset forgets its character set
         if level not in (None, "AUTOCOMMIT"):
             setup.append(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
         self.pool = SessionPool(pool_size, partial(self._connect, setup), self.drop_sessions)
@@ -172,8 +178,8 @@ class MySQLDatabase:
             raise DatabaseUnavailable(f"participant {self.name!r} {problem}. Fix: {fix}") from error
         try:
             await session.execute("SET autocommit = 1")  # the drivers may misread the default
-            version, log_bin, *location = await session.require_primary(
-                "@@version", "@@log_bin", LOCATION
+            version, log_bin, is_restorable, *location = await session.require_primary(
+                "@@version", "@@log_bin", _IS_RESTORABLE, LOCATION
             )
             self.is_mariadb = "MariaDB" in version
             # After a crash it lists an acknowledged one as prepared, and recovery would abort it.
@@ -187,6 +193,7 @@ class MySQLDatabase:
                 self._server = sha256(repr(server).encode()).hexdigest()[:12]
             self.location = tuple(location)
             await session.execute(*setup)
+            session.setup = setup if is_restorable == "1" else ()
         except BaseException:
             session.close()
             raise

@@ -10,11 +10,16 @@ import asyncio
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from hashlib import sha256
 from socket import SHUT_RDWR, socket
 from typing import Any
+
+import aiomysql
+import pymysql
+from pymysql.constants.CLIENT import MULTI_STATEMENTS
+from pymysql.constants.COMMAND import COM_QUERY, COM_SET_OPTION
 
 from syncpoint.adapter import TransactionError, Xid, one_line, run_in_thread
 
@@ -28,6 +33,8 @@ OVERRIDE_DEFAULTS = (
     "sql_safe_updates = 0, sql_notes = 0"  # aiomysql would warn of tables that exist already
 )
 """Makes a session for the adapter's own statements independent of the server's defaults."""
+_COM_RESET_CONNECTION = 0x1F
+_MULTI_STATEMENTS_ON, _MULTI_STATEMENTS_OFF = b"\0\0", b"\1\0"
 _CONNECTION_LOST = (1053, 1927, 4031, *range(2000, 3000))  # shutdown, killed, idle, client errors
 
 
@@ -83,18 +90,32 @@ class ServerSession(ABC):
         self.is_closed = self.is_enlisted = False
         self.counters: Mapping[str, int] = {}
         """The session's status counters at the start of its latest branch."""
+        self.setup: Sequence[str] = ()
+        """The statements that restore the session after a reset. Empty if it cannot be restored."""
+        self.option_changes = 0
+        """How many COM_SET_OPTION commands were sent. The server counts them as SET statements."""
 
-    async def execute(self, *statements: str) -> Rows:
+    async def execute(
+        self, *statements: str, results: list[Rows] | None = None, reset: bool = False
+    ) -> Rows:
         """Run statements until one fails, and return the rows of the last.
+
+        They take one round trip if the driver allows it.
+
+        Args:
+            *statements: The statements.
+            results: Receives the rows of each statement that succeeds, even if a later one fails.
+            reset: First discard the session's state and counters. Only for a pooled session.
 
         Raises:
             ServerError: A statement was rejected.
             DatabaseUnavailable: A response is missing. The session is closed, as on cancellation.
         """
+        results = [] if results is None else results
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT):
-                rows = await self._execute(statements)
-            return list(map(_to_text, rows))
+                await self._execute(statements, results, reset)
+            return results[-1]
         except Exception as error:
             if is_connection_lost(error):
                 self.close()
@@ -105,8 +126,11 @@ class ServerSession(ABC):
 
     async def require_primary(self, *expressions: str) -> list[str]:
         """Return the values of the expressions, or raise `ReadOnlyServer`."""
-        columns = ", ".join(("@@read_only", *expressions))
-        ((read_only, *values),) = await self.execute(f"SELECT {columns} LIMIT 1")
+        return self.check_primary(await self.execute(select_on_primary(*expressions)))
+
+    def check_primary(self, rows: Rows) -> list[str]:
+        """Return the values in a result of `select_on_primary`, or raise `ReadOnlyServer`."""
+        ((read_only, *values),) = rows
         if read_only not in ("0", "OFF"):
             raise ReadOnlyServer(self.name)
         return values
@@ -119,7 +143,13 @@ class ServerSession(ABC):
         return rows
 
     @abstractmethod
-    async def _execute(self, statements: Iterable[str]) -> Any: ...
+    async def _execute(
+        self, statements: Sequence[str], results: list[Rows], reset: bool
+    ) -> None: ...
+
+    def _ensure_open(self) -> None:
+        if self.is_closed:
+            raise ConnectionError("it is closed")
 
     @abstractmethod
     def close(self) -> None:
@@ -137,14 +167,32 @@ class AsyncServerSession(ServerSession):
         super().__init__(name, connection)
         self.lock = asyncio.Lock()
 
-    async def _execute(self, statements: Iterable[str]) -> Any:
-        async with self.lock, self.connection.cursor() as cursor:
-            for statement in statements:
-                if self.is_closed:
-                    raise ConnectionError("it is closed")
-                with suppress(self.connection.Warning):  # the server's, raised by `-W error`
-                    await cursor.execute(statement)
-            return await cursor.fetchall() if cursor.description else ()
+    async def _execute(self, statements: Sequence[str], results: list[Rows], reset: bool) -> None:
+        async with self.lock:  # both drivers always enable multiple statements
+            self._ensure_open()
+            if isinstance(self.connection, aiomysql.Connection):
+                await self._pipeline(statements, results, reset)
+                return
+            async with self.connection.cursor() as cursor:
+                for message in statements if is_unbuffered(cursor) else ["; ".join(statements)]:
+                    await cursor.execute(message)
+                    while True:
+                        results.append(_to_text(cursor.description and await cursor.fetchall()))
+                        if not await cursor.nextset():
+                            break
+
+    async def _pipeline(self, statements: Sequence[str], results: list[Rows], reset: bool) -> None:
+        """Send all commands before reading a response, for which aiomysql has no public API."""
+        connection = self.connection
+        if reset:
+            await connection._execute_command(_COM_RESET_CONNECTION, b"")
+        await connection._execute_command(COM_QUERY, "; ".join(statements))
+        if reset:
+            with _acknowledgement(connection):
+                await connection._read_packet()
+        for _ in statements:
+            await connection.next_result()
+            results.append(_to_text(connection._result.rows))
 
     def close(self) -> None:
         self.is_closed = True
@@ -160,18 +208,47 @@ class BlockingServerSession(ServerSession):
         self.lock = threading.Lock()
         self._socket = socket
 
-    async def _execute(self, statements: Iterable[str]) -> Any:
-        return await run_in_thread(lambda: self._execute_blocking(statements))
+    async def _execute(self, statements: Sequence[str], results: list[Rows], reset: bool) -> None:
+        await run_in_thread(lambda: self._execute_blocking(statements, results, reset))
 
-    def _execute_blocking(self, statements: Iterable[str]) -> Any:
+    def _execute_blocking(
+        self, statements: Sequence[str], results: list[Rows], reset: bool
+    ) -> None:
         with self.lock:
-            for statement in statements:
-                if self.is_closed:
-                    raise ConnectionError("it is closed")
-                with self.connection.cursor() as cursor:
-                    cursor.execute(statement)
-                    rows = cursor.fetchall() if cursor.description else ()
-            return rows
+            self._ensure_open()
+            can_merge = bool(getattr(self.connection, "client_flag", 0) & MULTI_STATEMENTS)
+            if isinstance(self.connection, pymysql.Connection):
+                self._pipeline(statements, results, reset, len(statements) > 1 and not can_merge)
+                return
+            with self.connection.cursor() as cursor:
+                for message in ["; ".join(statements)] if can_merge else statements:
+                    cursor.execute(message)
+                    results.append(_to_text(cursor.description and cursor.fetchall()))
+                    while cursor.nextset():
+                        results.append(_to_text(cursor.description and cursor.fetchall()))
+
+    def _pipeline(
+        self, statements: Sequence[str], results: list[Rows], reset: bool, toggle: bool
+    ) -> None:
+        """As for aiomysql. `toggle` enables multiple statements for this message only."""
+        connection = self.connection
+        before = [(_COM_RESET_CONNECTION, b"")] * reset
+        before += [(COM_SET_OPTION, _MULTI_STATEMENTS_ON)] * toggle
+        after = [(COM_SET_OPTION, _MULTI_STATEMENTS_OFF)] * toggle
+        self.option_changes += 2 * toggle
+        for command in (*before, (COM_QUERY, "; ".join(statements)), *after):
+            connection._execute_command(*command)
+        for _ in before:
+            with _acknowledgement(connection):
+                connection._read_packet()
+        try:
+            for _ in statements:
+                connection.next_result()
+                results.append(_to_text(connection._result.rows))
+        finally:
+            if toggle and connection.open:
+                with _acknowledgement(connection):
+                    connection._read_packet()
 
     def close(self) -> None:
         self.is_closed = True
@@ -189,12 +266,28 @@ class BlockingServerSession(ServerSession):
             self.connection.close()
 
 
+@contextmanager
+def _acknowledgement(connection: Any) -> Iterator[None]:
+    """Read a pipelined command's response. A refusal leaves the session in an unknown state."""
+    connection._next_seq_id = 1  # each response numbers its packets anew
+    try:
+        yield
+    except pymysql.MySQLError as error:
+        raise ConnectionError(str(error)) from error
+    connection._next_seq_id = 1
+
+
+def is_unbuffered(cursor: Any) -> bool:
+    """Return True if a driver's cursor reads its rows on demand."""
+    return any(base.__name__.startswith("SS") for base in type(cursor).__mro__)
+
+
 def execute_on_dbapi(name: str, connection: Any, statement: str) -> Rows:
     """Run a statement where an ORM runs its own. The errors are those of `ServerSession`."""
     try:
         with closing(connection.cursor()) as cursor:
             cursor.execute(statement)
-            return list(map(_to_text, cursor.fetchall() if cursor.description else ()))
+            return _to_text(cursor.description and cursor.fetchall())
     except Exception as error:
         raise _translate(name, error) from error
 
@@ -208,12 +301,14 @@ def _translate(name: str, error: Exception) -> TransactionError:
     return ServerError(get_error_code(error), f"{name} reported the error {cause}")
 
 
-def _to_text(row: Any) -> tuple[str, ...]:
-    row = row.values() if isinstance(row, Mapping) else row
-    return tuple(
-        value.decode(errors="replace") if isinstance(value, bytes) else str(value)
-        for value in ("" if value is None else value for value in row)
-    )
+def _to_text(rows: Any) -> Rows:
+    return [
+        tuple(
+            v.decode(errors="replace") if isinstance(v, bytes) else "" if v is None else str(v)
+            for v in (row.values() if isinstance(row, Mapping) else row)
+        )
+        for row in rows or ()
+    ]
 
 
 # Names in SQL, and the classification of statements. No I/O.
@@ -250,6 +345,11 @@ _LOCKS = re.compile(r"\bFOR\s+(?:UPDATE|SHARE)\b|\bLOCK\s+IN\s+SHARE\b", re.I)
 def quote_name(name: str) -> str:
     """Quote an identifier, or one part of an account's name."""
     return "`" + name.replace("`", "``") + "`"
+
+
+def select_on_primary(*expressions: str) -> str:
+    """Return a query for the expressions that also shows whether the server is read-only."""
+    return f"SELECT {', '.join(('@@read_only', *expressions))} LIMIT 1"
 
 
 def format_xa_id(xid: Xid, database: str) -> str:

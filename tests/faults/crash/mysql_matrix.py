@@ -24,17 +24,17 @@ from tests.faults.crash.matrix import (
     Scenario,
 )
 
-MARKER, END, PREPARE = "MARKER", "XA END", "XA PREPARE"
+END, PREPARE = "XA END", "XA PREPARE"
 COMMIT, ROLLBACK, FATE = "XA COMMIT", "XA ROLLBACK", "FATE"
 
-_WRITER = (MARKER, END, PREPARE, COMMIT)
+_WRITER = (PREPARE, COMMIT)
 STATEMENTS: dict[tuple[str, Scenario], tuple[str, ...]] = {
     (ACCOUNTS, Scenario.COMMIT): _WRITER,
     (ACCOUNTS, Scenario.EXAMINED): _WRITER,
     (ACCOUNTS, Scenario.KEYED): _WRITER,
     (ACCOUNTS, Scenario.READER): (END, COMMIT),
     (ACCOUNTS, Scenario.ALONE): _WRITER,
-    (ACCOUNTS, Scenario.ONE_PHASE): (MARKER, END, COMMIT),
+    (ACCOUNTS, Scenario.ONE_PHASE): (END, COMMIT),
     (ACCOUNTS, Scenario.KEYED_ABORT): (END, ROLLBACK),
     (ACCOUNTS, Scenario.VOTE_NO): (ROLLBACK,),
     (LEDGER, Scenario.COMMIT): _WRITER,
@@ -45,7 +45,8 @@ STATEMENTS: dict[tuple[str, Scenario], tuple[str, ...]] = {
 }
 """The statements that the MySQL participant sends, by its name and the scenario.
 
-Scenarios whose path through the adapter does not depend on the order run in one order only.
+The marker and XA END share a message with XA PREPARE, which represents it. Scenarios whose
+path through the adapter does not depend on the order run in one order only.
 """
 
 _SERVER_KILLS = (Fault.FIRST_KILLED, Fault.SECOND_KILLED)
@@ -68,8 +69,8 @@ class MySQLCase(Case, frozen=True, kw_only=True):
 
     @property
     def hits_first_voter(self) -> bool:
-        """PostgreSQL votes in one round trip and MySQL in several, whichever is enlisted first."""
-        return not self.hits_mysql_server
+        """PostgreSQL can vote first in either order, since MySQL may read its counters first."""
+        return not self.hits_mysql_server or super().hits_first_voter
 
     @property
     def is_always_run(self) -> bool:
@@ -92,8 +93,8 @@ class MySQLCase(Case, frozen=True, kw_only=True):
     @property
     def outcomes(self) -> frozenset[str]:
         if self.point == f"{self.mysql} {PREPARE}:answered":
-            # The branch has not voted until the same session confirms that the server is writable.
-            return frozenset({ABORTED})
+            # The branch has voted, so it commits unless the process fails.
+            return frozenset({COMMITTED if self.hits_mysql_server else ABORTED})
         is_last_of_reader = self.mysql not in self.writers and self.point.endswith(
             f"{END}:answered"
         )

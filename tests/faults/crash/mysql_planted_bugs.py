@@ -42,7 +42,7 @@ def _take_silence_for_yes() -> None:
 def _overlook_writes() -> None:
     end_work = MySQLBranch._end_work
 
-    async def blind(self: MySQLBranch) -> bool:
+    async def blind(self: MySQLBranch, *, prepare: bool = False) -> bool:
         await end_work(self)
         return False
 

@@ -7,15 +7,14 @@ from typing import Any
 
 import aiomysql
 import pymysql
-from pymysql.constants.COMMAND import COM_QUERY
 
 from syncpoint.mysql import MySQL
+from syncpoint.participants.mysql.drivers import ServerSession
 from tests.faults.crash.fault_injection import FaultTrigger
-from tests.faults.crash.mysql_matrix import COMMIT, END, FATE, MARKER, PREPARE, ROLLBACK
+from tests.faults.crash.mysql_matrix import COMMIT, END, FATE, PREPARE, ROLLBACK
 from tests.support.participants.postgres.engines import DriverApplication
 
 STATEMENT_BYTES = {
-    MARKER: b"syncpoint_marker VALUES",
     FATE: b"NOWAIT",
     **{statement: statement.encode() for statement in (END, PREPARE, COMMIT, ROLLBACK)},
 }
@@ -58,30 +57,33 @@ class MixedApplication(DriverApplication):
 
 def patch_mysql_statements(trigger: FaultTrigger, participant: str) -> None:
     """Reach `<participant> <STATEMENT>:sent` and `:answered` in aiomysql and PyMySQL."""
-    query, blocking_query = aiomysql.Connection.query, pymysql.Connection.query
+    send, blocking_send = aiomysql.Connection._execute_command, pymysql.Connection._execute_command
+    execute = ServerSession.execute
 
-    def name_point(sql: str | bytes) -> str:
+    def name_points(sql: str | bytes, event: str) -> list[str]:
+        """Return a point for each statement in a message."""
         message = sql.encode() if isinstance(sql, str) else sql
-        matches = (name for name, part in STATEMENT_BYTES.items() if part in message)
-        return f"{participant} {next(matches, '')}"
+        names = (name for name, part in STATEMENT_BYTES.items() if part in message)
+        return [f"{participant} {name}:{event}" for name in names]
 
-    async def watched(self: Any, sql: str | bytes, unbuffered: bool = False) -> Any:
-        point = name_point(sql)
-        if trigger.is_due(f"{point}:sent"):
-            await self._execute_command(COM_QUERY, sql)
+    async def watched_send(self: Any, command: int, sql: str | bytes) -> None:
+        is_due = any(map(trigger.is_due, name_points(sql, "sent")))
+        await send(self, command, sql)
+        if is_due:
             trigger.meet()
-        result = await query(self, sql, unbuffered)
-        trigger.reach(f"{point}:answered")
-        return result
 
-    def watched_blocking(self: Any, sql: str | bytes, unbuffered: bool = False) -> Any:
-        point = name_point(sql)
-        if trigger.is_due(f"{point}:sent"):
-            self._execute_command(COM_QUERY, sql)
+    def watched_blocking_send(self: Any, command: int, sql: str | bytes) -> None:
+        is_due = any(map(trigger.is_due, name_points(sql, "sent")))
+        blocking_send(self, command, sql)
+        if is_due:
             trigger.meet()
-        result = blocking_query(self, sql, unbuffered)
-        trigger.reach(f"{point}:answered")
-        return result
 
-    aiomysql.Connection.query = watched
-    pymysql.Connection.query = watched_blocking  # type: ignore[method-assign]
+    async def watched_execute(self: ServerSession, *statements: str, **options: Any) -> Any:
+        rows = await execute(self, *statements, **options)
+        for point in name_points(" ".join(statements), "answered"):
+            trigger.reach(point)
+        return rows
+
+    aiomysql.Connection._execute_command = watched_send
+    pymysql.Connection._execute_command = watched_blocking_send  # type: ignore[attr-defined]
+    ServerSession.execute = watched_execute  # type: ignore[method-assign]

@@ -6,13 +6,16 @@ import asyncio
 import subprocess
 import sys
 from contextlib import suppress
+from itertools import pairwise
 
 import aiomysql
 import pymysql
 import pytest
 
 from syncpoint import ConfigurationError, TransactionAborted, TransactionError
+from tests.support.marks import long_except
 from tests.support.participants.mysql.clients import (
+    APIS,
     DEBIT,
     POOLED,
     Client,
@@ -83,16 +86,84 @@ async def test_temporary_table_of_a_stored_function_is_not_inherited(mysql_datab
     assert balance(mysql_database) == 90
 
 
-@pytest.mark.parametrize("api", POOLED)
+def record_traffic(connection) -> list[str]:
+    """Return a list of the reads and writes on one connection of aiomysql or PyMySQL."""
+    traffic = []
+
+    def record(event, method):
+        return lambda argument: traffic.append(event) or method(argument)
+
+    connection._read_bytes = record("read", connection._read_bytes)
+    connection._write_bytes = record("write", connection._write_bytes)
+    return traffic
+
+
+@pytest.mark.parametrize("api", [*POOLED, "aiomysql", "pymysql"])
 async def test_round_trips_of_a_branch_with_one_update(mysql_database, api):
     async with open_client(api, mysql_database, pool_size=1) as client:
+        await client.run_all(DEBIT)
+        connection = client.connection or client.stock._database.pool._idle[0].connection
+        traffic = record_traffic(connection)
+        for two_phase in (True, False):
+            traffic.clear()
+            await client.run_all(DEBIT, two_phase=two_phase)
+            # Only the counters show whether an enlisted connection has written.
+            assert list(pairwise(traffic)).count(("write", "read")) == (4 if api in POOLED else 5)
+    assert balance(mysql_database) == 70
 
-        async def count_statements() -> int:
-            return int((await client.run_all("SHOW SESSION STATUS LIKE 'Questions'"))[0][1])
 
-        first, second = await count_statements(), await count_statements()
-        await client.run_all(DEBIT, two_phase=True)
-        assert await count_statements() - second - (second - first) == 11
+@pytest.mark.parametrize("api", ["pooled-blocking", "pymysql"])
+async def test_application_gains_no_multiple_statements(mysql_database, api):
+    async with open_client(api, mysql_database, pool_size=1) as client:
+        for _ in range(2):
+            with pytest.raises(pymysql.ProgrammingError, match="syntax"):
+                await client.run_all(f"{DEBIT}; {DEBIT}")
+        if client.connection is not None:
+            mysql_database.query("DROP TABLE syncpoint_marker")
+            with pytest.raises(TransactionAborted, match="syncpoint_marker"):
+                await client.run_all(DEBIT, two_phase=True)
+            with pytest.raises(pymysql.ProgrammingError, match="syntax"):
+                await execute(client.connection, f"{DEBIT}; {DEBIT}")
+    assert balance(mysql_database) == 100
+
+
+@pytest.mark.parametrize("api", long_except(APIS, *POOLED))
+async def test_branch_is_not_prepared_without_its_marker(mysql_database, api):
+    prepares = "SHOW SESSION STATUS LIKE 'Com_xa_prepare'"
+    async with open_client(api, mysql_database, pool_size=1) as client:
+        mysql_database.query("ALTER TABLE syncpoint_marker ADD CHECK (branch = '')")
+        with pytest.raises(TransactionAborted, match="reported the error"):
+            await client.run_all(DEBIT, two_phase=True)
+        if client.connection is None:
+            assert (await client.stock._database.pool._idle[0].execute(prepares))[0][1] == "0"
+        else:
+            assert (await execute(client.connection, prepares))[0][1] == "0"
+    assert (balance(mysql_database), mysql_database.prepared()) == (100, [])
+
+
+@pytest.mark.parametrize("api", POOLED)
+@pytest.mark.parametrize("setup", ["none", "init_connect", "account"])
+async def test_reused_session_keeps_its_setup(mysql_database, api, setup):
+    async def read_variables():
+        rows = await client.run_all("SHOW SESSION VARIABLES")
+        varying = ("wait_timeout", "timestamp", "rand_seed", "statement_id", "gtid_", "last_gtid")
+        return {name: value for name, value in rows if not name.startswith(varying)}
+
+    is_limited = setup == "account" and mysql_database.server.flavor == "mariadb"
+    limit = "ALTER USER app WITH MAX_STATEMENT_TIME {}" if is_limited else "DO {}"
+    init_connect = "SET time_zone = '+03:00'" if setup == "init_connect" else ""
+    mysql_database.query("ALTER DATABASE CHARACTER SET cp1250")
+    mysql_database.query("SET GLOBAL init_connect = %s", [init_connect])
+    mysql_database.query(limit.format(3000))
+    try:
+        url = f"{mysql_database.url}?charset=latin2"
+        async with open_client(api, mysql_database, url=url, pool_size=1) as client:
+            first = await read_variables()
+            await client.run_all(DEBIT, two_phase=True)
+            assert await read_variables() == first  # which include the session's id
+    finally:
+        mysql_database.query("SET GLOBAL init_connect = ''")
+        mysql_database.query(limit.format(0))
 
 
 @pytest.mark.parametrize("api", POOLED)
