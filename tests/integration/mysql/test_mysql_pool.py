@@ -6,6 +6,7 @@ import asyncio
 import subprocess
 import sys
 from contextlib import suppress
+from importlib import import_module
 from itertools import pairwise
 
 import aiomysql
@@ -17,9 +18,11 @@ from tests.support.marks import long_except
 from tests.support.participants.mysql.clients import (
     APIS,
     DEBIT,
+    ENLISTED,
     POOLED,
     Client,
     balance,
+    connect,
     execute,
     open_client,
 )
@@ -110,6 +113,18 @@ async def test_round_trips_of_a_branch_with_one_update(mysql_database, api):
             # Only the counters show whether an enlisted connection has written.
             assert list(pairwise(traffic)).count(("write", "read")) == (4 if api in POOLED else 5)
     assert balance(mysql_database) == 70
+
+
+@pytest.mark.parametrize("api", ENLISTED)
+async def test_enlisted_connection_may_have_unbuffered_cursors(mysql_database, api):
+    cursors = import_module(f"{'MySQLdb' if api == 'mysqldb' else api}.cursors")
+    option = {"cursor_cls" if api == "asyncmy" else "cursorclass": cursors.SSDictCursor}
+    async with (
+        open_client(api, mysql_database) as client,
+        connect(api, mysql_database, **option) as client.connection,
+    ):
+        await client.run_all(DEBIT, two_phase=True)
+    assert balance(mysql_database) == 90
 
 
 @pytest.mark.parametrize("api", ["pooled-blocking", "pymysql"])
