@@ -239,6 +239,14 @@ class HeldLock(msgspec.Struct, frozen=True, gc=False):
         return id_time_ms(self.ticket)
 
 
+class CarriedEntry(msgspec.Struct, frozen=True):
+    """A journal entry that a step's commit writes. Its predecessor is known to be in the log."""
+
+    run: RunId
+    number: int
+    data: bytes
+
+
 class SagaStart(msgspec.Struct, frozen=True, gc=False):
     """The write-once record that starts a saga.
 

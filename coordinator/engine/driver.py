@@ -81,6 +81,7 @@ from ..model import (
     Branch,
     BranchId,
     BranchOutcome,
+    CarriedEntry,
     Claim,
     Outcome,
     Phase,
@@ -172,6 +173,7 @@ class TransactionDriver:
     _encoded: tuple[TransactionDescription, bytes] = UNNAMED, b""
     _raised_failure = False
     debug_logger: DebugTransactionLogger | None = None
+    entry: CarriedEntry | None = None
     known_decision: Recorded | None = None  # set if the record was already read from the log
 
     def __init__(
@@ -472,7 +474,7 @@ class TransactionDriver:
         extras = action.claims, action.attachment, action.sagas, action.locks
         ended = action.branch.xid.branch if isinstance(action, CommitWithDecision) else None
         description = self.encode_description(is_abort=action.decision.verdict is Verdict.ABORT)
-        return Proposal(self.core.id, action.decision, *extras, ended, description)
+        return Proposal(self.core.id, action.decision, *extras, ended, description, self.entry)
 
     def _event_for_proposal_result(self, response: ProposalResult) -> Event:
         if isinstance(response, BelowHorizon):

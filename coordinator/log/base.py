@@ -35,6 +35,7 @@ from ..errors import LogUnavailable
 from ..model import (
     BranchId,
     BranchOutcomeKind,
+    CarriedEntry,
     Claim,
     Decision,
     DecisionWrite,
@@ -124,6 +125,8 @@ class Proposal(msgspec.Struct, frozen=True):
         locks: A commit is recorded only if each lock still has its ticket. Locks are not written.
         ended: A branch that commits in the same write that records the decision.
         description: Names for operators, stored with any verdict; see `coordinator.description`.
+        entry: Only for a `ColocatedLog`, and written only with a commit. If its number is taken,
+            the proposal is rejected as if the run held the first claim.
     """
 
     transaction: TransactionId
@@ -134,6 +137,7 @@ class Proposal(msgspec.Struct, frozen=True):
     locks: tuple[HeldLock, ...] = ()
     ended: BranchId | None = None
     description: bytes = b""
+    entry: CarriedEntry | None = None
 
 
 class DecisionRecord(msgspec.Struct, frozen=True):

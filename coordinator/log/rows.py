@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from ..errors import ProtocolError
-from ..model import Claim, HeldLock, LogId, RunId, SagaStart, TransactionId, Verdict
+from ..model import CarriedEntry, Claim, HeldLock, LogId, RunId, SagaStart, TransactionId, Verdict
 from . import codec
 from .base import DecisionRecord, Proposal
 from .codec import pack_branches, pack_transaction, unpack_transaction
@@ -31,6 +31,7 @@ class EncodedProposal(msgspec.Struct, frozen=True):
     attachment: bytes
     sagas: tuple[SagaStart, ...]
     locks: tuple[HeldLock, ...] = ()
+    entry: CarriedEntry | None = None
 
     @property
     def involves_keys(self) -> bool:
@@ -78,6 +79,7 @@ def encode_proposal(proposal: Proposal, log: LogId) -> EncodedProposal:
         attachment,
         proposal.sagas if commits else (),
         proposal.locks if commits else (),
+        proposal.entry if commits else None,
     )
 
 

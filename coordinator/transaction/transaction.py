@@ -52,6 +52,7 @@ from ..model import (
     ABORT,
     Branch,
     BranchId,
+    CarriedEntry,
     HeldLock,
     Outcome,
     Phase,
@@ -397,6 +398,10 @@ class GlobalTransaction:
     def attach(self, attachment: bytes) -> None:
         """Record data with the commit, for as long as the key is kept. Replaces earlier data."""
         self._attachment = attachment
+
+    def _carry(self, entry: CarriedEntry) -> None:
+        """Commit if and only if this entry is written too. The transaction must have a claim."""
+        self._driver.entry = entry
 
     @property
     def labels(self) -> Mapping[str, str]:

@@ -9,8 +9,8 @@ Each new journal event is applied to `journal_state` and buffered in `_pending`.
 flight at a time, and the next one carries everything buffered meanwhile.
 
 `CallStep` is emitted only for a start that is durable, and only after this owner's `OwnerChanged`
-is durable. A step's next action depends on the journal state alone (`next_action`), so a takeover
-uses the same code as the first run.
+is durable; `find_early_call` names the one call that need not wait. A step's next action depends on
+the journal state alone (`next_action`), so a takeover uses the same code as the first run.
 
 The saga function receives one response at a time, in journal order. During replay, each of its
 commands must match the next event in the journal.
@@ -273,6 +273,27 @@ class SagaStateMachine:
         if is_idle and self._is_owner and self.is_written:
             return min(self._started_timers.values(), default=inf)
         return 0
+
+    def find_early_call(self, entry: JournalEntry, committed: StepId | None) -> CallStep | None:
+        """Return the call that may run before `entry` is written, if it commits only with that.
+
+        The entry must end the transactional step that has just `committed`, whose result a
+        successor finds under its claim, and start another that a successor would start too. A pivot
+        waits, so that none of its code runs after a cancellation was accepted.
+        """
+        match entry.events:
+            case (StepEnded(ended, StepResult()), StepStarted() as started) if started.attempt:
+                steps = self.journal_state.open
+                is_alone = len(steps) == 1 and not (self._timers.open or self._awaited)
+                is_wanted = self._outcome is None and not steps[started.step].is_abandoned
+                if ended == committed and is_alone and is_wanted and not started.kind.pivot:
+                    return CallStep(started, OperationKind.STEP, started.attempt, None, 0)
+        return None
+
+    def adopt_call(self, call: CallStep) -> None:
+        """Take an early call as made. The next input must be its entry."""
+        operation_state = self.journal_state.touch_step(call.started.step).forward
+        operation_state.called, operation_state.in_flight = True, call
 
     # Replay of the journal.
 

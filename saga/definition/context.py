@@ -33,7 +33,7 @@ def now() -> datetime:
     Raises:
         TransactionError: The caller is not a saga function.
     """
-    return datetime.fromtimestamp(_current_runner("now").clock_ms / 1000, UTC)
+    return datetime.fromtimestamp(_current_runner("now").time(), UTC)
 
 
 def random() -> float:

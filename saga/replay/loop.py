@@ -81,6 +81,8 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
         self.commands: list[SagaCommand] = []
         """The commands issued since the driver last took the list."""
         self.clock_ms = 0
+        self.has_read_clock = False
+        """True if the time may have influenced the latest activation."""
         """The time of the last response, in milliseconds since the epoch."""
         self.is_paused = False
         """While set, no ready callback runs."""
@@ -217,6 +219,7 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
     # The event loop interface.
 
     def time(self) -> float:
+        self.has_read_clock = True
         return self.clock_ms / 1000
 
     def call_soon(

@@ -28,7 +28,7 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.model import SagaStart, TransactionId, id_time_ms
+from syncpoint.coordinator.model import CarriedEntry, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import (
     MaskedTraceback,
@@ -54,6 +54,7 @@ from ..core.events import (
     CallStep,
     CancelOperation,
     CheckMark,
+    ChildReported,
     EndBackoff,
     EntryRecorded,
     FenceStep,
@@ -80,6 +81,7 @@ from ..core.model import (
     SagaParked,
     StepAbandoned,
     StepId,
+    StepResult,
     WriterToken,
 )
 from ..core.protocol import SagaPhase, SagaStateMachine
@@ -95,7 +97,7 @@ from .clock import CancellableTimer
 from .evictable_function import EvictableFunction
 from .executor import StepUnavailable
 from .stats import SagaRecorder
-from .step_context import MarkerWriter
+from .step_context import HeldEntry, MarkerWriter
 
 if TYPE_CHECKING:
     from .engine import SagaEngine
@@ -139,6 +141,8 @@ class SagaDriver:
         self._tasks: set[asyncio.Future[Any]] = set()
         self._calls: dict[StepId, tuple[CallStep, asyncio.Task[None]]] = {}
         self._timers: dict[StepId, CancellableTimer] = {}
+        self._committed: StepId | None = None
+        """The latest transactional step that this driver has seen commit."""
         self._is_draining = False
         self._idle = asyncio.Event()
         self._unchanged = -1, 0.0
@@ -216,6 +220,8 @@ class SagaDriver:
             task.cancel()
         for timer in self._timers.values():
             timer.cancel()
+        if self._marker.held is not None:
+            self._marker.held.close()
         if self._function is not None:
             self._function.drop()
         if self._started is not None and not self._started.done():
@@ -259,9 +265,37 @@ class SagaDriver:
                     logging.WARNING, "deferred", self.saga_id, self.run, message, function=name
                 )
         self._events.append(event)
+        if self._marker.held is not None:
+            self._settle_held(self._marker.held, event)
         # Inputs are processed one at a time; a run in progress or a retry takes this one later.
         if not (self._is_posting or ACTIVATION_RETRY in self._timers):
             self._process_events()
+
+    def _settle_held(self, held: HeldEntry, event: SagaInput) -> None:
+        """Handle a queued input. None is processed until the held entry is written or lost."""
+        step = held.call.started.step
+        is_answer = isinstance(event, EntryRecorded) and event.number == held.entry.number
+        if is_answer or isinstance(event, JournalPurged):
+            self._events.rotate()  # to the front
+            held.close()
+            if isinstance(event, EntryRecorded) and event.entry.token == self.token:
+                self._marker.held = None
+                self.machine.adopt_call(held.call)
+                held.written.set()
+            elif not held.is_lost:
+                held.is_lost = True
+                if step in self._calls:
+                    self._cancel_call(*self._calls[step], force=False)
+        else:
+            held.release(has_call_ended=step not in self._calls)
+        if held.is_lost and step not in self._calls:  # the state machine never learns of the call
+            self._marker.held = None
+            self._events = deque(
+                queued
+                for queued in self._events
+                if not isinstance(queued, CallCompleted | CallDeferred)
+                and not (isinstance(queued, ChildReported) and queued.record.step == step)
+            )
 
     def _report_undeclared_error(self, entry: JournalEntry) -> None:
         """Log and count the function's bug when its effect is recorded, so not at every replay."""
@@ -297,6 +331,8 @@ class SagaDriver:
             if deferred is not None:
                 self._activate(deferred)
             while self._events and not self.is_stopped and ACTIVATION_RETRY not in self._timers:
+                if self._marker.held is not None:
+                    break
                 for action in self.machine.step(self._events.popleft()):
                     self._perform(action)
                 if self._function is not None and self.machine.phase is SagaPhase.BACKWARD:
@@ -443,6 +479,30 @@ class SagaDriver:
             proposed = self._build_entry(action)
         except LogUnavailable:
             return False
+        if not self._hold(action, proposed):
+            self._send_entry(action, proposed)
+        return True
+
+    def _hold(self, action: AppendEntry, proposed: tuple[JournalEntry, bytes]) -> bool:
+        """Call the step that an entry starts and leave the entry to its commit, if possible."""
+        host, function = self._host, self._function
+        if host.engine.payloads.codec is not None or getattr(host.journal, "home", None) is None:
+            return False  # needs a `ColocatedLog`, without a payload codec
+        # A successor would see another time, and might give the step another key.
+        if self._is_draining or self._events or function is None or function.has_read_clock:
+            return False
+        call = self.machine.find_early_call(proposed[0], self._committed)
+        if call is None or not host.executor.is_coroutine(call):
+            return False
+        entry = CarriedEntry(self.run, action.number, proposed[1])
+        append = partial(self._send_entry, action, proposed)
+        self._marker.held = HeldEntry(
+            call, entry, EntryRecorded(action.number, proposed[0]), append
+        )
+        self._perform(call)
+        return True
+
+    def _send_entry(self, action: AppendEntry, proposed: tuple[JournalEntry, bytes]) -> None:
         write = self._write_entry(action, proposed[1])
 
         def done(future: asyncio.Future[bytes | SagaRun | None]) -> None:
@@ -468,7 +528,6 @@ class SagaDriver:
         future = context.run(asyncio.ensure_future, write)
         self._tasks.add(future)
         context.run(add_listener, future, done)
-        return True
 
     def _fail_start_if_unwritten(self, failure: LogFull) -> bool:
         """Fail the pending start and return True if the full log wrote nothing of the saga."""
@@ -564,10 +623,17 @@ class SagaDriver:
             return
         finally:
             del self._calls[step]
-        if self._is_draining and isinstance(completion, CallCompleted):
-            # An application that shuts down may already have closed what the call needs.
-            completion = replace(completion, counts=False)
         failpoint.reach("call:after", self)
+        if isinstance(completion, CallCompleted):
+            held = self._marker.held
+            # An application that shuts down may already have closed what the call needs.
+            if self._is_draining or (held is not None and held.is_awaited):
+                completion = replace(completion, counts=False)
+            if call.attempt is not None and isinstance(completion.outcome, StepResult):
+                self._committed = step
+                if held is not None:
+                    failpoint.reach("append:after", self)
+                    self.post(held.recorded)
         self.post(completion)
 
     def _enter_context(self, call: CallStep) -> None:

@@ -70,6 +70,11 @@ class EvictableFunction:
         self._runner: FunctionRunner | None = None
         self._history: list[StartFunction | ResumeFunction] = []
 
+    @property
+    def has_read_clock(self) -> bool:
+        """True if the time may have influenced the latest activation."""
+        return self._runner is None or self._runner.has_read_clock
+
     def activate(self, action: StartFunction | ResumeFunction) -> list[SagaCommand]:
         """Run the function until all its tasks wait, and return the commands that it issued.
 

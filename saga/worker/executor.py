@@ -84,7 +84,7 @@ class TransactionalOperation:
 
     An operation takes effect at most once, whichever process tries it, because its commit takes a
     claim named after the operation and carries its result. Each *attempt* is a transaction whose id
-    is generated first and is recorded in the journal before it may prepare. The next attempt starts
+    is generated first and is in the journal no later than its commit. The next attempt starts
     only after `decide` has established that the previous one can never commit.
 
     If an `attempt` block exits without an exception, the operation has taken effect. Otherwise
@@ -333,6 +333,11 @@ class StepExecutor:
         if (backoff := self._backoffs.pop(task, None)) is not None:
             backoff.reschedule(0)
 
+    def is_coroutine(self, call: CallStep) -> bool:
+        """Return whether the step runs on the event loop, where it can be cancelled."""
+        step = self._sagas.steps.get(call.started.name)
+        return step is not None and step.is_coroutine
+
     def check_mark(self, action: CheckMark) -> MarkValidated:
         """Convert an operator's result to the step's declared return type."""
         mark = action.mark
@@ -529,6 +534,8 @@ class StepExecutor:
                 context.timeout.transaction = transaction
                 result = await body.run()
                 await marker.protect(result)  # before the commit stores the result
+                if marker.held is not None:
+                    await marker.held.protect(transaction)
                 transaction.attach(result)
             return result
 

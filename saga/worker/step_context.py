@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from syncpoint.coordinator.barrier import Barrier, BarrierEffect
 from syncpoint.coordinator.engine.engine import exempt_from_drain
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
-from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.model import CarriedEntry, RunId
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.scheduling import DeadlineTimer, get_deadline_timer
 from syncpoint.coordinator.transaction import unawaited
@@ -27,7 +27,7 @@ from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import describe_traceback
 from syncpoint.coordinator.values.stored import EXACT
 
-from ..core.events import MarkerNeeded
+from ..core.events import CallStep, EntryRecorded, MarkerNeeded
 from ..core.model import OperationKind, StepId
 from ..core.protocol import SagaStateMachine
 from ..serialization.values import RecordedValueCodec
@@ -35,6 +35,57 @@ from .thread_pool import StepThread
 
 if TYPE_CHECKING:
     from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+
+HOLD_SECONDS = 0.1
+"""The longest that a running step keeps its start out of the journal, until it begins to commit."""
+
+
+class HeldEntry:
+    """The unwritten entry that starts a running transactional step, and ends the previous one.
+
+    The step's commit writes it, which saves a commit of the log. If the step is slow or fails, or
+    the saga has more to record, the entry is released instead: `append` writes it, and the commit
+    waits for that. Either way the step cannot commit if another writer has taken the entry's place.
+    """
+
+    def __init__(
+        self,
+        call: CallStep,
+        entry: CarriedEntry,
+        recorded: EntryRecorded,
+        append: Callable[[], None],
+    ) -> None:
+        self.call = call
+        self.entry = entry
+        self.recorded = recorded
+        self.is_carried = False
+        self.is_awaited = False
+        self.is_lost = False
+        self.written = asyncio.Event()
+        self._append: Callable[[], None] | None = append
+        self._timer = asyncio.get_running_loop().call_later(HOLD_SECONDS, self.release)
+
+    def release(self, *, has_call_ended: bool = False) -> None:
+        """Append the entry separately, unless that would abort a commit in progress."""
+        append = self._append
+        if append is not None and (has_call_ended or not self.is_carried):
+            self.close()
+            append()
+
+    def close(self) -> None:
+        """Start no further write of the entry."""
+        self._append = None
+        self._timer.cancel()
+
+    async def protect(self, transaction: GlobalTransaction) -> None:
+        """Return once the step's transaction may commit."""
+        if self._append is not None:
+            self.is_carried = True
+            transaction._carry(self.entry)
+        else:
+            self.is_awaited = True
+            await self.written.wait()
 
 
 class MarkerWriter:
@@ -48,6 +99,8 @@ class MarkerWriter:
     def __init__(
         self, machine: SagaStateMachine, post: Callable[[MarkerNeeded], None], timeout: float
     ) -> None:
+        self.held: HeldEntry | None = None
+        """An entry that precedes the marker, and that a commit must wait for too."""
         self._core = machine
         self._post: Callable[[MarkerNeeded], None] | None = post
         self._timeout = timeout

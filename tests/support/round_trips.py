@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from urllib.parse import urlsplit, urlunsplit
@@ -137,3 +138,19 @@ class RoundTripCounter:
         for to_client in self._links.values():
             to_client.transport.abort()
         await asyncio.gather(*self._links, return_exceptions=True)
+
+
+def count_calls(target, *names):
+    """Return a counter of the calls of these methods from now on."""
+    calls = Counter()
+
+    def counted(name, method):
+        def call(*arguments, **options):
+            calls[name] += 1
+            return method(*arguments, **options)
+
+        return call
+
+    for name in names:
+        setattr(target, name, counted(name, getattr(target, name)))
+    return calls

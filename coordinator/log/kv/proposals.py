@@ -15,6 +15,7 @@ from itertools import chain
 from typing import Any, Generic, TypeVar
 
 from ...errors import LogFull, LogUnavailable, ProtocolError
+from ...model import TransactionId
 from ...runtime.retry import Backoff
 from ...stores.base import (
     INITIAL_BACKOFF,
@@ -84,6 +85,10 @@ def build_proposal_step(encoded: EncodedProposal, layout: Keyspace) -> KVTransac
         free, puts_for_sagas = journals.build_starts(encoded.sagas, awaits, layout)
         compares += free
         changes += puts_for_sagas
+    if entry := encoded.entry:
+        key = journals.entry_key(pack_id(entry.run), entry.number, layout)
+        compares.append(is_absent(key))
+        changes.append(Put(key, entry.data))
     for lock in encoded.locks:
         compares += begins_with(layout.attempts.key(claim_name(lock.claim)), pack_id(lock.ticket))
     return KVTransaction(tuple(compares), tuple(changes))
@@ -170,7 +175,9 @@ async def explain_rejection(
     A record whose value equals `tried` was written by this proposal, whose response was lost.
     """
     layout, claims = store.layout, dict.fromkeys(encoded.claims)
-    keys = (layout.claims.key(claim_name(claim)) for claim in claims)
+    keys = [layout.claims.key(claim_name(claim)) for claim in claims]
+    if (entry := encoded.entry) is not None:
+        keys.append(journals.entry_key(pack_id(entry.run), entry.number, layout))
     record, pending, horizon, *held = await store.read_keys(
         layout.records.key(encoded.id), layout.pending.key(encoded.id), layout.horizon, *keys
     )
@@ -180,9 +187,11 @@ async def explain_rejection(
     horizon_id = parse_horizon(horizon)
     if encoded.id < pack_id(horizon_id):
         return BelowHorizon(horizon_id)
-    for claim, holder in zip(claims, held, strict=True):
+    for claim, holder in zip(claims, held, strict=False):
         if holder is not None:
             return ClaimHeld(claim, parse_claim_holder(holder))
+    if entry is not None and held[-1] is not None:
+        return ClaimHeld(encoded.claims[0], TransactionId(entry.run))
     for start in encoded.sagas:
         run = await journals.find_conflicting_run(store, start)
         if run is not None:
@@ -225,7 +234,7 @@ class _WriteQueue(ABC, Generic[_Job]):
     def abandon(self) -> list[asyncio.Task[None]]:
         """Fail every job that has no result, and return the tasks for the caller to stop."""
         for job in chain(self._queue, *self._tasks.values()):
-            for waiter in (job, *job.duplicates):
+            for waiter in chain([job], job.duplicates):
                 _set_exception(waiter, LogUnavailable("the decision log was closed"))
         self._queue.clear()
         return list(self._tasks)
@@ -339,7 +348,7 @@ class _WriteQueue(ABC, Generic[_Job]):
 
     def _retry_or_fail(self, jobs: list[_Job], error: Exception) -> None:
         """Requeue jobs after a transient error, and fail those that cannot be retried in time."""
-        waiting = [waiter for job in jobs for waiter in (job, *job.duplicates)]
+        waiting = [waiter for job in jobs for waiter in chain([job], job.duplicates)]
         for job in waiting:
             job.may_be_written, job.duplicates = True, []
         if not is_transient(error):

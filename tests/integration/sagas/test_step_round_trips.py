@@ -10,7 +10,7 @@ import pytest
 from syncpoint import Coordinator, Sagas
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.clients import Client, open_client
-from tests.support.round_trips import RoundTripCounter
+from tests.support.round_trips import RoundTripCounter, count_calls
 
 DEPOSIT = "UPDATE account SET balance = balance + 1 WHERE id = 'alice'"
 STEPS = 2
@@ -56,21 +56,6 @@ class Shop:
             writes = count_calls(self.coordinator.engine().log, "start_saga", "append", "propose")
             await order()
         assert writes == Counter(start_saga=1, append=STEPS, propose=STEPS * decisions)
-
-
-def count_calls(target, *names):
-    calls = Counter()
-
-    def counted(name, method):
-        def call(*arguments, **options):
-            calls[name] += 1
-            return method(*arguments, **options)
-
-        return call
-
-    for name in names:
-        setattr(target, name, counted(name, getattr(target, name)))
-    return calls
 
 
 @pytest.fixture
