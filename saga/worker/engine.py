@@ -201,6 +201,7 @@ class SagaEngine:
         self._taking: set[RunId] = set()  # while the note is being written, or it is unloaded
         self._reconciling: asyncio.Task[None] | None = None
         self._reconcile_at = 0.0
+        self._saw_old_release = False  # since the last reconciliation began
         self._is_closing = False
         self._suspects = _suspects.setdefault(self.engine, {})
         self._background: list[asyncio.Task[None]] = []
@@ -462,13 +463,16 @@ class SagaEngine:
 
     async def _retry_parked(self) -> None:
         """Replay the parked sagas that scans do not list, since this process may have the fix."""
+        tried: set[str] = set()
         while True:
             await asyncio.sleep(self.engine.settings.sweep_interval)
-            with suppress(LogUnavailable):
-                names = self._sagas.functions
+            names = self._sagas.functions.keys() - tried  # a module may be imported at any time
+            if not names or self.engine.drain_state.current_order.drains:
+                continue
+            with suppress(Exception):  # the next round retries, and scans report an outage
                 async for page in iter_due_pages(self.journal, DUE_AT_DEPLOY, DUE_AT_DEPLOY, names):
                     await _run_in_batches(self._load, page)
-                return
+                tried |= names
 
     async def _unlist_if_parked(self, saga_run: SagaRun) -> None:
         run, now = saga_run.start.run, asyncio.get_running_loop().time()
@@ -485,19 +489,23 @@ class SagaEngine:
     def _reconcile_if_due(self) -> None:
         """Find the sagas that releases before 0.4.0 started or woke, in the background."""
         is_mixed = not all(member.keeps_marks for member in self.engine.known_members.values())
-        is_due = is_mixed or asyncio.get_running_loop().time() >= self._reconcile_at
+        self._saw_old_release |= is_mixed
+        is_due = self._saw_old_release or asyncio.get_running_loop().time() >= self._reconcile_at
         if is_due and (self._reconciling is None or self._reconciling.done()):
-            self._reconciling = self._spawn(self._reconcile(repeat=is_mixed))
+            self._saw_old_release, self._reconcile_at = is_mixed, 0.0
+            self._reconciling = self._spawn(self._reconcile())
 
-    async def _reconcile(self, *, repeat: bool) -> None:
+    async def _reconcile(self) -> None:
+        """Check every unfinished saga's mark, for as long as this process is elected."""
         clock = asyncio.get_running_loop().time
         began, after = clock(), None
         with suppress(LogUnavailable):  # the next scan retries
-            while after := await self.journal.reconcile_marks(after, PAGE_SIZE):
-                pass
-            delay = min((clock() - began) * RECONCILE_DELAY_FACTOR, MAX_RECONCILE_DELAY)
-            delay = max(delay, MIN_RECONCILE_SCANS * self.engine.settings.sweep_interval)
-            self._reconcile_at = 0.0 if repeat else clock() + delay
+            while self.is_elected("sagas"):
+                if not (after := await self.journal.reconcile_marks(after, PAGE_SIZE)):
+                    delay = min((clock() - began) * RECONCILE_DELAY_FACTOR, MAX_RECONCILE_DELAY)
+                    least = MIN_RECONCILE_SCANS * self.engine.settings.sweep_interval
+                    self._reconcile_at = clock() + max(delay, least)
+                    return
 
     # Sagas of other processes.
 

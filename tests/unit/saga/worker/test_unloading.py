@@ -20,6 +20,7 @@ from syncpoint.saga.journal.store import (
     read_entries,
     send_event,
 )
+from syncpoint.saga.worker.engine import UNELECTED_SCAN_INTERVAL
 from syncpoint.saga.worker.ownership import find_crashes, find_owner
 from syncpoint.testing import QUICK, saga_clock
 from tests.support.virtual_time import virtual_clock
@@ -232,3 +233,39 @@ async def test_unloaded_sagas_are_counted_and_are_not_reported_as_abandoned(laun
     assert (detail.line.unloaded, detail.waits_for) == (True, "")
     assert "No process" not in detail.summarize().next
     assert "takeover" not in [wait.kind for wait in detail.line.waits]
+
+
+async def test_parked_saga_continues_when_its_function_is_defined_late(launch):
+    def define(process, error):
+        @process.sagas.saga(name="plugin", undeclared_errors="park")
+        async def plugin() -> None:
+            if error:
+                raise error
+
+        return plugin
+
+    old = await launch()
+    handle = await define(old, ValueError("a bug")).start()
+    await old.wait_until_unloaded(handle)
+    new = await launch()
+    await asyncio.sleep(10)
+    define(new, None)
+    await new.wait_until_ended(handle)
+
+
+async def test_only_an_elected_process_reads_the_marks_of_all_sagas(launch, monkeypatch):
+    process, pages = await launch(), []
+    engine = process.sagas.engine()
+
+    async def read_endlessly(after, limit):
+        pages.append(after)
+        await asyncio.sleep(1)
+        return "more"
+
+    monkeypatch.setattr(process.journal, "reconcile_marks", read_endlessly)
+    await asyncio.sleep(10)
+    assert pages
+    monkeypatch.setattr(engine.engine.duties, "holds", lambda name: False)
+    pages.clear()
+    await asyncio.sleep(2 * UNELECTED_SCAN_INTERVAL)
+    assert not pages
