@@ -450,10 +450,10 @@ def bench(
     ] = "1,8,32,64",
     rounds: Annotated[
         int, typer.Option(min=1, max=1000, help="Number of rounds; the results are their medians.")
-    ] = 7,
+    ] = 5,
     seconds: Annotated[
         float, typer.Option(min=0.05, max=3600, help="Duration of one measurement.")
-    ] = 2.0,
+    ] = 3.0,
     only: Annotated[
         str | None,
         typer.Option(
