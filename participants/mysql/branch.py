@@ -156,6 +156,9 @@ class MySQLBranch:
                 rows, session.counters = results[-2], _parse_counters(session, results[-1])
                 # The adapter's own two changes are this limit and the removal of the previous one.
                 if previous and _count_changes(session.counters) != _count_changes(previous) + 2:
+                    # The next session needs the id and the lock, which a disconnection frees later.
+                    undo = f"XA END {self._xa_id}", f"XA ROLLBACK {self._xa_id}"
+                    await session.execute(*undo, "DO RELEASE_ALL_LOCKS()")
                     raise DatabaseUnavailable("a trigger or function has changed the session")
             _, self._session_id = session.check_primary(rows)
         except BaseException:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from importlib import import_module
 from itertools import pairwise
 
@@ -86,6 +86,21 @@ async def test_temporary_table_of_a_stored_function_is_not_inherited(mysql_datab
         with suppress(pymysql.OperationalError):  # MySQL refuses it in a branch
             await client.run_all("SELECT hide()")
         await client.run_all(DEBIT)
+    assert balance(mysql_database) == 90
+
+
+async def test_changed_session_frees_the_branch_for_its_successor(mysql_database):
+    mysql_database.query(
+        "CREATE FUNCTION shift() RETURNS int DETERMINISTIC "
+        "BEGIN SET time_zone = '+03:00'; RETURN 1; END"
+    )
+    async with open_client("pooled", mysql_database, pool_size=1) as client:
+        first = await client.run_all("SELECT shift(), connection_id()")
+        session = client.stock._database.pool._idle[0]
+        session.setup = ()  # as with init_connect
+        with closing(session.connection):  # the server notices the disconnection late
+            session.close = lambda: setattr(session, "is_closed", True)
+            assert (await client.run_all(DEBIT, SESSION_ID))[0][0] != first[0][1]
     assert balance(mysql_database) == 90
 
 
