@@ -155,7 +155,8 @@ class SharedConnection:
 
     def note_access(self, cursor: object = None, *, is_executed: bool = False) -> None:
         """Record that a cursor, or else the driver's connection, was handed out or executed."""
-        self._is_private &= cursor is not None
+        # A cursor that the user has dropped can pass its id on to one of SQLAlchemy's.
+        self._is_private &= cursor is not None and (is_executed or id(cursor) not in self._cursors)
         (self._cursors.discard if is_executed else self._cursors.add)(id(cursor))
         if set_private := getattr(self.branch, "set_private", None):
             set_private(self._is_private and not self._cursors)
