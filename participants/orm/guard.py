@@ -409,7 +409,7 @@ class ConnectionGuard(Guard):
     def _track_writes(self, statement: str) -> None:
         handle = self.handle
         if savepoint := _SAVEPOINT.match(statement):
-            name = statement.split()[-1]
+            name = savepoint[0].split()[-1]
             if savepoint[1] is None:
                 self._had_writes[name] = handle.has_uncommitted_writes
             elif not self._had_writes.pop(name, True) and savepoint[1] == "ROLLBACK TO ":
@@ -483,18 +483,21 @@ def _leave_demoted_server(connection: Connection, branch_or_error: object) -> No
 
 
 def listen() -> None:
-    """Route the statements of all enlisted connections through their guards, before others."""
+    """Route the statements of all enlisted connections through their guards."""
     with _lock:
         if not event.contains(Engine, "after_cursor_execute", _after_execute):
-            event.listen(Engine, "before_cursor_execute", _before_execute, retval=True, insert=True)
-            event.listen(Engine, "after_cursor_execute", _after_execute, insert=True)
+            event.listen(Engine, "before_cursor_execute", _before_execute, retval=True)
+            event.listen(Engine, "after_cursor_execute", _after_execute)
 
 
 def _before_execute(
-    connection: Connection, _: object, statement: str, parameters: Any, *__: object
+    connection: Connection, _: object, statement: str, parameters: Any, context: Any, *__: object
 ) -> tuple[str, Any]:
     if isinstance(guard := guards.get(connection), ConnectionGuard):
-        statement = guard.before_execute(statement)
+        # An earlier listener may have added a comment. SQLAlchemy ignores `insert` for this event.
+        original = getattr(context, "statement", None)
+        original = original if original and original in statement else statement
+        statement = statement.replace(original, guard.before_execute(original), 1)
     return statement, parameters
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import subprocess
+import sys
 from contextlib import AsyncExitStack
 
 import psycopg
@@ -250,3 +252,42 @@ async def test_session_that_dies_before_it_is_enlisted_is_retried(
     async with bank.coordinator:
         await take()
     assert bank.balances() == (99, 100)
+
+
+def test_savepoints_stay_distinct_under_an_earlier_listener_that_adds_comments(database):
+    program = """
+import sys
+from sqlalchemy import Engine, create_engine, event, text
+from sqlalchemy.orm import Session
+
+@event.listens_for(Engine, "before_cursor_execute", retval=True)
+def comment(connection, cursor, statement, parameters, *_):
+    return f"{statement} -- traced", parameters
+
+from syncpoint import Coordinator
+from syncpoint.postgres import PostgreSQL
+
+engine = create_engine(sys.argv[1])
+accounts = PostgreSQL("accounts", engine, auto_enlist=True)
+coordinator = Coordinator("memory:", cluster="bank", participants=[accounts])
+
+@coordinator.transactional
+def undo_in_two_sessions():
+    first, second = Session(engine), Session(engine)
+    outer = first.begin_nested()
+    first.execute(text(sys.argv[2]))
+    second.begin_nested()
+    second.execute(text("SELECT 1"))
+    outer.rollback()
+    print(first.scalar(text("SELECT min(balance) FROM account")))
+    raise SystemExit
+
+try:
+    undo_in_two_sessions()
+finally:
+    coordinator.blocking.close()
+"""
+    url = sqlalchemy_url(database, "psycopg")
+    command = [sys.executable, "-c", program, url, TAKE]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.stdout.strip() == "100", result.stderr
