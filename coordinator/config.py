@@ -123,8 +123,8 @@ class Settings(
     failure_detection_timeout: float = DEFAULT_FAILURE_TIMEOUT
     """How long a member of a shared log may be silent before others take over its work.
 
-    At least 1. They wait less if its process has exited on their machine or, with the default
-    value, if its connection to the log has closed. It does not shorten a lock's `ttl`.
+    At least 1. They wait less if its process has exited on their machine or its connection to
+    the log has closed. It does not shorten a lock's `ttl`.
     """
     active_most: int = 20
     """The former name of `max_concurrency`."""

@@ -241,6 +241,9 @@ class RecoveryLoop:
         try:
             await self._sweep_periodically()
         finally:
+            for duty in self._offered:  # closing may take as long as `drain_timeout`
+                self._engine.duties.withdraw(duty)
+            self._engine.swept = ()
             if self._marker_watch is not None:
                 await stop_tasks([self._marker_watch])
 
@@ -272,6 +275,8 @@ class RecoveryLoop:
         engine, duties, now = self._engine, self._engine.duties, self._engine.loop.time()
         # Members that export metrics have their own election, since the gauges come from sweeps.
         kind = "sweep-and-export" if engine.stats.sagas.is_exported else "sweep"
+        if engine.always_sweeps:  # as the only candidate, it also watches for deaths
+            kind = f"sweep-by-{engine.member}"
         offered, swept = {kind}, []
         for name in engine.participants:
             duty = f"{kind}/{name}/{self._identities.get(name, '')}"
@@ -280,7 +285,7 @@ class RecoveryLoop:
             else:
                 offered.add(duty)
                 duties.offer(duty)
-            if is_handing_over or engine.always_sweeps or duties.holds(duty):
+            if is_handing_over or duties.holds(duty):
                 swept.append(name)
             else:
                 self._failing_since.pop(name, None)
@@ -288,7 +293,7 @@ class RecoveryLoop:
         for duty in self._offered - offered:
             duties.withdraw(duty)
         self._offered, engine.swept = offered, tuple(swept)
-        return bool(swept) or engine.always_sweeps or duties.holds(kind)
+        return bool(swept) or duties.holds(kind)
 
     async def _follow_own_work(self) -> None:
         """Do the part of a sweep that no other member can do, if this one has run transactions.

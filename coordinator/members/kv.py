@@ -28,7 +28,6 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import astuple, replace
 
-from ..config import DEFAULT_FAILURE_TIMEOUT
 from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError, TransactionError
 from ..model import MemberId
 from ..runtime.scheduling import now_ms, stop_tasks
@@ -58,6 +57,8 @@ SUSPECT_SECONDS = 0.4
 """The silence after which a watcher looks for evidence of death."""
 RECONNECT_SECONDS = 0.45
 """The time in which a live member replaces a closed connection and writes again."""
+RECONNECT_SHARE = 1 / 15
+"""The same as a share of its `failure_detection_timeout`, if that is longer."""
 STALE_ROSTER_SECONDS = 2.0
 """Longer than the second watcher needs to replace the first."""
 REQUEST_SECONDS = 1.0
@@ -98,7 +99,7 @@ def has_exited(process: ProcessIdentity) -> bool:
 
     A process in another container or on another machine, or one whose pid was reused, yields False.
     """
-    if not process.namespace or process.namespace != identify_process().namespace:
+    if not _is_local(process):
         return False
     try:
         os.kill(process.pid, 0)
@@ -107,6 +108,10 @@ def has_exited(process: ProcessIdentity) -> bool:
     except OSError:
         pass  # it belongs to another user
     return _is_zombie(process.pid)
+
+
+def _is_local(process: ProcessIdentity) -> bool:
+    return bool(process.namespace) and process.namespace == identify_process().namespace
 
 
 def _is_zombie(pid: int) -> bool:
@@ -527,7 +532,12 @@ class KVMembership:
             limit = 2 * detector.longest_timeout if seconds is None else seconds
             if detector.is_settled or now - started >= limit:
                 return detector.heartbeats()
-            await asyncio.sleep(KEEPALIVE_SECONDS / 5)
+            # A watcher's own writes read all members, so it need not poll them as well.
+            is_watching = detector is self._detector and self._assignment.is_watcher
+            for _ in range(10 if is_watching else 1):
+                await asyncio.sleep(KEEPALIVE_SECONDS / 5)
+                if detector.is_settled or clock() - started >= limit:
+                    break
 
     async def _keepalive_loop(self) -> None:
         clock = asyncio.get_running_loop().time
@@ -587,8 +597,6 @@ class KVMembership:
 
     def _encode_heartbeat(self, connections: tuple[str, ...]) -> bytes:
         heartbeat = self._heartbeat
-        if heartbeat.failure_detection_timeout != DEFAULT_FAILURE_TIMEOUT:
-            connections = ()  # a chosen timeout also covers a process that is cut off from the log
         offers = (WATCH, *heartbeat.offers)
         return _encoder.encode(
             replace(heartbeat, offers=offers, origin=self._origin, connections=connections)
@@ -646,8 +654,11 @@ async def _examine_suspects(store: KeyValueStore, detector: FailureDetector) -> 
     """Look for evidence that silent members are dead, which shortens the wait for them."""
     connected = []
     for suspect in detector.suspects:
-        if has_exited(ProcessIdentity(*suspect.heartbeat.origin)):
+        process = ProcessIdentity(*suspect.heartbeat.origin)
+        if has_exited(process):
             suspect.dead_after = 0.0
+        elif _is_local(process):
+            continue  # it runs, and may have closed a connection because it timed out
         elif suspect.heartbeat.connections and not suspect.predates_outage:
             connected.append(suspect)
     if not connected:
@@ -659,7 +670,8 @@ async def _examine_suspects(store: KeyValueStore, detector: FailureDetector) -> 
             # Connections to another server, such as the one before a failover, prove nothing.
             known = {name for name in suspect.heartbeat.connections if name.startswith(server)}
             if known and known.isdisjoint(open_connections):
-                suspect.dead_after = suspect.silent_seconds + RECONNECT_SECONDS
+                grace = max(RECONNECT_SECONDS, RECONNECT_SHARE * suspect.timeout)
+                suspect.dead_after = suspect.silent_seconds + grace
 
 
 def _member_id(pair: KeyValue) -> MemberId:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.members import kv
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.members.kv import MIN_FAILURE_TIMEOUT
 from syncpoint.coordinator.model import MemberId
@@ -23,13 +24,11 @@ WATCHER, OTHER = MemberId("a" * 16), MemberId("b" * 16)
 MEMBER = """
 import asyncio, sys
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.members import kv
 from syncpoint.coordinator.members.base import Heartbeat
 async def main(url, member, evidence):
     members = open_log(url)[1]
     if evidence == "connection":
         members._origin = (1, "another machine")
-        kv.DEFAULT_FAILURE_TIMEOUT = 3600.0
     await members.join(member, Heartbeat(1, 1, failure_detection_timeout=3600.0))
     await asyncio.to_thread(sys.stdin.read)
 asyncio.run(main(*sys.argv[1:]))
@@ -50,8 +49,9 @@ def start_member(url: str, evidence: str) -> subprocess.Popen[bytes]:
     ],
 )
 async def test_stopped_member_lives_and_killed_one_is_dead(
-    store: str, evidence: str, request: pytest.FixtureRequest
+    store: str, evidence: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(kv, "RECONNECT_SHARE", 0.0)
     url = shared_log(store, request)
     watcher = open_log(url)[1]
     await watcher.join(WATCHER, Heartbeat(1, 1))

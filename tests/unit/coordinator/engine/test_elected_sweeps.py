@@ -75,6 +75,28 @@ async def test_unelected_member_lists_participants_only_after_a_transaction() ->
         assert (await member.recover()).clean and a.listings == 2
 
 
+async def test_closing_member_gives_up_its_sweeps_before_it_waits_for_transactions() -> None:
+    member, a, _ = create_member("memory:elected closing", [MemoryStore(), MemoryStore()])
+    async with member:
+        engine, heartbeats = member.engine(), []
+        await until(lambda: a.listings)
+
+        async def drain() -> None:
+            heartbeats.append(engine._build_heartbeat())
+
+        engine._drain = drain
+    assert [(heartbeat.offers, heartbeat.sweeps) for heartbeat in heartbeats] == [((), ())]
+
+
+async def test_daemon_has_duties_for_which_no_other_member_stands() -> None:
+    stores = [MemoryStore(), MemoryStore()]
+    (daemon, a, _), (other, *_) = (create_member("memory:elected daemon", stores) for _ in "12")
+    async with other, daemon:
+        daemon.engine().always_sweeps = True
+        await until(lambda: a.listings > 2)
+        assert daemon.engine().duties.offered.isdisjoint(other.engine().duties.offered)
+
+
 async def test_sweepers_of_one_participant_each_finish_a_transaction_over_both() -> None:
     log, stores = "memory:elected split", [MemoryStore(), MemoryStore()]
     (first, *_), (second, *_) = create_member(log, stores), create_member(log, stores)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -47,6 +48,7 @@ class Member:
         self.id = MemberId(f"{999 - len(cluster.members):016x}")
         self.client, self.duties = Client(cluster, self.id), Duties()
         self.membership = kv.KVMembership("log", lambda: self.client)
+        self.membership._origin = (1, "another machine")
         self.heartbeat = Heartbeat(1, 1, offers=offers, failure_detection_timeout=timeout)
         self.is_running = True
         for duty in offers:
@@ -142,19 +144,24 @@ async def test_paused_watcher_loses_its_duties_but_stays_alive_until_its_timeout
     assert first.id not in await third.membership.alive()
 
 
-@pytest.mark.parametrize("victim", [0, 3])
-async def test_closed_connection_is_quick_evidence(cluster, victim) -> None:
-    members = await cluster.start(4, "orders")
+@pytest.mark.parametrize(("victim", "timeout"), [(0, 6.0), (3, 6.0), (3, 7.0)])
+async def test_closed_connection_is_quick_evidence(cluster, victim, timeout) -> None:
+    members = await cluster.start(4, "orders", timeout=timeout)
     members[victim].kill()
     await asyncio.sleep(1.6)
     assert members[victim].id not in await members[1].membership.alive()
 
 
-@pytest.mark.parametrize("doubt", ["failover", "outage", "chosen timeout", "reconnection"])
-async def test_closed_connection_proves_nothing_after(cluster, doubt) -> None:
+@pytest.mark.parametrize("doubt", ["failover", "outage", "long timeout", "reconnection", "local"])
+async def test_closed_connection_proves_nothing_after(cluster, doubt, monkeypatch) -> None:
     (watcher,) = await cluster.start(1)
-    timeout = 5.0 if doubt == "chosen timeout" else DEFAULT_FAILURE_TIMEOUT
+    timeout = 90.0 if doubt == "long timeout" else DEFAULT_FAILURE_TIMEOUT
     (member,) = await cluster.start(1, timeout=timeout)
+    if doubt == "local":
+        process = kv.ProcessIdentity(os.getpid(), "this machine")
+        monkeypatch.setattr(kv, "identify_process", lambda: process)
+        member.membership._origin = msgspec.structs.astuple(process)
+        await member.publish()
     member.kill()
     if doubt == "failover":
         cluster.server = "second:"
