@@ -1015,7 +1015,8 @@ class SagaStateMachine:
         self._started_timers.clear()
         self._timers_to_start.clear()
         self._awaited.clear()
-        self._history.clear()
+        while self._history:  # what operators wrote after the cause, while the saga had no owner
+            self.journal_state.apply(self._history.popleft(), durable=True)
         self._ready.clear()
 
     def _park(self, reason: str) -> None:

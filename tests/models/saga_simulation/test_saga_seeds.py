@@ -68,6 +68,10 @@ def test_skip_counts_although_the_compensation_has_just_ended(seed: int) -> None
     World(Options(seed, dropped=("unload",))).run()
 
 
+def test_replay_applies_a_mark_that_follows_a_skip() -> None:
+    World(Options(713)).run()
+
+
 def test_failing_world_prints_replay_command() -> None:
     bug = BY_NAME["raise-before-undone"]
     done = _run("--start", bug.first_seed, "--seeds", 1, "--jobs", 1, "--bug", bug.name)
