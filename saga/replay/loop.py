@@ -81,9 +81,9 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
         self.commands: list[SagaCommand] = []
         """The commands issued since the driver last took the list."""
         self.clock_ms = 0
+        """The time of the last response, in milliseconds since the epoch."""
         self.has_read_clock = False
         """True if the time may have influenced the latest activation."""
-        """The time of the last response, in milliseconds since the epoch."""
         self.is_paused = False
         """While set, no ready callback runs."""
         self.is_dropped = False

@@ -205,8 +205,10 @@ class SagaDriver:
     async def drain(self) -> None:
         """Wait until running calls have ended and are recorded, without starting new ones."""
         self._is_draining = True
-        self._update_idle()
-        await self._idle.wait()
+        # Checked again after each wake-up: a call's carried entry is posted before its end.
+        while not self.is_stopped and (self._tasks or self._calls):
+            self._idle.clear()
+            await self._idle.wait()
 
     def drop(self, reason: str = "") -> None:
         """Stop immediately, as a crash would, leaving the saga to be taken over."""
@@ -494,6 +496,7 @@ class SagaDriver:
         call = self.machine.find_early_call(proposed[0], self._committed)
         if call is None or not host.executor.is_coroutine(call):
             return False
+        self._committed = None  # one try, or a stream of events would keep rolling the step back
         entry = CarriedEntry(self.run, action.number, proposed[1])
         append = partial(self._send_entry, action, proposed)
         self._marker.held = HeldEntry(

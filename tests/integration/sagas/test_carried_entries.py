@@ -287,3 +287,37 @@ async def test_locked_entry_does_not_block_its_batch(database):
         await holder.rollback()
         await asyncio.gather(*appends.values(), return_exceptions=True)
         assert await log.append(run, 0, b"a") == b"a"
+
+
+async def test_step_that_lost_its_entry_waits_for_the_next_one(database):
+    """Otherwise a stream of events would roll it back again and again."""
+    shop, seen = Shop(database), []
+
+    async def look():
+        seen.append(await shop.count_starts())
+
+    async def send():
+        shop.during[2] = look
+        await asyncio.shield(asyncio.create_task(shop.sagas.send("id", "note"), context=Context()))
+
+    shop.during[2] = send
+    async with shop.coordinator:
+        await shop.order.with_id("id")()
+    assert (seen, shop.effects) == ([2], [1, 2, 3])
+
+
+async def test_drain_waits_for_the_end_of_a_step_that_carried_its_entry(database):
+    shop, drained = Shop(database), []
+
+    async def drain(driver):
+        await driver.drain()
+        return driver.machine.is_written
+
+    async def begin_drain():
+        driver = shop.sagas.engine().drivers[step_context.current_run()]
+        drained.append(asyncio.create_task(drain(driver), context=Context()))
+
+    shop.during[3] = begin_drain
+    async with shop.coordinator:
+        await shop.order()
+        assert await drained[0]
