@@ -240,7 +240,7 @@ class HeldLock(msgspec.Struct, frozen=True, gc=False):
 
 
 class CarriedEntry(msgspec.Struct, frozen=True):
-    """A journal entry that a step's commit writes. Its predecessor is known to be in the log."""
+    """A journal entry that a step's commit writes. It is not the first one."""
 
     run: RunId
     number: int

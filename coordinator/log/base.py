@@ -125,8 +125,8 @@ class Proposal(msgspec.Struct, frozen=True):
         locks: A commit is recorded only if each lock still has its ticket. Locks are not written.
         ended: A branch that commits in the same write that records the decision.
         description: Names for operators, stored with any verdict; see `coordinator.description`.
-        entry: Only for a `ColocatedLog`, and written only with a commit. If its number is taken,
-            the proposal is rejected as if the run held the first claim.
+        entry: Only for a `ColocatedLog`, and written only with a commit. If its number is taken or
+            its predecessor is missing, the proposal is rejected as if the run held the first claim.
     """
 
     transaction: TransactionId

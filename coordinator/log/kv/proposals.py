@@ -15,7 +15,7 @@ from itertools import chain
 from typing import Any, Generic, TypeVar
 
 from ...errors import LogFull, LogUnavailable, ProtocolError
-from ...model import TransactionId
+from ...model import CarriedEntry, TransactionId
 from ...runtime.retry import Backoff
 from ...stores.base import (
     INITIAL_BACKOFF,
@@ -46,6 +46,7 @@ from .store import (
     begins_with,
     claim_name,
     is_absent,
+    is_present,
     parse_claim_holder,
     parse_horizon,
     pending_value,
@@ -86,12 +87,17 @@ def build_proposal_step(encoded: EncodedProposal, layout: Keyspace) -> KVTransac
         compares += free
         changes += puts_for_sagas
     if entry := encoded.entry:
-        key = journals.entry_key(pack_id(entry.run), entry.number, layout)
-        compares.append(is_absent(key))
+        previous, key = _entry_keys(entry, layout)
+        compares += is_present(previous), is_absent(key)  # a purge frees the number again
         changes.append(Put(key, entry.data))
     for lock in encoded.locks:
         compares += begins_with(layout.attempts.key(claim_name(lock.claim)), pack_id(lock.ticket))
     return KVTransaction(tuple(compares), tuple(changes))
+
+
+def _entry_keys(entry: CarriedEntry, layout: Keyspace) -> list[bytes]:
+    """Return the keys of an entry's predecessor and of the entry."""
+    return [journals.entry_key(pack_id(entry.run), entry.number + n, layout) for n in (-1, 0)]
 
 
 class PendingProposal:
@@ -177,7 +183,7 @@ async def explain_rejection(
     layout, claims = store.layout, dict.fromkeys(encoded.claims)
     keys = [layout.claims.key(claim_name(claim)) for claim in claims]
     if (entry := encoded.entry) is not None:
-        keys.append(journals.entry_key(pack_id(entry.run), entry.number, layout))
+        keys += _entry_keys(entry, layout)
     record, pending, horizon, *held = await store.read_keys(
         layout.records.key(encoded.id), layout.pending.key(encoded.id), layout.horizon, *keys
     )
@@ -190,7 +196,7 @@ async def explain_rejection(
     for claim, holder in zip(claims, held, strict=False):
         if holder is not None:
             return ClaimHeld(claim, parse_claim_holder(holder))
-    if entry is not None and held[-1] is not None:
+    if entry is not None and (held[-2] is None or held[-1] is not None):
         return ClaimHeld(encoded.claims[0], TransactionId(entry.run))
     for start in encoded.sagas:
         run = await journals.find_conflicting_run(store, start)

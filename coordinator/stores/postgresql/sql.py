@@ -406,12 +406,15 @@ class StoreSQL:
         """Return a function call that inserts new keys within any transaction of this database.
 
         The call raises an error unless all comparisons hold. The first two are the log's identity
-        and horizon guards, and the others assert that a key is absent. Set `exclusive` for keys
-        that other processes read before they write them.
+        and horizon guards, and the others assert that a key is absent, or was present just before
+        the locks were taken. Set `exclusive` for keys that others read before they write them.
 
         It is never prepared: the transaction is the application's, and a DEALLOCATE would abort it.
         """
-        identity, horizon, *absent = compares
+        identity, horizon, *others = compares
+        absent = [item for item in others if item.relation is CompareOperator.EQUAL]
+        if present := [item for item in others if item.relation is not CompareOperator.EQUAL]:
+            condition = self._all_conditions(f"({condition})", present, LITERALS)
         new = dict(map(_KEY_AND_VALUE, puts))
         absent_keys = set(map(_KEY, absent)).difference(new)  # inserting an existing key fails
         locks = self._write_locks(compares, new, exclusive=exclusive)

@@ -10,19 +10,21 @@ from contextvars import Context
 import psycopg
 import pytest
 
-from syncpoint import Coordinator, SagaCompensated, Sagas, Settings
+from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, TransactionAborted
+from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.log.kv.journals import entry_key
 from syncpoint.coordinator.log.rows import pack_id
-from syncpoint.coordinator.model import SagaStart
+from syncpoint.coordinator.model import CarriedEntry, SagaStart
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.stores.operations import Put
 from syncpoint.coordinator.stores.postgresql.sql import StoreSQL
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core import interventions
-from syncpoint.saga.core.model import StepStarted
+from syncpoint.saga.core.model import OperationKind, StepStarted
 from syncpoint.saga.journal.store import intervene, read_entries
 from syncpoint.saga.worker import step_context
 from syncpoint.saga.worker.driver import SagaDriver
+from syncpoint.saga.worker.executor import TransactionalOperation
 from tests.support.marks import long
 from tests.support.round_trips import RoundTripCounter, count_calls
 from tests.support.servers.postgres import query
@@ -321,3 +323,26 @@ async def test_drain_waits_for_the_end_of_a_step_that_carried_its_entry(database
     async with shop.coordinator:
         await shop.order()
         assert await drained[0]
+
+
+@pytest.mark.parametrize("databases", [1, 2])
+async def test_previous_owner_cannot_commit_after_a_purge(database, second_database, databases):
+    """A purged run has neither the entry nor the claim that would reject a previous owner."""
+    ledger = PostgreSQL("ledger", second_database)
+    shop = Shop(database, sweep_interval=3600, others=[ledger])
+    async with shop.coordinator:
+        engine = shop.coordinator.engine()
+        (run,) = await start_runs(engine, 1)
+        await engine.log.append(run, 0, b"a")
+        await engine.log.append(run, 1, b"successor", ended_ms=1)
+        await engine.log.forget_sagas(1, ended_before_ms=2)
+        operation = TransactionalOperation(
+            shop.coordinator, step_claim(run, "1", OperationKind.STEP)
+        )
+        with pytest.raises(TransactionAborted):
+            async with operation.attempt(engine.generate_id()) as transaction:
+                await (await shop.accounts.connection()).execute(NOTE, (1,))
+                if databases == 2:
+                    await (await ledger.connection()).execute(DEPOSIT)
+                transaction._carry(CarriedEntry(run, 1, b"b"))
+    assert shop.effects == []
