@@ -1,4 +1,4 @@
-"""Membership in a key-value store: each process rewrites its own key four times a second.
+"""Membership in a key-value store: each process rewrites its own key 2 to 4 times a second.
 
 Only *watchers* read all keys: the holders of duties, and members that have just joined or that give
 or receive a drain order. The others read the `Roster`, which names the watchers. The first watcher
@@ -49,6 +49,8 @@ from .duties import HOLDERS, WATCH, Roster, build_roster, digest_members, elect
 
 KEEPALIVE_SECONDS = 0.3
 """Maximum time between writes. With a heartbeat every 0.5 s, that makes four writes a second."""
+LARGE_CLUSTER, LARGE_KEEPALIVE_SECONDS = 32, 0.55
+"""Among more members, those that do not watch write only their heartbeats: half as often."""
 MIN_FAILURE_TIMEOUT = 1.0
 """The minimum `failure_detection_timeout`, and the fixed one of release 0.2.0. After this silence a
 member loses its duties, though not its work.
@@ -594,6 +596,8 @@ class KVMembership:
                 self._hold_election(self._member)
             else:
                 self._assign(Assignment(self._assignment.ranks, False, self._roster.member_count))
+                if self._roster.member_count > LARGE_CLUSTER and not self._roster_silence:
+                    self._next_write_at = now + LARGE_KEEPALIVE_SECONDS
 
     def _encode_heartbeat(self, connections: tuple[str, ...]) -> bytes:
         heartbeat = self._heartbeat

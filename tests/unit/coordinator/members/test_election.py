@@ -127,6 +127,17 @@ async def test_all_watchers_are_replaced(cluster) -> None:
     await check_all_watchers_are_replaced(cluster)
 
 
+async def test_large_cluster_writes_less_and_still_replaces_its_watchers(cluster, monkeypatch):
+    monkeypatch.setattr(kv, "LARGE_CLUSTER", 2)
+    await check_all_watchers_are_replaced(cluster)
+    membership, times = cluster.members[-1].membership, set()
+    await asyncio.sleep(2)
+    for _ in range(50):
+        await asyncio.sleep(0.1)
+        times.add(membership._written_at)
+    assert 9 <= len(times - {None}) <= 11
+
+
 async def test_planted_bug_of_trusting_a_stale_roster_is_found(cluster, monkeypatch) -> None:
     monkeypatch.setattr(kv, "STALE_ROSTER_SECONDS", 1e9)
     with pytest.raises(AssertionError):
