@@ -395,6 +395,51 @@ class CloneDetector(Protocol):
         """
 
 
+class SnapshotReader(Protocol):
+    """One connection of a consistent snapshot. Private; see `coordinator.snapshot`.
+
+    All methods run on the coordinator's event loop. After one raises `TransactionError` or is
+    cancelled, only `close` is called, and the next attempt opens a new reader.
+    """
+
+    @property
+    def needs_commits(self) -> bool:
+        """True if `list_prepared` can omit a branch whose commit is not visible yet."""
+
+    async def list_prepared(self) -> Collection[Xid]:
+        """List this log's prepared branches in the database, outside a transaction."""
+
+    async def start(self, commits: Sequence[Branch]) -> Collection[Branch]:
+        """Begin a read-only transaction, and take its snapshot now.
+
+        Args:
+            commits: With `needs_commits`, this database's committed branches without a completion
+                mark. Otherwise empty.
+
+        Returns:
+            Those of `commits` that the snapshot does not contain.
+        """
+
+    async def restart(self) -> None:
+        """End the transaction, if one was started, and keep the connection for another attempt."""
+
+    async def close(self) -> None:
+        """End the transaction and release the connection, in any state. It does not raise."""
+
+
+@runtime_checkable
+class SnapshotSource(Protocol):
+    """A participant that `Coordinator.snapshot` can read. Private."""
+
+    async def _open_reader(self, *, blocking: bool) -> SnapshotReader:
+        """Acquire a connection for the synchronous or the asynchronous API.
+
+        Raises:
+            ConfigurationError: This participant cannot take snapshots. It is not retried.
+            TransactionError: The database is unavailable.
+        """
+
+
 class BlockedSession(msgspec.Struct, frozen=True):
     """A session that is blocked by a branch.
 

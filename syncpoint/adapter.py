@@ -64,6 +64,7 @@ from syncpoint.coordinator.transaction.adapter_view import (
     require_await,
     require_transaction,
 )
+from syncpoint.coordinator.transaction.context import current_reader
 from syncpoint.coordinator.transaction.unawaited import EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource, read_url
 
@@ -124,3 +125,5 @@ __all__ = [
     "requires_extra",
     "run_in_thread",
 ]
+
+_current_reader = current_reader  # for the built-in adapters; snapshot readers are not public

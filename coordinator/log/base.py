@@ -24,7 +24,8 @@ the previous database may commit just afterwards.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial, wraps
 from inspect import ismethod
 from typing import Any, Protocol, TypeVar, runtime_checkable
@@ -494,6 +495,44 @@ class LogMaintenance(Protocol):
 
     async def operator_decisions(self) -> Sequence[OperatorDecision]:
         """Return all operator decisions, oldest first."""
+
+
+class LogFreeze(Protocol):
+    """A log while a reader holds back its writes. No method needs a connection that writers use.
+
+    The freeze can end at any time, so nothing that was read counts until `validate` succeeds. Every
+    method can raise `LogUnavailable`.
+    """
+
+    @property
+    def is_optimistic(self) -> bool:
+        """True if writers continue, and `validate` detects only new records and a new horizon."""
+
+    async def read(
+        self, transactions: Collection[TransactionId]
+    ) -> Mapping[TransactionId, ReadResult]:
+        """Return what `DecisionLog.read` would for each transaction."""
+
+    async def unfinished(self) -> Sequence[DecisionRecord]:
+        """Return all unfinished records. Raises `RecordUnreadable` if one cannot be decoded."""
+
+    async def resources(self) -> Sequence[RegisteredResource]:
+        """Return all registered resources."""
+
+    async def validate(self) -> bool:
+        """Release the writers, and return True if the log stayed frozen. The last call."""
+
+
+class FreezableLog(Protocol):
+    """A log that supports consistent snapshots; see `coordinator.snapshot`."""
+
+    def freeze(self) -> AbstractAsyncContextManager[LogFreeze]:
+        """Hold back writes until `validate` or the end of the block, also if it is cancelled.
+
+        A holder that dies or stalls delays writers by less than a second. Writers that waited for
+        one freeze run before the next one, of any process. Entering raises `LogUnavailable` if the
+        log cannot be frozen promptly.
+        """
 
 
 class Log(DecisionLog, LogMaintenance, Protocol):

@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
+from dataclasses import dataclass
 from enum import Enum, StrEnum
 from types import CodeType
 from typing import Any, NoReturn
@@ -20,7 +21,7 @@ from weakref import WeakSet
 
 from ..engine.engine import TransactionEngine
 from ..errors import ConfigurationError, TransactionAborted, TransactionError
-from ..participant import Participant
+from ..participant import Participant, SnapshotReader
 from ..runtime import asyncio_compat, frames
 from ..runtime.log_setup import log_transaction
 from . import unawaited
@@ -109,6 +110,52 @@ def reset_current(token: Token[GlobalTransaction | None]) -> None:
         _current.reset(token)
     except ValueError:
         return
+
+
+@dataclass
+class SnapshotBlock:
+    """The validated readers of a `snapshot()` block, by participant."""
+
+    readers: Mapping[object, SnapshotReader]
+    blocking: bool
+    is_open: bool = True
+
+
+snapshot_block: ContextVar[SnapshotBlock | None] = ContextVar("syncpoint_snapshot", default=None)
+
+
+def current_reader(participant: object, verb: str, *, blocking: bool) -> Any:
+    """Return the participant's reader in the current `snapshot()` block, or None outside one.
+
+    Raises:
+        TransactionError: The snapshot omits the participant, or belongs to the other API.
+    """
+    block = snapshot_block.get()
+    if block is None or not block.is_open:
+        return None
+    if blocking:
+        ensure_no_running_loop(verb)
+    if participant not in block.readers:
+        raise TransactionError(
+            f"{verb} was called in a snapshot that does not include this participant: add it to "
+            "the arguments of snapshot()"
+        )
+    if blocking != block.blocking:
+        needed = "with coordinator.blocking" if blocking else "async with coordinator"
+        raise TransactionError(
+            f"{verb} was called in a snapshot of the other API: use `{needed}.snapshot(...)`"
+        )
+    return block.readers[participant]
+
+
+def ensure_no_snapshot(operation: str) -> None:
+    """Raise `TransactionError` in a `snapshot()` block, but not in a task that has outlived it."""
+    block = snapshot_block.get()
+    if block is not None and block.is_open:
+        raise TransactionError(
+            f"{operation} inside a snapshot, which is a read-only view of one moment: do that "
+            "before or after the snapshot() block"
+        )
 
 
 def required(verb: str, *, blocking: bool) -> GlobalTransaction:
