@@ -1,4 +1,4 @@
-"""The list of renamed names in the upgrade guide matches the code."""
+"""The lists of renamed names in the upgrade guide and the changelog match the code."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import importlib
 import re
 
 from syncpoint import Settings
-from tests.repository.docs.pages import DOCS
+from tests.repository.docs.pages import DOCS, ROOT
 
 RENAME = re.compile(r"`(\w+)` → `(\w+)`")
 GUIDE = (DOCS / "operations/upgrading.md").read_text("utf-8")
 _, SETTINGS, *MODULES = GUIDE.partition("### Renamed names")[2].partition("\n#")[0].split("\n- ")
+CHANGELOG = (ROOT / "CHANGELOG.md").read_text("utf-8")
+MODULES += CHANGELOG.split("### Renamed in older module paths")[1].split("\n#")[0].split("\n- ")[1:]
 
 
 def test_listed_old_names_are_aliases_of_the_new_ones() -> None:

@@ -65,7 +65,7 @@ def test_manual_lists_each_alert_under_its_severity() -> None:
     listed = {
         (alert, severity)
         for severity, text in sections
-        for alert in re.findall(r"^\| \[(Syncpoint\w+)\]", text, re.MULTILINE)
+        for alert in re.findall(r"^\[(Syncpoint\w+)\]", text, re.MULTILINE)
     }
     assert listed == set(re.findall(r"- alert: (\w+).*?severity: (\w+)", RULES, re.DOTALL))
 

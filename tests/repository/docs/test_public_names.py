@@ -49,11 +49,10 @@ def internal_classes() -> set[str]:
 
 
 def manual() -> dict[str, str]:
-    """Return the text of the pages for users, without the lists of older modules' names."""
+    """Return the text of the pages for users."""
     pages = [page for page in DOCS.rglob("*.md") if page.parent.name != "internals"]
-    older = re.compile(r"^- `syncpoint\.(coordinator|participants|saga)\b.*(\n  .*)*", re.M)
     return {
-        str(page.relative_to(ROOT)): older.sub("", page.read_text("utf-8"))
+        str(page.relative_to(ROOT)): page.read_text("utf-8")
         for page in (*pages, ROOT / "README.md")
     }
 
