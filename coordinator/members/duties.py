@@ -46,18 +46,20 @@ class Roster(msgspec.Struct, frozen=True):
         watchers: The members that must read all heartbeats, to find their duties or a drain order.
         member_count: The number of live members.
         digest: The `digest_members` of the live members.
+        successors: The oldest members, which are the first to react if the roster gets stale.
     """
 
     watchers: frozenset[MemberId] = frozenset()
     member_count: int = 0
     digest: int = 0
+    successors: tuple[MemberId, ...] = ()
 
 
 def build_roster(alive: Mapping[MemberId, Heartbeat], election: Election) -> Roster:
     """Return the roster that calls on the holders of duties and the recipients of orders."""
     watchers = {member for holders in election.values() for member in holders}
     watchers.update(member for heartbeat in alive.values() for member in heartbeat.orders)
-    return Roster(frozenset(watchers), len(alive), digest_members(alive))
+    return Roster(frozenset(watchers), len(alive), digest_members(alive), (*alive,)[: 3 * HOLDERS])
 
 
 def digest_members(members: Iterable[MemberId]) -> int:

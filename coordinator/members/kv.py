@@ -2,7 +2,7 @@
 
 Only *watchers* read all keys: the holders of duties, and members that have just joined or that give
 or receive a drain order. The others read the `Roster`, which names the watchers. The first watcher
-rewrites it with each of its writes, and all members watch while it stands still.
+rewrites it with each of its writes. If it stands still, other members watch until one has done so.
 
 Nothing depends on another machine's clock or on a lease. A watcher presumes a member dead, and
 removes its key, if the key has not changed for the member's `failure_detection_timeout`. A short
@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import random
 import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -63,6 +64,10 @@ RECONNECT_SHARE = 1 / 15
 """The same as a share of its `failure_detection_timeout`, if that is longer."""
 STALE_ROSTER_SECONDS = 2.0
 """Longer than the second watcher needs to replace the first."""
+RESCUERS_PER_SECOND = 8
+"""The rate at which a large cluster's members react to a stale roster, so that a watcher that is
+merely slow under load does not make all of them read all keys.
+"""
 REQUEST_SECONDS = 1.0
 JOIN_SECONDS = 5.0
 """After a deployment many processes start concurrently, and the store is slow."""
@@ -310,6 +315,7 @@ class KVMembership:
         self._roster_key = f"{prefix}/roster".encode()
         self._roster = Roster()
         self._roster_revision, self._roster_silence = 0, math.inf
+        self._delay_share = random.random()
         self._next_roster: Roster | None = None
         """The roster to write, if this member is the first watcher."""
         self._assignment = Assignment()
@@ -563,6 +569,8 @@ class KVMembership:
         """
         assert self._member is not None
         own, clock = self._key(self._member), asyncio.get_running_loop().time
+        if self._assignment.member_count > LARGE_CLUSTER:
+            seconds = JOIN_SECONDS  # hundreds of reconnects would keep a slow store overloaded
         async with self._writing:
             self._next_write_at = clock() + KEEPALIVE_SECONDS
             connections, is_watcher = store.list_connections(), self._must_watch()
@@ -611,9 +619,15 @@ class KVMembership:
         return (
             any(ranks.get(duty, 0) < HOLDERS for duty in (WATCH, *self._heartbeat.offers))
             or self._member in self._roster.watchers
-            or self._roster_silence >= STALE_ROSTER_SECONDS
+            or self._is_roster_stale
             or bool(self._heartbeat.orders)
         )
+
+    @property
+    def _is_roster_stale(self) -> bool:
+        spread = max(self._roster.member_count - LARGE_CLUSTER, 0) / RESCUERS_PER_SECOND
+        delay = 0.0 if self._member in self._roster.successors else self._delay_share * spread
+        return self._roster_silence >= STALE_ROSTER_SECONDS + delay
 
     def _observe_roster(self, result: GetResult, elapsed: float) -> None:
         if not result.pairs:
@@ -635,7 +649,11 @@ class KVMembership:
             duty: election[duty].index(member) if member in election[duty] else HOLDERS
             for duty in (candidates[member].offers if member in candidates else ())
         }
-        self._next_roster = build_roster(alive, election) if ranks.get(WATCH) == 0 else None
+        # The elected member may not have noticed yet that the roster is stale.
+        roster = build_roster(alive, election)
+        is_rescuer = len(alive) > LARGE_CLUSTER and self._is_roster_stale
+        is_news = self._detector.is_settled and roster.watchers != self._roster.watchers
+        self._next_roster = roster if ranks.get(WATCH) == 0 or (is_rescuer and is_news) else None
         # A new member yields no duty before it knows that the others are alive.
         self._assign(Assignment(ranks if self._detector.is_settled else {}, True, len(alive)))
 

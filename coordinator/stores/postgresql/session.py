@@ -277,7 +277,8 @@ class StoreSession:
         group, lingering = self._group, 0
         for _ in range(_TERMINATION_POLLS):
             open_before = group.open_sessions.copy()
-            rows = await self._query_if_permitted(sql.LIST_BACKENDS, seconds)
+            listing = sql.LIST_BACKENDS.format(group=group.tag)
+            rows = await self._query_if_permitted(listing, seconds)
             terminable, lingering = sql.find_abandoned(
                 (sql.Backend(*row) for row in rows),
                 group.tag,

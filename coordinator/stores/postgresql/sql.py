@@ -598,9 +598,10 @@ LIST_BACKENDS = (
     "state = 'active' AND wait_event_type IS DISTINCT FROM 'Lock' "
     "AND pid IN (SELECT pid FROM pg_catalog.pg_locks WHERE mode = 'RowExclusiveLock') "
     "FROM pg_catalog.pg_stat_activity WHERE usename = session_user "
-    "AND datname = current_database() AND starts_with(query, '/* syncpoint log ')"
+    "AND datname = current_database() AND starts_with(query, '/* syncpoint log ') "
+    "AND (state <> 'idle' OR starts_with(query, '/* syncpoint log {group} '))"
 )
-"""Its rows have the fields of `Backend`."""
+"""Its rows have the fields of `Backend`. Other groups' idle backends, the most, are left out."""
 
 
 class Backend(msgspec.Struct, frozen=True):

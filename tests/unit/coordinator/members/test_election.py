@@ -227,3 +227,16 @@ async def test_every_member_holds_its_duties_while_the_store_is_full(cluster) ->
     cluster.failure = LogFull("no space")
     await asyncio.sleep(1)
     assert cluster.holders("orders") == members
+
+
+@pytest.mark.parametrize(("killed", "seconds"), [(HOLDERS, 4), (3 * HOLDERS, 6)])
+async def test_few_of_many_members_react_to_a_stale_roster(cluster, monkeypatch, killed, seconds):
+    monkeypatch.setattr(kv, "LARGE_CLUSTER", 2)
+    members = await cluster.start(40, "orders")
+    for number, member in enumerate(reversed(members)):  # the oldest would react last
+        member.membership._delay_share, member.client.range_reads = number / len(members), 0
+    for member in members[:killed]:
+        member.kill()
+    await asyncio.sleep(seconds)
+    assert cluster.holders("orders") == members[killed : killed + HOLDERS]
+    assert sum(member.client.range_reads > 0 for member in members) < len(members) * 0.6
