@@ -25,8 +25,10 @@ from .engine.recovery import SweepResult
 from .errors import ConfigurationError, CoordinatorClosed, TransactionError
 from .locks.lock import BlockingLock
 from .model import Status
+from .participant import Participant
 from .runtime.greenlets import CooperativeLock, is_gevent_active
 from .runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked, LoopThread, run_on_loop
+from .snapshot import BlockingSnapshotScope
 from .transaction.context import ensure_no_running_loop, wrong_context_manager
 from .transaction.decorator import F, get_function_name
 from .transaction.labels import Labels, LabelsOption, get_block_name
@@ -267,6 +269,13 @@ class BlockingCoordinator:
     def set_label(self, name: str, value: object) -> None:
         """Add or replace a label of the current transaction. See `Coordinator.set_label`."""
         self._coordinator.set_label(name, value)
+
+    def snapshot(
+        self, *participants: Participant, timeout: float | None = None
+    ) -> AbstractContextManager[None, None]:
+        """Read several databases at one moment, in a `with` block. See `Coordinator.snapshot`."""
+        seconds = self._coordinator._resolve_timeout(timeout)
+        return BlockingSnapshotScope(self._coordinator, participants, seconds)
 
     def lock(self, *names: str, ttl: float = 30.0, wait: float | None = None) -> BlockingLock:
         """Create a lock block: `with coordinator.blocking.lock(name):`. See `Coordinator.lock`."""

@@ -7,7 +7,8 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
@@ -16,7 +17,7 @@ from .blocking import BlockingCoordinator
 from .engine import status
 from .engine.engine import TransactionEngine, generate_member_id
 from .engine.participants import LogBackedMetadata, ParticipantRegistry, find_by_name, index_by_name
-from .engine.recovery import RecoveryLoop, SweepResult
+from .engine.recovery import RECOVERY_WAIT_SECONDS, RecoveryLoop, SweepResult
 from .engine.stats import CoordinatorStats
 from .errors import ConfigurationError, CoordinatorClosed, TransactionError
 from .locks.lock import AsyncLock, check_seconds
@@ -32,6 +33,7 @@ from .runtime.log_setup import log_event
 from .runtime.loop_thread import LoopWatchdog
 from .runtime.payloads import PayloadCodec, Payloads
 from .runtime.scheduling import run_concurrently, stop_tasks
+from .snapshot import SnapshotScope, Snapshotter
 from .transaction.context import (
     Propagation,
     active_transaction,
@@ -119,6 +121,7 @@ class Coordinator:
         self._registry: ParticipantRegistry | None = None
         self._recovery_task: asyncio.Task[None] | None = None
         self._recovery: RecoveryLoop | None = None
+        self._snapshotter: Snapshotter | None = None
         self.blocking = BlockingCoordinator(self)
         """The same API for synchronous callers."""
         self.companions: list[CoordinatorExtension] = []
@@ -291,7 +294,7 @@ class Coordinator:
         if self._pid != os.getpid():
             self._pid = os.getpid()
             self._engine = self._log = self._recovery_task = self._recovery = self._registry = None
-            self._watchdog, self._open_lock = None, threading.Lock()
+            self._watchdog, self._snapshotter, self._open_lock = None, None, threading.Lock()
 
     @property
     def _is_in_use(self) -> bool:
@@ -340,6 +343,8 @@ class Coordinator:
         await engine.start()
         self._engine = engine
         self._recovery = RecoveryLoop(engine, registry.unreachable, registry.identities)
+        sweep = partial(self._recovery.sweep, seconds=RECOVERY_WAIT_SECONDS)
+        self._snapshotter = Snapshotter(log, sweep, self.measures)
         message = "open: cluster %s, log %s, member %s"
         fields = {"cluster": self.cluster, "log": identity.id, "member": engine.member}
         log_event(logger, logging.INFO, "opened", message, *fields.values(), **fields)
@@ -360,6 +365,8 @@ class Coordinator:
             await stop_tasks([self._recovery_task])
             self._recovery_task = None
         try:
+            if self._snapshotter is not None:
+                await self._snapshotter.close()
             if engine is not None:
                 await engine.stop()
                 fields = {"cluster": self.cluster, "member": engine.member}
@@ -371,7 +378,7 @@ class Coordinator:
 
     async def _release(self) -> None:
         process_hooks.unregister(self)
-        self._recovery = None
+        self._recovery = self._snapshotter = None
         if self._watchdog is not None:
             self._watchdog.stop()
         registry, self._registry = self._registry, None
@@ -595,6 +602,33 @@ class Coordinator:
                 f"({self.settings.max_timeout:g})"
             )
         return seconds
+
+    def snapshot(
+        self, *participants: Participant, timeout: float | None = None
+    ) -> AbstractAsyncContextManager[None, None]:
+        """Read several databases at one moment: `async with coordinator.snapshot(a, b):`.
+
+        In the block, `connection()` and `session()` are read-only. Every transaction of this log is
+        visible in all of these databases that it wrote, or in none. Taking the snapshot briefly
+        holds back the log's writers. After that it takes no row locks, and can stay open for long.
+
+        A transaction, a saga or another snapshot cannot start in the block. In a test's
+        `rolled_back`, the block has no effect and reads the test's own writes.
+
+        Args:
+            *participants: The PostgreSQL, MySQL or `Memory` participants to read.
+            timeout: Seconds allowed for taking the snapshot, not for the block. Default:
+                `Settings.timeout`.
+
+        Returns:
+            An asynchronous context manager.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or a participant has no snapshots.
+            SnapshotUnavailable: On entry, if no consistent view was found within `timeout`.
+            TransactionError: On entry, inside a transaction or another snapshot.
+        """
+        return SnapshotScope(self, participants, self._resolve_timeout(timeout))
 
     # Locks.
 

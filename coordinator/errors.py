@@ -9,6 +9,7 @@
     ├── HeuristicOutcome            a branch contradicts the decision; needs an operator
     ├── LogUnavailable              the log did not respond; at begin, nothing was started
     │   └── LogFull                 the log rejects writes until space is freed
+    ├── SnapshotUnavailable         no consistent snapshot in time; nothing was read
     ├── SagaCompensated             definite: every step that ran was undone
     ├── StepFailed                  a saga step raised an undeclared exception
     ├── NoSuchSaga                  no saga has this id
@@ -257,6 +258,10 @@ class LogFull(LogUnavailable):
     """
 
     nothing_written = False
+
+
+class SnapshotUnavailable(TransactionError):
+    """`snapshot()` got no consistent view in time. The message has the reason; a retry is safe."""
 
 
 class SagaCompensated(TransactionError):

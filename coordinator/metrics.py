@@ -369,6 +369,13 @@ FAMILIES = (
         lambda state: {(): state.stats.sweep_failures},
     ),
     MetricDefinition(
+        _HISTOGRAM,
+        "snapshot_pause_seconds",
+        "How long this process held back the log's writers, for each attempt at a snapshot",
+        (),
+        lambda state: {(): state.stats.snapshot_pauses},
+    ),
+    MetricDefinition(
         _COUNTER,
         "lras",
         "Long running actions that this process has ended: Closed, Cancelled, FailedToClose or "

@@ -9,7 +9,7 @@ may share a `MemoryStore`, as several processes share a database.
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Coroutine, Mapping
+from collections.abc import Collection, Coroutine, Mapping, Sequence
 from typing import Any
 from uuid import uuid4
 
@@ -29,6 +29,7 @@ from syncpoint.adapter import (
     Vote,
     VoteKind,
     Xid,
+    _current_reader,
     require_await,
     require_transaction,
 )
@@ -45,6 +46,31 @@ class MemoryStore:
         self.writers: dict[str, BranchId] = {}
 
 
+class _MemoryReader:
+    """A `SnapshotReader`, whose snapshot is a copy of the committed values."""
+
+    needs_commits = False
+
+    def __init__(self, memory: Memory) -> None:
+        self._memory = memory
+        self.values: Mapping[str, Any] = {}
+
+    async def list_prepared(self) -> Collection[Xid]:
+        return [branch.xid for branch in await self._memory.recover()]
+
+    async def start(self, commits: Sequence[Branch]) -> Collection[Branch]:
+        self.values = self._memory.committed
+        return ()
+
+    async def get(self, key: str) -> Any:
+        return self.values.get(key)
+
+    async def close(self) -> None:
+        self.values = {}
+
+    restart = close
+
+
 class BlockingMemory:
     """Synchronous API of `Memory`."""
 
@@ -57,8 +83,11 @@ class BlockingMemory:
         transaction.run(self._memory._put(transaction, key, value))
 
     def get(self, key: str) -> Any:
-        """Read a value in the current synchronous transaction. See `Memory.get`."""
-        transaction = require_transaction(f"{self._memory.name}.blocking.get()", blocking=True)
+        """Read a value in the current synchronous transaction or snapshot. See `Memory.get`."""
+        verb = f"{self._memory.name}.blocking.get()"
+        if reader := _current_reader(self._memory, verb, blocking=True):
+            return reader.values.get(key)
+        transaction = require_transaction(verb, blocking=True)
         return transaction.run(self._memory._get(transaction, key))
 
 
@@ -110,7 +139,7 @@ class Memory:
         return require_await(transaction, f"{self._name}.put()", self._put(transaction, key, value))
 
     def get(self, key: str) -> Coroutine[Any, Any, Any]:
-        """Read a value in the current transaction.
+        """Read a value in the current transaction or snapshot.
 
         Args:
             key: The key.
@@ -121,6 +150,9 @@ class Memory:
         Raises:
             TransactionError: No transaction is active.
         """
+        reader: _MemoryReader | None = _current_reader(self, f"{self._name}.get()", blocking=False)
+        if reader is not None:
+            return reader.get(key)
         transaction = require_transaction(f"{self._name}.get()")
         return require_await(transaction, f"{self._name}.get()", self._get(transaction, key))
 
@@ -136,6 +168,9 @@ class Memory:
     async def _get(self, transaction: Transaction, key: str) -> Any:
         branch = await self._enlist(transaction)
         return self._open_branches[branch].get(key, self.store.committed.get(key))
+
+    async def _open_reader(self, *, blocking: bool) -> _MemoryReader:
+        return _MemoryReader(self)
 
     async def open(self, binding: ParticipantBinding) -> str:
         """Attach to a coordinator; see `Participant.open`.

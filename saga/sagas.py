@@ -24,7 +24,11 @@ from syncpoint.coordinator.locks.lock import check_seconds
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
-from syncpoint.coordinator.transaction.context import active_transaction, ensure_no_running_loop
+from syncpoint.coordinator.transaction.context import (
+    active_transaction,
+    ensure_no_running_loop,
+    ensure_no_snapshot,
+)
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.values import stored
 
@@ -670,6 +674,7 @@ class Sagas:
                 service.
             LogUnavailable: The saga may have started. Start it again with the same id.
         """
+        ensure_no_snapshot(f"saga {saga.name} was started")
         transaction = active_transaction()
         if saga_id is None and transaction is None:
             step_context.reject_unnamed_saga_in_step(saga.name)

@@ -252,6 +252,8 @@ class CoordinatorStats:
         self.sweeps = Histogram()
         """The durations of completed recovery sweeps."""
         self.sweep_failures = 0
+        self.snapshot_pauses = Histogram()
+        """How long each attempt at a snapshot held the log."""
         self.stalled, self.slot_wait = 0, 0.0
         """At the last heartbeat: `count_stalled`, and the longest current wait for a slot."""
         self._cluster: Mapping[str, float] = {}  # in a daemon, `TimeSeries.totals`

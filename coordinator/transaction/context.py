@@ -174,6 +174,7 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
     transaction = _current.get()
     if transaction is None:
         ensure_not_in_saga_function(asyncio_compat.running_loop())
+        ensure_no_snapshot(f"{verb} was called")
         within = "with coordinator.blocking" if blocking else "async with coordinator"
         if bypassed := _find_bypassed_decorator():
             raise TransactionError(

@@ -31,6 +31,7 @@ from .context import (
     PropagationAction,
     active_transaction,
     ensure_no_running_loop,
+    ensure_no_snapshot,
     enter_blocking,
     get_joinable_transaction,
     reset_current,
@@ -322,6 +323,7 @@ async def begin_transaction(
         TransactionAborted: The process is drained, and this is not part of earlier work. Retryable.
         LockLost: A lock held around the transaction is known to be lost.
     """
+    ensure_no_snapshot("a transaction was started")
     if outer is None:
         engine.drain_state.ensure_not_drained(options.description)
     if locks := current_locks():

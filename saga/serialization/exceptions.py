@@ -219,6 +219,7 @@ ERROR_KINDS = {
         *("LogUnavailable", "LogFull", "RecordUnreadable", "SagaUndecided", "KeysLocked"),
         *("ReplicationUnconfirmed", "SessionRefused", "StoreRolledBack", "KafkaUnavailable"),
         *("DatabaseUnavailable", "ServerUnresponsive", "JournalUnreadable", "ReadOnlyServer"),
+        "SnapshotUnavailable",
     ),
     ErrorKind.CONFIGURATION: (
         *("ConfigurationError", "LogCreationDenied", "ProtocolError", "PositionLost"),
