@@ -409,12 +409,12 @@ class _Scope:
         snapshot_block.set(block)
         stack.callback(_leave, block)
         for reader in readers.values():
-            if hasattr(reader, "enter"):
-                reader.enter()
             if isinstance(stack, AsyncExitStack) and hasattr(reader, "aleave"):
                 stack.push_async_callback(reader.aleave)
             elif blocking and hasattr(reader, "leave"):
                 stack.callback(reader.leave)
+            if hasattr(reader, "enter"):
+                reader.enter()
 
 
 def _leave(block: SnapshotBlock) -> None:

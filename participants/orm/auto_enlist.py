@@ -31,6 +31,7 @@ from syncpoint.adapter import (
 from syncpoint.coordinator.transaction.context import active_transaction
 
 from . import sqlalchemy_compat
+from .expiry import expire_unmodified
 from .guard import (
     ConnectionGuard,
     Scope,
@@ -43,11 +44,20 @@ from .guard import (
     reject_twophase,
 )
 from .handover import SessionCheckpoint, apply_settings, hand_over_connection
-from .interface import SQLDatabase, reject_autocommit, run_coroutine
+from .interface import (
+    ORMReader,
+    SQLDatabase,
+    call_outside_snapshot,
+    list_readers,
+    reject_autocommit,
+    run_coroutine,
+)
 from .shared_connection import (
     MODES,
     ConnectionHandle,
     SharedConnection,
+    SnapshotConnection,
+    TransactionLock,
     get_own_pool,
     is_autocommit,
 )
@@ -132,6 +142,8 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     """Replace `Pool.connect`: in a transaction, return a handle of the branch's connection."""
     dialect = engine.dialect
     if (found := _find(dialect)) is None:
+        if (reader := _find_reader(dialect)) is not None:
+            return ConnectionHandle(lend_snapshot(reader), check_out=engine.raw_connection)
         return type(pool).connect(pool)
     transaction, database = found
     scope = _require_api(transaction, database, dialect)
@@ -175,6 +187,60 @@ def _set_mode(original: Callable[..., None], option: str, connection: Any, value
         shared.modes[option] = value
 
 
+# Snapshots.
+
+
+def _find_reader(dialect: Dialect) -> ORMReader | None:
+    """Return the reader through which the engine's work must read now."""
+    readers = list_readers() if dialect in participants else ()
+    return next((each for each in readers if each.engine and each.engine.dialect is dialect), None)
+
+
+def lock_reader(reader: ORMReader, purpose: str) -> TransactionLock:
+    """Return a lock for the threads or tasks of a snapshot."""
+    lock: TransactionLock = reader.locks.setdefault(purpose, TransactionLock(cast(Any, reader)))
+    return lock
+
+
+def lend_snapshot(reader: ORMReader) -> SnapshotConnection:
+    """Return the reader's connection from its engine. The first call checks it out."""
+    if reader.engine.dialect.is_async == reader.blocking:
+        needed = "async with coordinator" if reader.blocking else "with coordinator.blocking"
+        raise TransactionError(
+            f"the engine of {reader.database.participant.name} was used in a snapshot of the "
+            f"other API: use `{needed}.snapshot(...)`"
+        )
+    with lock_reader(reader, "checkout"):
+        if reader.shared is None:
+            pool = get_own_pool(reader.engine)
+            connection = call_outside_snapshot(reader.engine.connect)
+            shared = SnapshotConnection(reader, connection)
+            sqlalchemy_compat.replace_proxy(connection, ConnectionHandle(shared))
+            try:
+                shared.end_listeners_work(pool)
+                shared.begin()
+            except BaseException:
+                shared.proxy.invalidate()  # it may be dead, or in the middle of an exchange
+                raise
+            reader.cleanup.callback(shared.release)
+            shared.watch(connection)
+            reader.shared = _lent[id(shared.dbapi_connection)] = shared
+    return cast(SnapshotConnection, reader.shared)
+
+
+def _require_snapshot(connection: Connection) -> None:
+    """Reject a connection that predates the current snapshot, and so would read another state."""
+    if (reader := _find_reader(connection.dialect)) is None:
+        return
+    proxy: Any = connection.connection
+    if not isinstance(proxy, ConnectionHandle) or proxy.shared is not reader.shared:
+        raise TransactionError(
+            f"this connection to {reader.database.participant.name} was checked out before the "
+            "snapshot, and cannot read it: connect inside the snapshot() block, or call the "
+            "session's commit() or close() before the block"
+        )
+
+
 # Connections.
 
 
@@ -194,6 +260,8 @@ _JoiningConnection.__name__ = "Connection"  # as messages call it
 def _on_connect(connection: Connection) -> None:
     if connection.dialect in participants and type(connection) is Connection:
         connection.__class__ = _JoiningConnection
+    if (reader := _find_reader(connection.dialect)) is not None and reader.shared is not None:
+        reader.shared.watch(connection)
 
 
 def _on_execute(connection: Connection, *_: object) -> None:
@@ -221,6 +289,7 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
     """Enlist a connection if its engine's work must join a transaction, and return its guard."""
     reject_interrupted(connection)
     if connection in guards or (found := _find(connection.dialect)) is None:
+        _require_snapshot(connection)
         return cast("ConnectionGuard | None", guards.get(connection))
     transaction, database = found
     scope = _require_api(transaction, database, connection.dialect)
@@ -373,6 +442,8 @@ def _on_session_execute(state: ORMExecuteState) -> None:
 def _on_session_begin(session: Session, _: object, connection: Connection) -> None:
     if connection.dialect in participants:
         join_connection(connection)
+        if _find_reader(connection.dialect) is not None:
+            expire_unmodified(session)  # a query would keep the values that were loaded earlier
         if join_session(session, connection.dialect) is None:
             _join_before(session, join_session, "begin", "commit")
             _join_before(session, _join_with_connections, "connection")

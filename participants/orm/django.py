@@ -33,7 +33,14 @@ from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from .interface import ORMBranch, Statement, StatementHistory
+from .interface import (
+    ORMBranch,
+    ORMReader,
+    Statement,
+    StatementHistory,
+    call_outside_snapshot,
+    list_readers,
+)
 
 _OWN_SAVEPOINT = re.compile(r"([A-Z ]*)SAVEPOINT .(s\d+_x\d+).")
 """A statement of `atomic()` or `savepoint()`. `_Block` creates it again after the branch."""
@@ -60,6 +67,48 @@ class DjangoAlias:
             raise TransactionError(f"the transaction on {self.alias!r} is over: begin another")
         block.join(lock)
         return block.connection.connection
+
+    def open_snapshot(self, reader: ORMReader) -> Any:
+        """Return the reader's private connection, inside an `atomic()` block that never ends."""
+        if reader.django is not None:
+            return reader.django
+        connection = connections.create_connection(self.alias)
+        connection.inc_thread_sharing()
+        reader.cleanup.callback(_close_private, connection)
+        call_outside_snapshot(partial(connection.set_autocommit, False))  # it connects
+        with connection.wrap_database_errors:
+            reader.attach(connection.connection)
+
+        def check(execute: Callable[..., Any], statement: Any, *args: Any) -> Any:
+            reader.check_statement(connection.connection, statement)
+            return execute(statement, *args)
+
+        connection.execute_wrappers.append(check)
+        vars(connection).update(_create_state([atomic(self.alias)]))
+        connection.close = connection.close_if_unusable_or_obsolete = lambda: None
+        reader.django = connection
+        return connection
+
+    def enter_snapshot(self, reader: ORMReader) -> None:
+        """Replace this thread's connection by the reader's, until the reader is left."""
+        outer, private = connections[self.alias], self.open_snapshot(reader)
+
+        def restore() -> None:
+            connections[self.alias] = outer
+            for _, callback, is_robust in private.run_on_commit:
+                outer.on_commit(callback, is_robust)
+
+        connections[self.alias] = private
+        reader.cleanup.callback(restore)
+
+
+def _close_private(connection: Any) -> None:
+    if connection.connection is not None:
+        with suppress(connection.Database.Error):
+            connection.connection.rollback()  # or Django's pool would log a warning
+    connection.in_atomic_block = True  # so that it does not reconnect
+    with suppress(Error):
+        type(connection).close(connection)
 
 
 def enlist(participant: Any, transaction: Any, given: Any, lock: Any = None) -> bool:
@@ -157,6 +206,14 @@ class _ConnectionHooks:
                 "an event loop: use the ORM in the thread of a synchronous transactional function. "
                 "Asynchronous code calls that function with sync_to_async"
             )
+        for reader in list_readers():
+            django = getattr(reader.database.participant, "_django", None)
+            if django and django.alias == alias and reader.django is not self.connection:
+                raise TransactionError(
+                    f"Django's connection {alias!r} cannot read a snapshot of another thread or of "
+                    "an event loop: use the ORM in the thread of a `with coordinator.blocking."
+                    "snapshot(...)` block. Asynchronous code runs that block with sync_to_async"
+                )
         return None
 
     def _call_in_block(self, method: str, *args: Any, **options: Any) -> Any:

@@ -7,10 +7,13 @@ transaction, or in SQLAlchemy's greenlet. A `connection` is the DBAPI connection
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Coroutine, Iterable, Iterator, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Any, ClassVar, Protocol, TypeVar
 
 from syncpoint.adapter import ConfigurationError, Participant, Transaction, TransactionError
+from syncpoint.coordinator.transaction.context import snapshot_block
 
 _T = TypeVar("_T")
 
@@ -99,6 +102,68 @@ class SQLDatabase(Protocol):
 
         MySQL sees only the writes since the previous call, so ask before and after a statement.
         """
+
+
+class ORMReader(ABC):
+    """Base class of a `SnapshotReader` through which the ORMs read.
+
+    `engine` is the participant's synchronous or inner engine, if it has one.
+    """
+
+    def __init__(self, database: SQLDatabase, engine: Any, *, blocking: bool) -> None:
+        self.database, self.engine, self.blocking = database, engine, blocking
+        self.shared: Any = None
+        """The `SnapshotConnection`, once the engine has provided one."""
+        self.provided: Any = None
+        """The result of `session()`."""
+        self.django: Any = None
+        """The private connection of Django, once it is open."""
+        self.locks: dict[str, Any] = {}
+        self.cleanup = ExitStack()
+
+    @abstractmethod
+    def attach(self, connection: Any) -> None:
+        """Make an idle connection of the engine or of Django read the snapshot, or raise."""
+
+    @abstractmethod
+    def check_statement(self, connection: Any, statement: str) -> None:
+        """Raise `TransactionError` unless the statement would read the snapshot and keep it."""
+
+    @abstractmethod
+    def connect_borrowed(self) -> Any:
+        """Return a SQLAlchemy `Connection` on the result of the participant's `connection()`."""
+
+    def enter(self) -> None:
+        """Let Django's ORM read the snapshot in the thread of a synchronous block."""
+        if self.blocking and (alias := getattr(self.database.participant, "_django", None)):
+            alias.enter_snapshot(self)
+
+    def leave(self) -> None:
+        """Close the session and return the ORMs' connections. Idempotent."""
+        self.cleanup.close()
+
+    async def aleave(self) -> None:
+        """Like `leave`, in the task of an asynchronous block."""
+        if self.locks:  # SQLAlchemy was used
+            from sqlalchemy.util import greenlet_spawn
+
+            await greenlet_spawn(self.leave)
+
+
+def list_readers() -> list[ORMReader]:
+    """Return the readers of the current `snapshot()` block, or none outside a block."""
+    block = snapshot_block.get()
+    readers = block.readers.values() if block is not None and block.is_open else ()
+    return [reader for reader in readers if isinstance(reader, ORMReader)]
+
+
+def call_outside_snapshot(function: Callable[[], _T]) -> _T:
+    """Call a function that opens a reader's connection, which must not be led to that reader."""
+    token = snapshot_block.set(None)
+    try:
+        return function()
+    finally:
+        snapshot_block.reset(token)
 
 
 def run_coroutine(transaction: Transaction, coroutine: Coroutine[Any, Any, _T]) -> _T:

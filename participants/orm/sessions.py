@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, wraps
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar, cast
 
 from sqlalchemy import Connection, Engine, NullPool, QueuePool, create_engine, exc
 from sqlalchemy.ext.asyncio import (
@@ -48,7 +48,7 @@ from .guard import (
     reject_twophase,
 )
 from .handover import SessionHandover, apply_settings, hand_over_connection
-from .interface import SQLDatabase, Statement, run_coroutine
+from .interface import ORMReader, SQLDatabase, Statement, run_coroutine
 from .shared_connection import MODES, end_listeners_work, get_own_pool, is_autocommit, refuse
 
 _T = TypeVar("_T")
@@ -179,6 +179,24 @@ class SQLAlchemyIntegration:
                 guard.override(target, begin=partial(_begin_nested_only, target))
             scope.provided[database] = session
             return session
+
+    def snapshot_session(self, reader: ORMReader) -> Any:
+        """Return the `Session` or `AsyncSession` of a snapshot."""
+        with automatic.lock_reader(reader, "session"):
+            if reader.provided is None:
+                if is_own := self.uses_engine(cast(Transaction, reader)):
+                    connection = automatic.lend_snapshot(reader).connection
+                else:
+                    connection = reader.cleanup.enter_context(reader.connect_borrowed())
+                if reader.blocking:
+                    reader.provided = target = Session(connection, expire_on_commit=False)
+                else:
+                    engine = self._given_engine if is_own else AsyncEngine(connection.engine)
+                    bind = AsyncConnection(engine, connection)
+                    reader.provided = AsyncSession(bind, expire_on_commit=False)
+                    target = reader.provided.sync_session
+                reader.cleanup.callback(_close_quietly, target)
+            return reader.provided
 
     def _open(self, scope: Scope, database: SQLDatabase, lock: Any) -> Connection:
         """Return a Connection in the branch."""
@@ -389,6 +407,11 @@ def _get_bind(target: Session | Connection, dialects: Collection[str]) -> Engine
 
 
 # The sessions that `session()` provides.
+
+
+def _close_quietly(session: Session) -> None:
+    with suppress(TransactionError, exc.DBAPIError):  # an open savepoint on a lost connection
+        session.close()
 
 
 def _reject_use(*_: object, **__: object) -> NoReturn:

@@ -12,10 +12,10 @@ import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Dialect, Engine, Pool
+from sqlalchemy import Connection, Dialect, Engine, Pool, event
 from sqlalchemy.exc import ArgumentError
 
 from syncpoint.adapter import (
@@ -27,7 +27,14 @@ from syncpoint.adapter import (
 )
 from syncpoint.coordinator.transaction.decorator import is_retryable
 
-from .interface import ORMBranch, SQLDatabase, Statement, reject_autocommit, run_coroutine
+from .interface import (
+    ORMBranch,
+    ORMReader,
+    SQLDatabase,
+    Statement,
+    reject_autocommit,
+    run_coroutine,
+)
 from .sqlalchemy_compat import BaseProxy, configured_isolation_level
 
 _ISOLATION_LEVELS = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
@@ -165,7 +172,7 @@ class SharedConnection:
         """Begin the branch unless it has begun, and check the fencing token of `lock`."""
         with self._begin_lock:
             try:
-                self.branch = self.database.begin(self.transaction, self.dbapi_connection, lock)
+                self.branch = self._begin_branch(lock)
             except BaseException as error:
                 self._is_interrupted |= not isinstance(error, Exception)
                 raise
@@ -174,6 +181,9 @@ class SharedConnection:
                 with closing(self.proxy.cursor()) as cursor:
                     cursor.execute(statement, parameters)
         return self.branch
+
+    def _begin_branch(self, lock: Any) -> ORMBranch:
+        return self.database.begin(self.transaction, self.dbapi_connection, lock)
 
     def require_branch(self) -> ORMBranch:
         """Return the branch, for a statement."""
@@ -211,6 +221,51 @@ class SharedConnection:
             return
         reason = f"{self.database.participant.name} was {action} by SQLAlchemy"
         doom(self.transaction, reason, error or sys.exc_info()[1] or self.last_error, lost=lost)
+
+
+class SnapshotConnection(SharedConnection):
+    """The connection of a snapshot. Its handles' commit, rollback and modes have no effect."""
+
+    def __init__(self, reader: ORMReader, connection: Connection) -> None:
+        proxy = connection.connection
+        super().__init__(cast(Transaction, reader), reader.database, connection.dialect, proxy)
+        self._reader, self.connection = reader, connection
+
+    def _begin_branch(self, lock: Any) -> ORMBranch:
+        self._reader.attach(self.dbapi_connection)
+        return cast(ORMBranch, self._reader)  # only marks that it has begun
+
+    def watch(self, connection: Connection) -> None:
+        """Check the statements of a connection that has a handle, also if it reconnects."""
+
+        def check(_: object, __: object, statement: str, *___: object) -> None:
+            if not self.is_over:
+                self.require_branch()
+                self._reader.check_statement(self.dbapi_connection, statement)
+
+        event.listen(connection, "before_cursor_execute", check)
+
+    def set_modes(self, options: Mapping[str, Any]) -> None:
+        """Keep the modes of the snapshot."""
+
+    def abort(self, action: str, error: BaseException | None = None, *, lost: bool = False) -> None:
+        """Do nothing: a snapshot has no work to discard."""
+
+    def release(self) -> None:
+        """End the transaction, even if the pool would not, and return the connection."""
+        try:
+            self.connection.close()
+            if self.proxy.is_valid:
+                self.proxy.rollback()
+        except BaseException as error:
+            if self.proxy.is_valid:
+                self.proxy.invalidate()
+            if not isinstance(error, Exception):
+                raise
+        finally:
+            self.is_over = True
+            if self.proxy.is_valid:
+                self.proxy.close()
 
 
 def doom(

@@ -43,9 +43,9 @@ from syncpoint.coordinator.participant import (
     SendRequest,
 )
 from syncpoint.coordinator.schema.postgresql import PostgresSchema
-from syncpoint.coordinator.transaction.context import required
+from syncpoint.coordinator.transaction.context import current_reader, ensure_no_snapshot, required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.coordinator.transaction.unawaited import EnlistmentHandle
+from syncpoint.coordinator.transaction.unawaited import AwaitTracker, EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource
 
 from ..orm import check_flush_option, enlist_django, unenlisted
@@ -64,6 +64,7 @@ from .diagnostics import lock_waits
 from .diagnostics.check import build_schema, check_database, role_sql
 from .fencing import PostgresFences, fenced, fenced_blocking
 from .orm.database import PostgresDatabase
+from .orm.snapshots import PostgresReader
 from .resource_manager import PostgresResourceManager
 from .sql.incarnations import are_different_servers
 from .sql.responses import DatabaseUnavailable
@@ -184,7 +185,8 @@ class PostgreSQL:
 
         The first call enlists the database. Later calls, including those in other tasks of the
         transaction, return the same connection. It comes from the participant's engine if that is
-        on psycopg. Otherwise BEGIN is sent with its first statement.
+        on psycopg. Otherwise BEGIN is sent with its first statement. In a `Coordinator.snapshot`
+        block, it is a read-only connection to the snapshot.
 
         Args:
             lock: A lock whose fencing token the database checks first, in this transaction. A new
@@ -201,6 +203,8 @@ class PostgreSQL:
             ConfigurationError: The engine is not on psycopg, and has `checkout` listeners.
         """
         method = f"{self._name}.connection()"
+        if reader := self._find_reader(method, lock, blocking=False):
+            return EnlistmentHandle(method, reader.connection, AwaitTracker())
         transaction = required(method, blocking=False)
         self._require_open()
         acquire = partial(self._database.connection, transaction, lock)
@@ -211,7 +215,8 @@ class PostgreSQL:
 
         It is the enlisted session, if there is one, and is flushed before the commit. It uses the
         same connection as `connection`, unless the participant's engine is on asyncpg: then a
-        transaction can use only one of the two methods.
+        transaction can use only one of the two methods. In a `Coordinator.snapshot` block it reads
+        the snapshot, also after its `commit()` or `rollback()`.
 
         Args:
             lock: A lock whose fencing token is checked first; see `connection`.
@@ -224,6 +229,8 @@ class PostgreSQL:
             TransactionError: In the same cases as `connection`.
         """
         method = f"{self._name}.session()"
+        if reader := self._find_reader(method, lock, blocking=False):
+            return EnlistmentHandle(method, reader.session, AwaitTracker())
         transaction = required(method, blocking=False)
         self._require_open()
         acquire = partial(self._database.session, transaction, lock)
@@ -261,6 +268,7 @@ class PostgreSQL:
                 more than read.
         """
         method = f"{self._name}.enlist"
+        ensure_no_snapshot(f"{method}() was called")
         transaction = required(f"{method}()", blocking=False)
         return transaction.hooks.await_tracker.track_as(
             method, self._enlist(transaction, made_elsewhere, lock, flush_on_commit)
@@ -600,6 +608,17 @@ class PostgreSQL:
         """Return the SQL that creates a role with the needed privileges; see `Checkable`."""
         return role_sql(self._name, self._factory.dsn)
 
+    async def _open_reader(self, *, blocking: bool) -> PostgresReader:
+        return await PostgresReader.open(self._database, self._require_open(), blocking=blocking)
+
+    def _find_reader(
+        self, method: str, lock: LockHandle | None, *, blocking: bool
+    ) -> PostgresReader | None:
+        if lock is not None:
+            ensure_no_snapshot(f"{method} was given a lock")
+        reader: PostgresReader | None = current_reader(self, method, blocking=blocking)
+        return reader
+
     def _sql_database(self) -> PostgresDatabase:
         self._require_open()
         return self._database
@@ -647,7 +666,10 @@ class BlockingPostgreSQL:
             TransactionAborted: No connection became free before the deadline. Retryable.
             LockLost: The database has seen a later holder of `lock`.
         """
-        transaction = required(f"{self._participant.name}.blocking.connection()", blocking=True)
+        method = f"{self._participant.name}.blocking.connection()"
+        if reader := self._participant._find_reader(method, lock, blocking=True):
+            return cast("psycopg.Connection[Any]", reader.get_connection())
+        transaction = required(method, blocking=True)
         if (django := self._participant._django) is not None:
             return cast("psycopg.Connection[Any]", django.join(lock))
         managed = self._participant._sql_database().get_connection(transaction, lock)
@@ -676,7 +698,10 @@ class BlockingPostgreSQL:
         Raises:
             ConfigurationError: SQLAlchemy is not installed.
         """
-        transaction = required(f"{self._participant.name}.blocking.session()", blocking=True)
+        method = f"{self._participant.name}.blocking.session()"
+        if reader := self._participant._find_reader(method, lock, blocking=True):
+            return cast("Session", reader.get_session())
+        transaction = required(method, blocking=True)
         session: Session = self._participant._sql_database().get_session(transaction, lock)
         return session
 
@@ -697,7 +722,9 @@ class BlockingPostgreSQL:
             ConfigurationError: The connection has the wrong type, database or role, or has done
                 more than read.
         """
-        transaction = required(f"{self._participant.name}.blocking.enlist()", blocking=True)
+        method = f"{self._participant.name}.blocking.enlist()"
+        ensure_no_snapshot(f"{method} was called")
+        transaction = required(method, blocking=True)
         database = self._participant._sql_database()
         check_flush_option(made_elsewhere, flush_on_commit)
         if not enlist_django(self._participant, transaction, made_elsewhere, lock):

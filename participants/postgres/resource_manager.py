@@ -135,9 +135,17 @@ class PostgresResourceManager:
             min_idle=min_idle,
             max_lifetime=limits.recycle,
         )
+        self.reader_pool = PostgresPool(
+            self.connect,
+            participant.pool_size,
+            participant.idle_timeout,
+            max_lifetime=limits.recycle if limits.reuses_connections else 0,
+        )
+        """The connections of snapshots, which must not keep transactions waiting."""
         self.pool.expects_traffic = completion_pool.expects_traffic = False
         if first.is_pooled:
             self.pool.enable_pooler_mode()
+            self.reader_pool.enable_pooler_mode()
         (completion_pool if first.is_pooled else self.pool).adopt(first)
         self.completer = BranchCompleter(
             participant.name,
@@ -536,11 +544,13 @@ class PostgresResourceManager:
             branch.abandon(f"{self._name} was closed")
             self.drop(branch)
         self.pool.close()
+        self.reader_pool.close()
         self.completer.close()
 
     async def wait_closed(self) -> None:
         """Wait, after `close`, until no task is left on the event loop."""
         await self.pool.wait_closed()
+        await self.reader_pool.wait_closed()
         await self.completer.wait_closed()
 
     async def connect(self) -> ServerConnection:

@@ -130,12 +130,16 @@ class PostgresDatabase:
                 )
             return self._sqlalchemy
 
+    async def import_sqlalchemy(self) -> None:
+        """Load the integration in a thread, since importing SQLAlchemy takes a second or two."""
+        if self._sqlalchemy is None:
+            await asyncio.to_thread(self._load_sqlalchemy)
+
     async def _spawn(
         self, transaction: GlobalTransaction, function: Callable[..., Any], lock: LockHandle | None
     ) -> Any:
         """Run a method in SQLAlchemy's greenlet. An engine's checkout may wait in a pooler."""
-        if self._sqlalchemy is None:  # importing SQLAlchemy takes a second or two
-            await asyncio.to_thread(self._load_sqlalchemy)
+        await self.import_sqlalchemy()
         from sqlalchemy.util import greenlet_spawn
 
         manager = self._get_manager()
@@ -230,13 +234,16 @@ class PostgresDatabase:
 
     def connect_borrowed(self, transaction: Transaction, lock: Any = None) -> Connection:
         """Return a SQLAlchemy Connection on the managed connection; see `SQLDatabase`."""
-        from ...orm.sessions import connect_lent
-
         transaction, manager = cast(GlobalTransaction, transaction), self._get_manager()
         entry, sqlalchemy = manager.find_open(transaction), self._load_sqlalchemy()
         if entry and sqlalchemy.uses_engine(transaction) and self._engine.driver in OTHER_DRIVERS:
             raise manager.second_connection_error(entry)  # the session would bypass its engine
-        managed = self.get_connection(transaction, lock)
+        return self.lend(transaction, self.get_connection(transaction, lock))
+
+    def lend(self, transaction: Transaction, managed: Any) -> Connection:
+        """Return a SQLAlchemy Connection on a managed connection."""
+        from ...orm.sessions import connect_lent
+
         if transaction.blocking not in self._borrowing_engines:
             self._borrowing_engines[transaction.blocking] = self._create_engine(transaction)
         engine, hstore = self._borrowing_engines[transaction.blocking]

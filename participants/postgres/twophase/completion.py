@@ -346,12 +346,16 @@ class BranchCompleter:
     async def recover(self, log: LogId) -> Collection[Branch]:
         """List a decision log's prepared branches in this database."""
         async with self._checkout() as connection:
-            await self.identify(connection)
-            reply = await connection.execute(statements.recover(log))
-            if not reply.succeeded:
-                raise DatabaseUnavailable(
-                    f"could not list the prepared branches of {self._name}: {reply}"
-                )
+            return await self.list_prepared(connection, log)
+
+    async def list_prepared(self, connection: ServerConnection, log: LogId) -> Collection[Branch]:
+        """Like `recover`, on the given connection."""
+        await self.identify(connection)
+        reply = await connection.execute(statements.recover(log))
+        if not reply.succeeded:
+            raise DatabaseUnavailable(
+                f"could not list the prepared branches of {self._name}: {reply}"
+            )
         (in_recovery, used, total), *rows = reply.rows
         if in_recovery == "t":
             raise DatabaseUnavailable(
