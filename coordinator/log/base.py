@@ -55,6 +55,8 @@ CLOSE_SECONDS = 5.0
 """How long a closing coordinator waits for its last writes, and then for the log to close."""
 PAGE_SIZE = 1_000
 """Number of records that are read or purged in one request."""
+MAX_FREEZE_SECONDS = 0.5
+"""A freeze ends after this long without any action of its holder, which may have stalled."""
 
 KEY_SPACE = "key"
 """The claim namespace of idempotency keys."""
@@ -535,7 +537,7 @@ class FreezableLog(Protocol):
         """
 
 
-class Log(DecisionLog, LogMaintenance, Protocol):
+class Log(DecisionLog, LogMaintenance, FreezableLog, Protocol):
     """A complete decision log. `watch`, if set, measures the latency of each request."""
 
     watch: LatencyObserver | None
@@ -575,6 +577,41 @@ async def scan_all_records(
         after = page.after
         if after is None:
             return
+
+
+async def read_unfinished(
+    scan: Callable[[TransactionId | None, int], Awaitable[RecordPage]],
+) -> list[DecisionRecord]:
+    """Implement `LogFreeze.unfinished` with a scan of the unfinished records."""
+    records: list[DecisionRecord] = []
+    after: TransactionId | None = None
+    while True:
+        page = await scan(after, PAGE_SIZE)
+        for record in page.records:
+            if isinstance(record, UndecodableRecord):
+                raise RecordUnreadable(
+                    f"the record of {record.transaction} cannot be read: {record.reason}"
+                )
+            records.append(record)
+        if (after := page.after) is None:
+            return records
+
+
+class FrozenLog:
+    """A `LogFreeze` that reads through a log whose reads do not wait for its writes."""
+
+    is_optimistic = False
+
+    def __init__(self, log: Log, validate: Callable[[], Awaitable[bool]]) -> None:
+        self._log = log
+        self.validate = validate
+        self.resources = log.resources
+        self.unfinished = partial(read_unfinished, log.scan)
+
+    async def read(
+        self, transactions: Collection[TransactionId]
+    ) -> Mapping[TransactionId, ReadResult]:
+        return {transaction: await self._log.read(transaction) for transaction in transactions}
 
 
 # Rules for a log whose horizon was lowered after a wrong clock had raised it into the future.

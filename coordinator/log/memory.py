@@ -5,20 +5,26 @@ Each call is one atomic step of a `LogState`. Nothing survives the process.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import asynccontextmanager
 
 from ..config import Settings
 from ..errors import LogUnavailable
 from ..model import Claim, LogId, RunId, SagaStart, TransactionId, Verdict
 from ..participant import Finding, Level, LogCheck
 from ..runtime.scheduling import now_ms
+from . import base
 from .base import (
     CompletionMark,
+    FrozenLog,
     Incident,
     KeyAttempt,
     KeyState,
     LatencyObserver,
+    LogFreeze,
     LogIdentity,
     OperatorDecision,
     Proposal,
@@ -30,6 +36,9 @@ from .base import (
 )
 from .journal import RunSearch, SagaPage, SagaRun, TombstoneFactory
 from .state import LogState
+
+_freezes: dict[LogState, Future[None]] = {}
+"""The frozen states, each with a future for the end of its freeze. Any thread can wait for it."""
 
 
 def new_log_state() -> LogState:
@@ -66,11 +75,39 @@ class MemoryLog:
         fix = "use a file, unless this is an experiment: sqlite:///syncpoint.db"
         return LogCheck(None, [Finding("place", Level.NOTE, message, fix)])
 
+    @asynccontextmanager
+    async def freeze(self) -> AsyncIterator[LogFreeze]:
+        """Hold back decisions and the horizon. Other writes matter only to a backup."""
+        state, ended = self._require_open(), Future[None]()
+        _freezes.setdefault(state, ended)
+        version = state.version()
+
+        async def validate() -> bool:
+            is_unchanged = state.version() == version
+            if _freezes.get(state) is ended:
+                _freezes.pop(state, None)
+            if not ended.done():
+                ended.set_result(None)
+            return is_unchanged
+
+        try:
+            yield FrozenLog(self, validate)
+        finally:
+            if not ended.done():
+                await validate()
+
+    async def _wait_while_frozen(self) -> LogState:
+        if (ended := _freezes.get(self.state)) is not None:
+            await asyncio.wait([asyncio.wrap_future(ended)], timeout=base.MAX_FREEZE_SECONDS)
+            if _freezes.get(self.state) is ended:
+                _freezes.pop(self.state, None)
+        return self._require_open()
+
     async def propose(self, proposal: Proposal) -> ProposalResult:
-        return self._require_open().propose(proposal)
+        return (await self._wait_while_frozen()).propose(proposal)
 
     async def record_answer(self, transaction: TransactionId, answer: Verdict) -> Verdict | None:
-        return self._require_open().record_answer(transaction, answer)
+        return (await self._wait_while_frozen()).record_answer(transaction, answer)
 
     async def read(self, transaction: TransactionId) -> ReadResult:
         return self._require_open().read(transaction)
@@ -92,7 +129,7 @@ class MemoryLog:
         self._require_open().finish(marks)
 
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
-        return self._require_open().raise_horizon(to)
+        return (await self._wait_while_frozen()).raise_horizon(to)
 
     async def forget(self, limit: int, *, claims_before_ms: int) -> int:
         return self._require_open().forget(limit, claims_before_ms=claims_before_ms)

@@ -345,6 +345,12 @@ class LogState:
     def read(self, transaction: TransactionId) -> ReadResult:
         return ReadResult(self._records.get(transaction), self.horizon)
 
+    def version(self) -> tuple[TransactionId, int, int]:
+        """Return a value that changes for good with each new record, answer or horizon."""
+        records = list(self._records.values())
+        recent = sum(record.transaction >= self.horizon for record in records)
+        return self.horizon, recent, sum(record.unresolved for record in records)
+
     def read_key(self, claim: Claim) -> KeyState:
         attempt, held = self._attempts.get(claim), self._claims.get(claim)
         if held is None:

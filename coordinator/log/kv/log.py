@@ -13,8 +13,17 @@ from __future__ import annotations
 import asyncio
 import os
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Mapping,
+    Sequence,
+)
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from ...config import Settings
@@ -30,6 +39,7 @@ from ..base import (
     KeyAttempt,
     KeyState,
     LatencyObserver,
+    LogFreeze,
     LogIdentity,
     OperatorDecision,
     Proposal,
@@ -40,6 +50,7 @@ from ..base import (
     RegisteredResource,
     adjust_reading,
     predates_lowering,
+    read_unfinished,
     result_from_reading,
     timed,
 )
@@ -86,6 +97,49 @@ async def forget(store: LogStore, limit: int, claims_before_ms: int) -> int:
     purged = await records.forget(store, horizon, limit)
     await claims.forget(store, min(horizon, pack_transaction(id_floor(claims_before_ms))), limit)
     return purged
+
+
+async def _count_records(store: LogStore, horizon: TransactionId) -> int | None:
+    """Count the records from `horizon` on; return None if the horizon or the log is another.
+
+    None of them can be purged under the same horizon, so an equal count proves that none is new.
+    """
+    layout = store.layout
+    recent = Get(layout.records.key(pack_id(horizon)), layout.records.end, count_only=True)
+    (counted,) = await store.read(recent)
+    label, current = await store.read_keys(layout.identity, layout.horizon)
+    is_same_log = label is not None and label.modified == store.same_log.value
+    return counted.count if is_same_log and parse_horizon(current) == horizon else None
+
+
+class KeyValueFreeze:
+    """The `LogFreeze` of a key-value log. `validate` must fail if `horizon` is not current."""
+
+    def __init__(
+        self,
+        store: LogStore,
+        horizon: TransactionId,
+        validate: Callable[[], Awaitable[bool]],
+        *,
+        is_optimistic: bool,
+    ) -> None:
+        self._store, self._horizon = store, horizon
+        self.is_optimistic = is_optimistic
+        self.validate = validate
+        self.resources = partial(metadata.resources, store)
+        self.unfinished = partial(
+            read_unfinished, partial(records.scan, store, unfinished_only=True)
+        )
+
+    async def read(
+        self, transactions: Collection[TransactionId]
+    ) -> Mapping[TransactionId, ReadResult]:
+        found = await records.read_many(self._store, transactions)
+        former_ms = self._store.identity.former_horizon_ms
+        return {
+            id: adjust_reading(ReadResult(found.get(id), self._horizon), id, former_ms)
+            for id in transactions
+        }
 
 
 _T = TypeVar("_T")
@@ -274,6 +328,18 @@ class KeyValueLog(ABC):
                 batches = *proposals.abandon(), *journal_writes.abandon()
                 await stop_tasks([*batches, *self._write_tasks])
                 raise
+
+    @asynccontextmanager
+    async def freeze(self) -> AsyncIterator[LogFreeze]:
+        """Only detect writes: holding them back would fence the writers, or cost them a check."""
+        store = self._require_open()
+        horizon = await read_horizon(store)
+        count = await _count_records(store, horizon)
+
+        async def validate() -> bool:
+            return count is not None and await _count_records(store, horizon) == count
+
+        yield KeyValueFreeze(store, horizon, validate, is_optimistic=True)
 
     async def propose(self, proposal: Proposal) -> ProposalResult:
         if predates_lowering(proposal.transaction, self._require_open().identity.former_horizon_ms):

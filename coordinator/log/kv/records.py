@@ -10,7 +10,7 @@ small key, which is the one that completion records change.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from ...errors import ProtocolError
 from ...model import TransactionId, Verdict
@@ -63,6 +63,18 @@ async def read(store: LogStore, transaction: TransactionId) -> ReadResult:
         None if record is None else require_record(id, record, pending, store.identity.id)
     )
     return ReadResult(decoded_record, parse_horizon(horizon))
+
+
+async def read_many(
+    store: LogStore, transactions: Collection[TransactionId]
+) -> dict[TransactionId, DecisionRecord]:
+    """Read the records of those transactions that have one, in as few requests as possible."""
+    pairs = await _read_record_pairs(store, list(map(pack_id, transactions)))
+    return {
+        unpack_transaction(id): require_record(id, record, pending, store.identity.id)
+        for id, (record, pending) in pairs.items()
+        if record is not None
+    }
 
 
 async def scan(

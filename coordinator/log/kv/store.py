@@ -272,8 +272,13 @@ class LogStore:
         self.limits = client.limits
         self._client = client
         self._identity_pair = identity_pair
-        self._same_log = is_unchanged(layout.identity, identity_pair)
+        self.same_log = is_unchanged(layout.identity, identity_pair)
+        """The condition that the log was not replaced or restored since it was opened."""
         self._skipped_keys: set[bytes] = set()
+
+    def with_client(self, client: KeyValueStore) -> LogStore:
+        """Return access to the same log through another client."""
+        return LogStore(client, self.layout, self.identity, self._identity_pair)
 
     async def read(self, *gets: Get) -> tuple[GetResult, ...]:
         """Perform several reads on one snapshot."""
@@ -321,7 +326,7 @@ class LogStore:
 
     def record_guards(self, oldest: bytes) -> tuple[Compare, ...]:
         """Return the conditions for new records: same log, and `oldest` not below the horizon."""
-        return self._same_log, is_at_most(self.layout.horizon, oldest)
+        return self.same_log, is_at_most(self.layout.horizon, oldest)
 
     async def _write(
         self,
@@ -331,7 +336,7 @@ class LogStore:
         adds: bool = True,
         oldest: bytes | None = None,
     ) -> tuple[KVTransactionResult, ...]:
-        conditions = (self._same_log,) if oldest is None else self.record_guards(oldest)
+        conditions = (self.same_log,) if oldest is None else self.record_guards(oldest)
         guarded = KVTransaction(conditions, tuple(steps), (Get(self.layout.identity),))
         outcome = await perform(guarded, adds=adds)
         if outcome.succeeded:

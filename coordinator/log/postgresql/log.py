@@ -6,8 +6,8 @@ A write is acknowledged once the server and its synchronous standbys, if any, ha
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 
 import msgspec
 
@@ -31,7 +31,8 @@ from ...stores.postgresql.session import Rows, StoreSession
 from ...stores.postgresql.sql import INCARNATION, select_keys
 from ...stores.postgresql.url import LOSSLESS, PostgresURL
 from ...stores.snapshot import collect_access_set
-from ..base import LogIdentity, Proposal, ProposalResult
+from .. import base
+from ..base import LogFreeze, LogIdentity, Proposal, ProposalResult
 from ..check import must_change
 from ..codec import pack_transaction
 from ..incidents import (
@@ -45,7 +46,7 @@ from ..journal import RunSearch, SagaRun
 from ..kv import metadata
 from ..kv.bootstrap import read_label
 from ..kv.check import check_contents
-from ..kv.log import KeyValueLog
+from ..kv.log import KeyValueFreeze, KeyValueLog, read_horizon
 from ..kv.proposals import build_proposal_step, explain_rejection
 from ..kv.search import collect
 from ..kv.store import Keyspace, LogStore, raise_as_unavailable
@@ -403,6 +404,18 @@ class PostgreSQLLog(KeyValueLog):
         table = f"{self.location.schema}.log"
         candidates = iter_candidates(select, table, store.layout, search, max(limit, 1))
         return await collect(store, candidates, search, limit)
+
+    @asynccontextmanager
+    async def freeze(self) -> AsyncIterator[LogFreeze]:
+        """Lock the identity key, which every write but a heartbeat compares, also in 0.2.0."""
+        store, client = self._require_open(), self._client
+        assert isinstance(client, PostgresStore)
+        async with AsyncExitStack() as stack:
+            frozen = client.freeze(store.same_log, base.MAX_FREEZE_SECONDS)
+            entering = self._guard.run(lambda: stack.enter_async_context(frozen))
+            reads, validate = await raise_as_unavailable(entering)
+            store = store.with_client(reads)
+            yield KeyValueFreeze(store, await read_horizon(store), validate, is_optimistic=False)
 
     # `ColocatedLog`: decisions that a participant's transaction in this database records itself.
 

@@ -25,6 +25,7 @@ from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...model import LogId, TransactionId, id_floor
 from ...runtime.posix import fsync_path, require_posix
 from ...runtime.scheduling import now_ms
+from .. import base
 from ..base import METADATA_NAME, LogIdentity
 from ..codec import pack_transaction, unpack_transaction
 from . import schema
@@ -579,6 +580,9 @@ class MovedFileDetector:
         self._opened = {path: _file_identity(os.stat(path)), lock.path: lock.identity}
         self._stable_state: tuple[int, ...] | None = None
         """The directory's state when it had been unchanged for a while with the files in place."""
+        self.pause_file = PauseFile(path)
+        self.pause: tuple[int, int] | None = None
+        """The pause file that the last check found. Creating one changes the directory too."""
 
     def replaced_inode(self, path: Path) -> int | None:
         """Return the inode that was opened at `path`, if that file is no longer there."""
@@ -603,8 +607,49 @@ class MovedFileDetector:
             return False
         # Two changes within the timestamp resolution leave the same mtime.
         is_stable = time.time_ns() - directory.st_mtime_ns > _MAX_MTIME_RESOLUTION_NS
-        self._stable_state = state if is_stable else None
+        self.pause = self.pause_file.find()
+        self._stable_state = state if is_stable and self.pause is None else None
         return True
+
+
+class PauseFile:
+    """The file with which a reader asks all processes to hold back their writes.
+
+    It is only a request, so a stopped reader blocks no process. Releases before 0.4.0 ignore it.
+    """
+
+    def __init__(self, log: Path) -> None:
+        self._path = log.with_name(log.name + ".pause")
+
+    def find(self) -> tuple[int, int] | None:
+        """Return the inode and mtime of the current file, if there is one."""
+        try:
+            status = os.stat(self._path)
+        except OSError:
+            return None
+        return status.st_ino, status.st_mtime_ns
+
+    def create(self) -> tuple[int, int] | None:
+        """Create the file, or return None if another reader has. Replaces an expired one."""
+        if (found := self.find()) and abs(time.time() - found[1] / 1e9) > base.MAX_FREEZE_SECONDS:
+            self.remove(found)
+        with suppress(OSError):  # without the file, a write only makes the reader try again
+            self._path.touch(0o600, exist_ok=False)
+            return self.find()
+        return None
+
+    def remove(self, pause: tuple[int, int] | None) -> None:
+        """Delete the file, unless it is another one by now."""
+        if pause is not None and self.find() == pause:
+            with suppress(OSError):
+                self._path.unlink()
+
+    def wait(self, pause: tuple[int, int]) -> None:
+        """Wait until this file is gone, and delete it if that takes too long."""
+        deadline = time.monotonic() + base.MAX_FREEZE_SECONDS
+        while self.find() == pause and time.monotonic() < deadline:
+            time.sleep(_MAX_BACKOFF)
+        self.remove(pause)
 
 
 def _file_identity(status: os.stat_result) -> tuple[int, int]:

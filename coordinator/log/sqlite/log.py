@@ -13,10 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
+
+import apsw
 
 from ...config import Settings
 from ...errors import LogUnavailable, ProtocolError, TransactionError
@@ -26,6 +29,7 @@ from ...runtime.scheduling import NotifyingFuture
 from ..base import (
     CompletionMark,
     DecisionRecord,
+    FrozenLog,
     Incident,
     KeyAttempt,
     KeyState,
@@ -57,6 +61,7 @@ from ..rows import (
     record_from_proposal,
 )
 from .check import check_log
+from .file import PauseFile
 from .store import (
     AppendOperation,
     CompareAndSetOperation,
@@ -66,6 +71,7 @@ from .store import (
     plan_bulk_write,
 )
 from .writer import (
+    Observer,
     SQLiteWriter,
     Statistics,
     WriterBatch,
@@ -77,6 +83,8 @@ from .writer import (
 
 MAX_BATCH_SIZE = 1_000
 """Maximum number of jobs in one SQLite transaction."""
+SETTLE_POLLS, POLL_SECONDS = 4, 0.001
+"""How long a freeze waits for a batch that began before it."""
 
 
 class SQLiteBatcher:
@@ -197,6 +205,39 @@ class SQLiteLog:
             await batcher.writer.release(wait=False)
             raise
         await batcher.writer.release()
+
+    @asynccontextmanager
+    async def freeze(self) -> AsyncIterator[SQLiteFreeze]:
+        """Ask the writers to pause, and detect any write that happens nevertheless.
+
+        The file lock would show whether a batch is still running, but a reader that is stopped
+        while it holds the lock would block every writer.
+        """
+        batcher, identity = self._require_open()
+        if (error := batcher.writer.unavailable_error()) is not None:
+            raise error
+        pause_file = PauseFile(self.path)
+        with closing(Observer(self.path, identity.id)) as observer:
+            view = _ObservedLog(self, observer)
+            await view.resources()  # loads the schema before the writers wait
+            pause = pause_file.create()
+
+            async def validate() -> bool:
+                nonlocal pause
+                is_unchanged = observer.version() == version and batcher.writer.is_intact()
+                pause_file.remove(pause)
+                pause = None
+                return is_unchanged
+
+            try:
+                before = version = observer.version()
+                for _ in range(SETTLE_POLLS):
+                    await asyncio.sleep(POLL_SECONDS)
+                    if (version := observer.version()) != before:
+                        break
+                yield SQLiteFreeze(view, validate, partial(Observer, self.path, identity.id))
+            finally:
+                pause_file.remove(pause)
 
     def propose(self, proposal: Proposal) -> asyncio.Future[ProposalResult]:
         try:
@@ -449,3 +490,31 @@ class SQLiteLog:
             return decode_row(row, identity.id)
         except ValueError as error:
             raise RecordUnreadable(f"a record in {self.path} cannot be read: {error}") from error
+
+
+class _ObservedLog(SQLiteLog):
+    """An open log whose reads do not queue behind the writes that a freeze holds back."""
+
+    def __init__(self, log: SQLiteLog, observer: Observer) -> None:
+        super().__init__(log.path)
+        self._batcher, self._identity = log._require_open()
+        self._observer = observer
+
+    async def _read(self, operation: Callable[[SQLiteStore], _Result]) -> _Result:
+        return self._observer.read(operation)
+
+
+class SQLiteFreeze(FrozenLog):
+    """The freeze of an SQLite log, which a backup can copy."""
+
+    def __init__(
+        self, log: SQLiteLog, validate: Callable[[], Awaitable[bool]], open: Callable[[], Observer]
+    ) -> None:
+        super().__init__(log, validate)
+        self._open = open
+
+    def pin(self) -> apsw.Connection:
+        """Return a new connection that keeps seeing the frozen state. The caller must close it."""
+        observer = self._open()
+        observer.pin()
+        return observer.connection

@@ -24,12 +24,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
+from weakref import WeakSet
 
 import apsw
 import msgspec
 
 from ...errors import ConfigurationError, LogFull, LogUnavailable, TransactionError
+from ...model import LogId
 from ...runtime.greenlets import CooperativeLock, call_in_native_thread
 from ...runtime.log_setup import log_event
 from ...runtime.posix import register_at_fork
@@ -39,6 +41,8 @@ from ..rows import EncodedProposal
 from . import file, schema
 from .file import FileLock, MovedFileDetector, require_file_locks, unknown_file_system
 from .store import BulkPlan, SQLiteStore
+
+_Result = TypeVar("_Result")
 
 WriterOperation = EncodedProposal | Callable[[SQLiteStore], object] | None
 """A proposal, a function of the store, or None to open the file."""
@@ -157,6 +161,7 @@ class SQLiteWriter:
         self._store: SQLiteStore | None = None
         self._identity: LogIdentity | None = None
         self._move_detector: MovedFileDetector | None = None
+        self._last_pause: tuple[int, int] | None = None
         self._fatal_reason: str | None = None
         self._stopped = False
         self._in_use = threading.Lock()
@@ -338,8 +343,13 @@ class SQLiteWriter:
         return apsw.SQLITE_OK
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[tuple[apsw.Connection, SQLiteStore]]:
-        """Hold the file lock, and yield the open connection and its store."""
+    def _locked(
+        self, jobs: Sequence[WriterJob] = ()
+    ) -> Iterator[tuple[apsw.Connection, SQLiteStore]]:
+        """Hold the file lock, and yield the open connection and its store.
+
+        If one of `jobs` writes, wait for a reader's pause first, but not for a second one.
+        """
         connection, store, lock = self._connection, self._store, self._lock
         if self._fatal_reason is not None:
             raise LogUnavailable(self._fatal_reason)
@@ -348,12 +358,26 @@ class SQLiteWriter:
         lock.acquire(LOCK_TIMEOUT_SECONDS)
         try:
             self._check_files_not_moved()
+            assert self._move_detector is not None
+            pause = self._move_detector.pause
+            if pause and pause != self._last_pause and any(job.writes for job in jobs):
+                lock.release()
+                self._move_detector.pause_file.wait(pause)
+                self._last_pause = pause
+                lock.acquire(LOCK_TIMEOUT_SECONDS)
+                self._check_files_not_moved()
             yield connection, store
         finally:
             lock.release()
 
+    def is_intact(self) -> bool:
+        """Return whether the file at the log's path is the one that this process can use."""
+        detector = self._move_detector
+        is_in_place = detector is not None and detector.replaced_inode(self.path) is None
+        return is_in_place and self._fatal_reason is None
+
     def _transact(self, batch: WriterBatch) -> Sequence[object]:
-        with self._locked() as (connection, store):
+        with self._locked(batch.jobs) as (connection, store):
             changes = connection.total_changes()
             try:
                 if batch.rows is not None and store.bulk.write(batch.rows):
@@ -514,7 +538,54 @@ class SQLiteWriter:
             self._lock.close()
 
 
+class Observer:
+    """A connection that reads in the calling thread, without the file lock or the writer's queue.
+
+    A fork closes it.
+    """
+
+    def __init__(self, path: Path, log: LogId) -> None:
+        self._path = path
+        with self._access():
+            self.connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
+            _observers.add(self.connection)
+            self._store = SQLiteStore(self.connection, log)
+
+    @contextlib.contextmanager
+    def _access(self) -> Iterator[None]:
+        try:
+            with _registry_lock:
+                yield
+        except apsw.Error as error:
+            raise LogUnavailable(
+                f"the decision log {self._path} did not answer: {error}"
+            ) from error
+
+    def read(self, operation: Callable[[SQLiteStore], _Result]) -> _Result:
+        """Run an operation in a read transaction."""
+        with self._access(), self.connection:
+            self._store.begin()
+            return operation(self._store)
+
+    def pin(self) -> None:
+        """Begin a read transaction that lasts until the connection is closed."""
+        with self._access():
+            self.connection.execute("BEGIN")
+            self._store.begin()
+
+    def version(self) -> int:
+        """Return a number that changes when any other connection commits a change."""
+        with self._access():
+            return int(self.connection.pragma("data_version"))
+
+    def close(self) -> None:
+        """Close the connection."""
+        with _registry_lock:
+            file.close_without_checkpoint(self.connection)
+
+
 _registry_lock = CooperativeLock()
+_observers: WeakSet[apsw.Connection] = WeakSet()
 _writers: dict[Path, SQLiteWriter] = {}
 _running: set[SQLiteWriter] = set()
 _broken_files: dict[Path, str] = {}
@@ -531,6 +602,8 @@ def _before_fork() -> None:
     _registry_lock.acquire()  # its holders never wait for a writer, so this cannot deadlock
     for writer in _running:
         writer.suspend()
+    for connection in _observers:
+        file.close_without_checkpoint(connection)
 
 
 def _after_fork_in_parent() -> None:

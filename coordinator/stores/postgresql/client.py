@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TypeVar
 from weakref import WeakSet
@@ -24,8 +25,17 @@ from weakref import WeakSet
 from ...errors import ConfigurationError, LogUnavailable
 from ...model import LogLocation
 from ...runtime.scheduling import IdleTimeout, get_deadline_timer
-from ..base import REQUEST_SECONDS, KeysLocked, RetryingStore, StoreLimits, check_not_forked
+from ..base import (
+    ATTEMPT_SECONDS,
+    REQUEST_SECONDS,
+    KeysLocked,
+    KeyValueStore,
+    RetryingStore,
+    StoreLimits,
+    check_not_forked,
+)
 from ..operations import (
+    Compare,
     DeleteResult,
     Get,
     GetResult,
@@ -49,6 +59,7 @@ from .session import Rows, StoreLockTimeout, StoreSession, TransactionConflict, 
 from .sql import (
     BEGIN,
     COMMIT,
+    FREEZE_LOCK_TIMEOUT_MS,
     INCARNATION,
     LIST_CONNECTIONS,
     LOCK_TIMEOUT_MS,
@@ -58,7 +69,10 @@ from .sql import (
     SYNCHRONOUS,
     Binder,
     StoreSQL,
+    compare_sql,
     create_tables_sql,
+    idle_timeout_sql,
+    select_keys,
 )
 from .url import TEST_SCHEMA_PREFIX, PostgresURL
 
@@ -111,6 +125,7 @@ class PostgresStore(RetryingStore):
         self._idle_timeout = IdleTimeout()
         self._inspected: WeakSet[StoreSession] = WeakSet()
         self._session_slots = asyncio.Semaphore(MAX_SESSIONS)
+        self._freezing = asyncio.Lock()
         self._is_open = False
         self._process = 0
 
@@ -319,7 +334,60 @@ class PostgresStore(RetryingStore):
             raise
         return results, wal_position
 
+    @asynccontextmanager
+    async def freeze(
+        self, unchanged: Compare, seconds: float
+    ) -> AsyncIterator[tuple[KeyValueStore, Callable[[], Awaitable[bool]]]]:
+        """Block every write that compares the key of `unchanged`, for at most `seconds`.
+
+        Reads get a session of their own in advance, because blocked writers can fill this client's
+        pool and a pooler's. On the locking session each would restart the idle timeout, and a large
+        result for a stopped client would block the server without any timeout.
+
+        Yields:
+            A store for reads, and a function that ends the freeze and returns whether it lasted.
+        """
+        async with self._freezing, self._borrow() as reads, self._borrow() as gate:
+            guard, epilogue = self.continuity.guard(), self._epilogue()
+            for session, begin in (
+                (reads, BEGIN + idle_timeout_sql(int(seconds) + 2)),
+                (gate, self.statements.begin_freeze(unchanged.key, seconds)),
+            ):
+                if await session.select(f"{begin}SELECT {guard}") != [(True,)]:
+                    await session.close()
+                    await self._identify_server(session.session, ATTEMPT_SECONDS)
+                    raise LogUnavailable(f"{self.url} has restarted or changed")
+
+            async def validate() -> bool:
+                holds = compare_sql(f"{self.url.schema}.log", unchanged)
+                try:
+                    message = f"SELECT {guard} AND {holds}; {epilogue}"
+                    rows, _ = await gate.session.query(message, ATTEMPT_SECONDS)
+                except LogUnavailable:
+                    return False  # usually the idle timeout
+                finally:
+                    gate.is_open = False
+                return rows == [(True,)]
+
+            yield reads, validate
+
     # Sessions.
+
+    @asynccontextmanager
+    async def _borrow(self) -> AsyncIterator[_OpenTransaction]:
+        async with self._session_slots:
+            session = await self._acquire_session(ATTEMPT_SECONDS)
+            transaction = _OpenTransaction(session, self.url)
+            try:
+                yield transaction
+            except asyncio.CancelledError:
+                session.close()
+                raise
+            finally:
+                try:
+                    await transaction.close()
+                finally:
+                    self._release_session(session)
 
     async def _acquire_session(self, seconds: float) -> StoreSession:
         check_not_forked(self._process, "the log's client")
@@ -388,6 +456,52 @@ class PostgresStore(RetryingStore):
             has_wal_position=may_read_wal and state.timeline != 0,
             may_emit_message=bool(may_emit_message),
         )
+
+
+class _OpenTransaction(RetryingStore):
+    """A transaction of several messages, as a store that only reads and does not retry."""
+
+    limits = PostgresStore.limits
+
+    def __init__(self, session: StoreSession, url: PostgresURL) -> None:
+        super().__init__(None)
+        self.session, self.is_open = session, True
+        self._url = url
+        self._turn = asyncio.Lock()
+
+    async def open(self) -> None:
+        """Do nothing: the first message begins the transaction."""
+
+    async def close(self) -> None:
+        """Roll back, unless the transaction has ended."""
+        was_open, self.is_open = self.is_open, False
+        if self._turn.locked():  # an abandoned read is still running
+            self.session.close()
+        elif was_open and self.session.is_usable:
+            with suppress(LogUnavailable):
+                await self.session.query("ROLLBACK", ATTEMPT_SECONDS)
+
+    async def select(self, message: str) -> Rows:
+        """Return the rows of the last statement."""
+        async with self._turn:
+            if not (self.is_open and self.session.is_usable):
+                raise LogUnavailable(f"the freeze of {self._url} has ended")
+            try:
+                return (await self.session.query(message, ATTEMPT_SECONDS))[-1]
+            except TransactionConflict:
+                self.is_open = False
+                raise KeysLocked(
+                    f"{self._url} could not be frozen: a write or another snapshot has held it for "
+                    f"{FREEZE_LOCK_TIMEOUT_MS} ms; see pg_locks"
+                ) from None
+
+    def _should_retry(self) -> bool:
+        return False
+
+    async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
+        access = collect_access_set(txn)
+        rows = await self.select(select_keys(f"{self._url.schema}.log", access))
+        return build_snapshot(access, rows).perform(txn, 0)
 
 
 def _check_same_postmaster(url: PostgresURL, expected: int, incarnation: int) -> None:

@@ -246,6 +246,12 @@ LOCK_TIMEOUT_MS = 200
 """Lock requests queue behind an earlier one that conflicts. A transaction that waited indefinitely
 for one slow COMMIT, to raise the horizon for example, would stall every decision of every process.
 """
+FREEZE_LOCK_TIMEOUT_MS = LOCK_TIMEOUT_MS // 2
+_OUTLAST_FREEZE = (
+    "(right(current_setting('lock_timeout'), 2) <> 'ms' "
+    "OR set_config('lock_timeout', '2s', true) <> '')"
+)
+"""A true condition that keeps an application's short `lock_timeout` from expiring in a freeze."""
 
 
 Guard = Callable[[Binder], str]
@@ -424,7 +430,8 @@ class StoreSQL:
         assert isinstance(horizon.value, bytes)
         # Untyped literals, because the server resolves each cast or function call again.
         arguments = (
-            condition, bytea_literal(identity.key), str(identity.value),
+            f"({condition}) AND {_OUTLAST_FREEZE}",
+            bytea_literal(identity.key), str(identity.value),
             bytea_literal(horizon.key), bytea_literal(horizon.value),
             bytea_array_literal(absent_keys), bytea_array_literal(new),
             bytea_array_literal(new.values()), int_array_literal(numbers),
@@ -434,10 +441,21 @@ class StoreSQL:
     def lock(self, compares: Sequence[Compare], puts: Iterable[Put], *, exclusive: bool) -> str:
         """Return a select list that takes the locks of `write`, for any comparisons."""
         locks = self._write_locks(compares, {put.key for put in puts}, exclusive=exclusive)
-        return ", ".join(
+        return f"{_OUTLAST_FREEZE}, " + ", ".join(
             f"pg_advisory_xact_lock{'' if is_exclusive else '_shared'}({_LOCK_CLASS}, {number})"
             for number, is_exclusive in locks
         )
+
+    def begin_freeze(self, key: bytes, seconds: float) -> str:
+        """Begin a transaction that blocks all writes that compare `key`.
+
+        The server ends it when it has been idle for `seconds`.
+        """
+        settings = (
+            f"SET LOCAL lock_timeout = {FREEZE_LOCK_TIMEOUT_MS}; "
+            f"SET LOCAL idle_in_transaction_session_timeout = {seconds * 1000:.0f}; "
+        )
+        return self._begin_locked(self._plan_locks((), [key]), LITERALS, settings)
 
     def verify(self, compares: Sequence[Compare], guard: str) -> str:
         """Return a message that selects whether the guard and the comparisons hold now."""

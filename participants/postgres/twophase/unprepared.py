@@ -123,6 +123,7 @@ async def stage_decision(
     # Constraints come first, since they may be slow and other processes wait for the locks.
     idle_timeout = idle_timeout_sql(VERIFY_SECONDS).encode()
     setup = statements.CHECK_BUILT_IN_CONSTRAINTS + idle_timeout + login_role
+    setup += b"; SET LOCAL statement_timeout = 0"  # a snapshot may hold the locks for a moment
     for statement in (setup, write.lock_sql().encode()):  # not all drivers return a script's rows
         reply = await session.execute(statement, timeout)
         if not reply.succeeded:

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+import tests.integration.conformance.log_suite_freeze
 import tests.integration.conformance.log_suite_housekeeping
 import tests.integration.conformance.log_suite_keys
 import tests.integration.conformance.log_suite_locks  # noqa: F401
@@ -23,6 +24,7 @@ CONNECTION_CHECKS = (
     "close_finishes_accepted_writes",
     "close_is_idempotent_and_rejects_later_calls",
     "reopening_keeps_everything",
+    "freeze_holds_or_detects_decisions",
 )
 """The checks that depend most on a log's connection handling."""
 
