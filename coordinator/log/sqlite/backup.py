@@ -200,6 +200,19 @@ def back_up(path: Path, target: Path, *, force: bool, progress: PageCopyProgress
     return summary
 
 
+def write_copy(
+    source: apsw.Connection, path: Path, target: Path, progress: PageCopyProgress
+) -> None:
+    """Copy a read transaction on the log at `path` into an empty file, verify it and sync it."""
+    try:
+        with translate_write_errors(str(target)):
+            copy_pages(source, target, progress)
+            _verify_copy(target, path)
+            fsync_path(target)
+    except apsw.Error as error:
+        raise translate_error(error, source.system_errno, path) from error
+
+
 def _check_target(path: Path, target: Path, force: bool) -> None:
     if not target.parent.is_dir():
         raise ConfigurationError(f"{target}: there is no directory {target.parent}; create it")

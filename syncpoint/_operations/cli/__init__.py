@@ -35,7 +35,7 @@ from .auth import audit_app, token_app
 from .daemons import serve, worker
 from .identity import Recording
 from .locks import locks_app
-from .log import log_app
+from .log import backup_app, log_app
 from .options import Application, ConfigFile, Json, Reason, add_logging_options, requires_extra
 from .outbox import outbox_app
 from .sagas import sagas_app
@@ -59,6 +59,7 @@ app = typer.Typer(
     rich_markup_mode="markdown",
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+app.add_typer(backup_app)
 app.add_typer(log_app)
 app.add_typer(outbox_app)
 app.add_typer(barrier_app)
@@ -530,7 +531,7 @@ def bench(
 
 
 _groups = (app, log_app, outbox_app, barrier_app, locks_app, sagas_app, token_app, audit_app)
-for _group in _groups:
+for _group in (*_groups, backup_app):
     for _command in _group.registered_commands:
         if _command.callback is not None:
             _usual: LogLevel = "info" if _command.callback is serve else "warning"

@@ -1,4 +1,4 @@
-"""The `syncpoint log` command group, which administers a whole decision log.
+"""The command groups `syncpoint log`, for a whole decision log, and `syncpoint backup`.
 
 `create`, `copy` and `restored` are for logs shared between machines. `backup` and `restore` are for
 SQLite logs, and give instructions for others. Only the log is opened, so participants may be down.
@@ -364,8 +364,8 @@ def _locate_log_file(config: Path | None, application: str | None) -> tuple[Path
         return log.path, members
     if isinstance(log, PostgreSQLLog):
         raise ConfigurationError(
-            f"the log {log.location} is copied and restored with its database, by a base backup "
-            "and not by pg_dump; after restoring one run `syncpoint log restored`; "
+            f"the log {log.location} is copied and restored with its database: use `syncpoint "
+            "backup`, or a base backup and after restoring it `syncpoint log restored`; "
             "docs/operations/backup-and-restore.md has the steps"
         )
     if isinstance(log, EtcdLog):
@@ -428,3 +428,82 @@ log_app = typer.Typer(
 )
 for _command in (create, copy, backup, restore, restored):
     log_app.command()(_command)
+
+
+# `syncpoint backup`: all databases together with the log.
+
+backup_app = typer.Typer(
+    name="backup",
+    help="Back up all PostgreSQL databases and the decision log at one consistent moment.",
+    rich_markup_mode="markdown",
+)
+
+Retired = Annotated[
+    list[str] | None,
+    typer.Option(metavar="NAME", help="Leave out a participant that no service uses. Repeatable."),
+]
+MomentTimeout = Annotated[
+    float, typer.Option(min=1, metavar="SECONDS", help="How long to try for a consistent moment.")
+]
+
+
+@backup_app.command()
+def dump(
+    directory: Annotated[Path, typer.Argument(metavar="DIR", help="A new or empty directory.")],
+    config: ConfigFile = None,
+    application: Application = None,
+    retired: Retired = None,
+    timeout: MomentTimeout = 60,
+) -> int:
+    """Dump every database and the decision log into DIR. Services may keep running.
+
+    Runs the `pg_dump` on the PATH, in its custom format, and writes `manifest.json` last. After an
+    error or Ctrl-C, the files are deleted. Change no schema and truncate no table meanwhile.
+
+    To restore, run `pg_restore` for each dump, then `syncpoint log restored --manifest FILE`.
+    """
+    from ..admin.backup import MANIFEST_NAME, Backup
+    from .loader import load_with_existing_log
+
+    coordinator = load_with_existing_log(config, application)
+    with progress_bar(stderr_console()) as bar:
+        manifest = Backup(coordinator, "dump", directory, retired or (), timeout, bar).run()
+    print_line(f"The backup {manifest.id} is complete: {directory / MANIFEST_NAME}")
+    return ExitCode.OK
+
+
+@backup_app.command("restore-point")
+def restore_point(
+    directory: Annotated[
+        Path | None,
+        typer.Argument(metavar="[DIR]", help="Receives the manifest, and a copy of an SQLite log."),
+    ] = None,
+    config: ConfigFile = None,
+    application: Application = None,
+    retired: Retired = None,
+    timeout: MomentTimeout = 60,
+    archive_timeout: Annotated[
+        float,
+        typer.Option(
+            min=0, metavar="SECONDS", help="How long to wait for the WAL archives; 0 ignores them."
+        ),
+    ] = 60,
+) -> int:
+    """Create a restore point on every server, and print its manifest. Services may keep running.
+
+    The manifest is printed once every server has archived the point. An SQLite log requires DIR,
+    which must be new or empty. Each server also needs an earlier base backup.
+
+    To restore, recover every server with the manifest's `id` as `recovery_target_name`, then run
+    `syncpoint log restored --manifest FILE`.
+    """
+    from ..admin.backup import Backup, format_manifest
+    from .loader import load_with_existing_log
+
+    coordinator = load_with_existing_log(config, application)
+    with progress_bar(stderr_console()) as bar:
+        manifest = Backup(
+            coordinator, "restore-point", directory, retired or (), timeout, bar, archive_timeout
+        ).run()
+    print(format_manifest(manifest), end="")
+    return ExitCode.OK

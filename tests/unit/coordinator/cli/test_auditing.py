@@ -22,7 +22,7 @@ UNKNOWN = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"
 READ_ONLY = {
     "list", "show", "find", "members", "check", "log backup", "outbox status", "locks list",
     "sagas list", "sagas show", "sagas export", "sagas replay",
-    "token list", "audit list", "audit verify",
+    "token list", "audit list", "audit verify", "backup dump", "backup restore-point",
 }  # fmt: skip
 SERVICES = {"serve", "worker", "outbox relay", "demo", "bench"}
 TABLE_SETUP = {"schema", "log create", "outbox create", "barrier create", "locks create"}
