@@ -62,12 +62,6 @@ MANIFEST_NAME = "manifest.json"
 LOG_PART = "decision-log"
 POLL_SECONDS = 0.2
 
-MARKERS_SQL = """
-SELECT objoid, description FROM pg_description
-WHERE classoid = 'pg_largeobject'::regclass AND description LIKE 'syncpoint backup %'
-"""
-"""Lists the markers in a database. Every role may run it."""
-
 
 class BackupPart(msgspec.Struct, frozen=True, omit_defaults=True):
     """One database of a backup, or the file of an SQLite log. The field names must not change.
@@ -169,10 +163,7 @@ class _Database:
 
     async def open(self) -> _Database:
         while len(self.sessions) < 2:
-            try:
-                self.sessions.append(await connect_checked(self.name, self.factory))
-            except ConfigurationError as error:
-                raise DatabaseUnavailable(str(error)) from error
+            self.sessions.append(await connect_checked(self.name, self.factory))
         self.info = self.sessions[0].server_info
         self.server = self.info.system_identifier, self.info.incarnation or self.factory.dsn.address
         await self.unmark()
@@ -214,8 +205,8 @@ class _Database:
     async def unmark(self) -> None:
         if self.is_marked:
             await self.query(
-                f"{_WRITE}; SELECT lo_unlink(objoid) FROM ({MARKERS_SQL}) AS marker "
-                f"WHERE strpos(description, '{self.run}') > 0; COMMIT"
+                f"{_WRITE}; SELECT lo_unlink(objoid) FROM pg_description WHERE classoid = "
+                f"'pg_largeobject'::regclass AND strpos(description, '{self.run}') > 0; COMMIT"
             )
             self.is_marked = False
 
@@ -260,7 +251,7 @@ class Backup:
         """Take the backup. After any error, none of its files remains.
 
         Raises:
-            ConfigurationError: The configuration, a grant, `pg_dump` or the directory is unsuitable.
+            ConfigurationError: A setting, a grant, `pg_dump` or the directory is unsuitable.
             TransactionError: A server failed, or a timeout passed.
         """
         self._check_configuration()
@@ -366,8 +357,9 @@ class Backup:
         ]
         if isinstance(self._log, PostgreSQLLog):
             url = self._log.location
-            factory = UrlConnectionFactory(LOG_PART, mark_expanded(url.conninfo), None)
-            databases.append(_Database(LOG_PART, factory, log, self._run, log_schema=url.schema))
+            name = f"{LOG_PART}-2" if any(each.name == LOG_PART for each in databases) else LOG_PART
+            factory = UrlConnectionFactory(name, mark_expanded(url.conninfo), None)
+            databases.append(_Database(name, factory, log, self._run, log_schema=url.schema))
         distinct: dict[object, _Database] = {}
         for database in databases:
             stack.push_async_callback(database.release)
@@ -485,8 +477,8 @@ class Backup:
         finally:
             with suppress(ProcessLookupError):
                 process.terminate()
-            _, errors = await output
-        message = dsn.redact(errors.decode(errors="replace"))
+            await process.wait()
+        message = dsn.redact(output.result()[1].decode(errors="replace"))
         if process.returncode:
             fix = "let its role read everything, as by GRANT pg_read_all_data TO ROLE"
             raise TransactionError(
@@ -504,9 +496,10 @@ class Backup:
         if not self.archive_timeout:
             return
         notify(f"waiting for the WAL archive of {database.name}", logging.INFO)
-        deadline, sql = time.monotonic() + self.archive_timeout, _ARCHIVED
+        deadline = time.monotonic() + self.archive_timeout
+        sql = _ARCHIVED.format(lsn=database.position)
         while True:
-            ((done, segment, failed),) = await database.query(sql.format(lsn=database.position))
+            ((done, segment, failed),) = await database.query(sql)
             if done == "t":
                 return
             if time.monotonic() > deadline:
@@ -541,8 +534,8 @@ async def _check_dump(database: _Database) -> None:
     program, found = shutil.which("pg_dump"), "there is none on the PATH"
     match = None
     if program is not None:
-        result = subprocess.run([program, "--version"], capture_output=True, text=True, check=False)
-        match = re.search(r"\(PostgreSQL\) (\d+)", result.stdout)
+        run = await asyncio.to_thread(subprocess.run, [program, "--version"], capture_output=True)
+        match = re.search(r"\(PostgreSQL\) (\d+)", run.stdout.decode(errors="replace"))
         found = f"{program} " + (f"is version {match[1]}" if match else "reports no version")
     if match is None or int(match[1]) < needed:
         raise ConfigurationError(
