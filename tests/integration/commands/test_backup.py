@@ -153,7 +153,7 @@ def test_dump_has_markers_and_no_password(site, server, tmp_path, monkeypatch):
     site.assert_no_markers()
 
 
-@pytest.mark.parametrize("home", ["logs", pytest.param("ledger", marks=long)])
+@pytest.mark.parametrize("home", ["logs", long("ledger")])
 def test_dump_contains_postgresql_log(site, urls, home):
     site.log = f"{urls[home]}?schema=dumped"
     site.start_once()
@@ -263,7 +263,7 @@ def test_backup_names_missing_grants(site, server, urls):
     assert site.run("restore-point", site.target)[0] == 0
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=long)])
+@pytest.mark.parametrize("number", [signal.SIGINT, long(signal.SIGTERM)])
 def test_interrupted_dump_leaves_nothing(site, urls, number):
     command = [sys.executable, "-m", "syncpoint", "backup", "dump", site.target]
     with psycopg.connect(urls["ledger"]) as blocker:
