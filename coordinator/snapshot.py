@@ -193,7 +193,7 @@ class Snapshotter:
             pause.task.result()
         except _Retry as error:
             request.failure = error
-        except TransactionError as error:
+        except (TransactionError, OSError) as error:
             if isinstance(error, ConfigurationError | CoordinatorClosed) and not is_shared:
                 raise
             request.failure, request.readers = error, {}
