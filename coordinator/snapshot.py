@@ -54,7 +54,10 @@ MAX_ATTEMPT_SECONDS = 2.0
 """An attempt is cancelled after this long. The log has released its writers much earlier."""
 POLL_SECONDS = 0.001
 REST_FACTOR = 5
-"""A process rests this many times as long as its last pause, including the wait for the freeze."""
+MAX_REST_FACTOR = 500
+"""A process rests this many times as long as its last pause. The factor doubles if it met another
+process's pause, and otherwise falls by a quarter, so all together pause about a third of the time.
+"""
 MAX_REST_SECONDS = 2.5
 
 _T = TypeVar("_T")
@@ -133,7 +136,7 @@ class Snapshotter:
         self._loop = asyncio.get_running_loop()
         self._joinable: dict[object, _Pause] = {}
         self._turn = asyncio.Lock()
-        self._rest_until = self._loop.time()
+        self._rest_until, self._rest_factor = self._loop.time(), float(REST_FACTOR)
         self._tasks: set[asyncio.Task[Any]] = set()
         self._recovery: asyncio.Task[object] | None = None
         self._is_closed = False
@@ -225,7 +228,7 @@ class Snapshotter:
                 raise TransactionError(pause.progress) from None
             finally:
                 now = self._loop.time()
-                self._rest_until = now + min(REST_FACTOR * (now - started), MAX_REST_SECONDS)
+                self._rest_until = now + min(self._rest_factor * (now - started), MAX_REST_SECONDS)
 
     async def _attempt(self, pause: _Pause) -> None:
         """Run steps 2 to 5, or raise the reason why the views are not valid."""
@@ -235,6 +238,8 @@ class Snapshotter:
         async with self._freeze() as freeze:
             started = self._loop.time()
             deadline = started + COMMIT_WAIT_SECONDS
+            factor = self._rest_factor * (2 if freeze.is_contended else 0.75)
+            self._rest_factor = min(max(factor, REST_FACTOR), MAX_REST_FACTOR)
             try:
                 pause.progress = f"the log or a database ({', '.join(listers)}) answered too slowly"
                 prepared = await self._list_prepared(listers)

@@ -506,6 +506,9 @@ class LogFreeze(Protocol):
     method can raise `LogUnavailable`.
     """
 
+    is_contended: bool
+    """True if another reader had frozen the log, or was waiting to, when this one began."""
+
     @property
     def is_optimistic(self) -> bool:
         """True if writers continue, and `validate` detects only new records and a new horizon."""
@@ -600,7 +603,7 @@ async def read_unfinished(
 class FrozenLog:
     """A `LogFreeze` that reads through a log whose reads do not wait for its writes."""
 
-    is_optimistic = False
+    is_optimistic = is_contended = False
 
     def __init__(self, log: Log, validate: Callable[[], Awaitable[bool]]) -> None:
         self._log = log

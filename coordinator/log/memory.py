@@ -79,7 +79,7 @@ class MemoryLog:
     async def freeze(self) -> AsyncIterator[LogFreeze]:
         """Hold back decisions and the horizon. Other writes matter only to a backup."""
         state, ended = self._require_open(), Future[None]()
-        _freezes.setdefault(state, ended)
+        is_contended = _freezes.setdefault(state, ended) is not ended
         version = state.version()
 
         async def validate() -> bool:
@@ -91,7 +91,9 @@ class MemoryLog:
             return is_unchanged
 
         try:
-            yield FrozenLog(self, validate)
+            freeze = FrozenLog(self, validate)
+            freeze.is_contended = is_contended
+            yield freeze
         finally:
             if not ended.done():
                 await validate()

@@ -115,6 +115,8 @@ async def _count_records(store: LogStore, horizon: TransactionId) -> int | None:
 class KeyValueFreeze:
     """The `LogFreeze` of a key-value log. `validate` must fail if `horizon` is not current."""
 
+    is_contended = False
+
     def __init__(
         self,
         store: LogStore,

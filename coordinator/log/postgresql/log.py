@@ -413,9 +413,11 @@ class PostgreSQLLog(KeyValueLog):
         async with AsyncExitStack() as stack:
             frozen = client.freeze(store.same_log, base.MAX_FREEZE_SECONDS)
             entering = self._guard.run(lambda: stack.enter_async_context(frozen))
-            reads, validate = await raise_as_unavailable(entering)
+            reads, validate, is_contended = await raise_as_unavailable(entering)
             store = store.with_client(reads)
-            yield KeyValueFreeze(store, await read_horizon(store), validate, is_optimistic=False)
+            freeze = KeyValueFreeze(store, await read_horizon(store), validate, is_optimistic=False)
+            freeze.is_contended = is_contended
+            yield freeze
 
     # `ColocatedLog`: decisions that a participant's transaction in this database records itself.
 

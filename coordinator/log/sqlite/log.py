@@ -235,7 +235,9 @@ class SQLiteLog:
                     await asyncio.sleep(POLL_SECONDS)
                     if (version := observer.version()) != before:
                         break
-                yield SQLiteFreeze(view, validate, partial(Observer, self.path, identity.id))
+                freeze = SQLiteFreeze(view, validate, partial(Observer, self.path, identity.id))
+                freeze.is_contended = pause is None
+                yield freeze
             finally:
                 pause_file.remove(pause)
 

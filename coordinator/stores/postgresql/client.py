@@ -337,7 +337,7 @@ class PostgresStore(RetryingStore):
     @asynccontextmanager
     async def freeze(
         self, unchanged: Compare, seconds: float
-    ) -> AsyncIterator[tuple[KeyValueStore, Callable[[], Awaitable[bool]]]]:
+    ) -> AsyncIterator[tuple[KeyValueStore, Callable[[], Awaitable[bool]], bool]]:
         """Block every write that compares the key of `unchanged`, for at most `seconds`.
 
         Reads get a session of their own in advance, because blocked writers can fill this client's
@@ -345,15 +345,19 @@ class PostgresStore(RetryingStore):
         result for a stopped client would block the server without any timeout.
 
         Yields:
-            A store for reads, and a function that ends the freeze and returns whether it lasted.
+            A store for reads, a function that ends the freeze and returns whether it lasted, and
+            whether another client was freezing the log.
         """
         async with self._freezing, self._borrow() as reads, self._borrow() as gate:
             guard, epilogue = self.continuity.guard(), self._epilogue()
-            for session, begin in (
-                (reads, BEGIN + idle_timeout_sql(int(seconds) + 2)),
-                (gate, self.statements.begin_freeze(unchanged.key, seconds)),
+            is_contended = False
+            for session, begin, is_alone in (
+                (reads, BEGIN + idle_timeout_sql(int(seconds) + 2), self.statements.lock_reader()),
+                (gate, self.statements.begin_freeze(unchanged.key, seconds), "true"),
             ):
-                if await session.select(f"{begin}SELECT {guard}") != [(True,)]:
+                (row,) = await session.select(f"{begin}SELECT {guard}, {is_alone}")
+                is_contended |= not row[1]
+                if not row[0]:
                     await session.close()
                     await self._identify_server(session.session, ATTEMPT_SECONDS)
                     raise LogUnavailable(f"{self.url} has restarted or changed")
@@ -369,7 +373,7 @@ class PostgresStore(RetryingStore):
                     gate.is_open = False
                 return rows == [(True,)]
 
-            yield reads, validate
+            yield reads, validate, is_contended
 
     # Sessions.
 

@@ -446,6 +446,11 @@ class StoreSQL:
             for number, is_exclusive in locks
         )
 
+    def lock_reader(self) -> str:
+        """Return an expression that is false while another transaction has evaluated it."""
+        number = _GLOBAL_LOCK + 1 + self._salt % LOCK_BUCKETS
+        return f"pg_try_advisory_xact_lock({_LOCK_CLASS}, {number})"
+
     def begin_freeze(self, key: bytes, seconds: float) -> str:
         """Begin a transaction that blocks all writes that compare `key`.
 

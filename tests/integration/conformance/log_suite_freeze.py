@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import base
 from syncpoint.coordinator.log.base import Log, LogFreeze, Proposal
 from syncpoint.coordinator.model import ABORT, Verdict
@@ -93,6 +94,24 @@ async def freeze_detects_a_record_that_is_purged_again(harness: LogHarness) -> N
         assert not await freeze.validate()
     async with lasting_freeze(log) as freeze:
         assert await freeze.validate()
+
+
+@check
+async def freeze_notices_another_reader(harness: LogHarness) -> None:
+    log, other = await harness.open(), await harness.open()
+
+    async def is_contended() -> bool:
+        async with other.freeze() as freeze:
+            return freeze.is_contended
+
+    async with lasting_freeze(log) as first:
+        assert not first.is_contended
+        try:
+            assert await is_contended() != first.is_optimistic
+        except LogUnavailable:  # PostgreSQL admits the second when the first releases the writers
+            assert await first.validate()
+            assert await is_contended()
+    assert not await is_contended()
 
 
 @check

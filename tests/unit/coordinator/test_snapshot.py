@@ -213,6 +213,7 @@ async def test_stream_of_readers_leaves_time_for_writers(
             log = shop.coordinator.log_url
             other = Coordinator(log, cluster="shop", participants=[ledger], settings=FAST_SETTINGS)
             await stack.enter_async_context(other)
+            await asyncio.sleep(0.007)  # so that the processes are not in step
             pauses.append(other.measures.snapshot_pauses)
             readers += [asyncio.create_task(read_forever(other, ledger)) for _ in range(2)]
         started = clock()
