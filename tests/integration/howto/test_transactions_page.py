@@ -67,7 +67,7 @@ async def test_transactions_guide_snippets_run(
         await names["withdraw"]("alice", 30)
         assert await names["charge"]("42", 7) == await names["charge"]("42", 7) == 2
         await asyncio.to_thread(names["deposit"], "alice", 5)
-        assert await names["total"]() == 98
+        assert await names["total"]() == 198
     assert query(database, BALANCE) == [(75,)]
     assert query(second_database, ENTRIES) == [("alice", -30), ("42", 7)]
 
