@@ -1,4 +1,4 @@
-"""Proxies for a connection and its cursors, which work only while their branch is active."""
+"""Proxies for a connection and its cursors, which work only in their branch or snapshot."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ from collections.abc import AsyncIterator, Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
 from inspect import isawaitable
-from typing import Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from syncpoint.adapter import TransactionAborted, TransactionError, require_await
 
 from .branch import MySQLBranch
 from .drivers import count_found_rows, is_unbuffered
+
+if TYPE_CHECKING:
+    from .reader import MySQLReader
 
 _LOCAL_METHODS = re.compile(  # these send nothing to the server
     r"get_\w+|escape\w*|set\w+putsizes|literal|mogrify|affected_rows|\w+_id|character_set_name"
@@ -21,7 +24,7 @@ _FETCH_METHODS = ("fetchone", "fetchmany", "fetchall", "scroll")
 
 
 class _ConnectionProxy:
-    def __init__(self, branch: MySQLBranch, *, found_rows: bool = False) -> None:
+    def __init__(self, branch: MySQLBranch | MySQLReader, *, found_rows: bool = False) -> None:
         assert branch.session is not None
         self._branch, self._session, self._found_rows = branch, branch.session, found_rows
 
@@ -32,6 +35,7 @@ class _ConnectionProxy:
 
     def commit(self) -> NoReturn:
         """Raise `TransactionError`, because only the coordinator commits."""
+        self._require_branch("commit")
         raise TransactionError(
             f"commit() was called on a connection to {self._branch.name}: remove the call, since "
             "the transaction commits when its function or block ends"
@@ -39,10 +43,19 @@ class _ConnectionProxy:
 
     def rollback(self) -> NoReturn:
         """Abort the whole transaction, and raise `TransactionAborted`."""
-        self._branch.ensure_active()
-        error = TransactionAborted(f"rollback() was called on a connection to {self._branch.name}")
-        self._branch.transaction.doom(error)
+        branch = self._require_branch("rollback")
+        branch.ensure_active()
+        error = TransactionAborted(f"rollback() was called on a connection to {branch.name}")
+        branch.transaction.doom(error)
         raise error
+
+    def _require_branch(self, method: str) -> MySQLBranch:
+        if not isinstance(self._branch, MySQLBranch):
+            raise TransactionError(
+                f"{method}() was called in a snapshot of {self._branch.name}: remove the call, "
+                "since the snapshot ends with its block"
+            )
+        return self._branch
 
     def close(self) -> None:
         """Do nothing: the connection returns to the pool when the transaction ends."""
@@ -64,13 +77,14 @@ class _CursorProxy:
 
     @contextmanager
     def _guard(self, statement: str | None) -> Iterator[None]:
-        with self.connection._branch.guard(statement):
+        branch = self.connection._branch
+        with branch.guard(statement):
             if statement and self.connection._found_rows:
                 vars(self).pop("rowcount", None)
                 self.connection._session.connection.summaries = []
             yield
-        if statement and self._cursor.description is None and self._cursor.rowcount > 0:
-            self.connection._branch.has_written = True
+        if statement and self._cursor.description is None and isinstance(branch, MySQLBranch):
+            branch.has_written |= self._cursor.rowcount > 0
 
     def _recount(self, statement: str | None, result: Any) -> Any:
         """Replace the row count and the result of a statement, if SQLAlchemy's differ."""
@@ -139,6 +153,8 @@ class MySQLCursor(_CursorProxy):
                     return self._recount(statement, result)
 
         branch.ensure_active()  # the lock may belong to another branch by now
+        if not isinstance(branch, MySQLBranch):
+            return call()
         return require_await(branch.transaction, f"cursor.{method}()", call())
 
     async def close(self) -> None:

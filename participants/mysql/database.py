@@ -55,6 +55,10 @@ class MySQLDatabase:
         self.name, self.url = name, url
         setup = [f"SET NAMES {url.charset}, autocommit = 0"]  # as the drivers do by default
         setup.append(f"USE {quote_name(url.database)}")  # a reset forgets its character set
+        connect = partial(self._connect, (*setup, "SET wait_timeout = 28800"))  # reports may pause
+        self.readers = SessionPool(pool_size, connect, self.drop_sessions)
+        """The sessions of snapshots, so that long reports do not take those of transactions."""
+        self.snapshot_sessions: set[ServerSession] = set()
         if level not in (None, "AUTOCOMMIT"):
             setup.append(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
         self.pool = SessionPool(pool_size, partial(self._connect, setup), self.drop_sessions)
@@ -112,11 +116,15 @@ class MySQLDatabase:
         """Close the sessions that no branch holds."""
         self._process = None
         self.pool.close()
+        self.readers.close()
+        for session in list(self.snapshot_sessions):
+            session.close()
         self._control.close()
 
     def drop_sessions(self) -> None:
         """Close the idle sessions after a switchover. The others are checked at their next use."""
         self.pool.clear()
+        self.readers.clear()
         self._control.clear()
 
     async def query(self, *statements: str) -> Rows:

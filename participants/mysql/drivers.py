@@ -340,6 +340,12 @@ _READ = re.compile(
 _UPDATE = re.compile(r"[\s(]*(?:WITH\b.*?\)\s*)?UPDATE\b", re.I | re.S)
 _UPSERT = re.compile(r"\s*INSERT\b([\s\w]*\bIGNORE\b)?.*\bDUPLICATE\s+KEY\s+UPDATE\b", re.I | re.S)
 _LOCKS = re.compile(r"\bFOR\s+(?:UPDATE|SHARE)\b|\bLOCK\s+IN\s+SHARE\b", re.I)
+_QUERY = re.compile(  # SET and DO would lock the rows that a subquery or function reads
+    r"[\s(]*(?:SELECT|WITH|TABLE|VALUES|SHOW|EXPLAIN|DESC|DESCRIBE|SAVEPOINT|RELEASE"
+    r"|ROLLBACK\s+(?:WORK\s+)?TO|SET(?!.*(?:\(|\bFOR\b|TRANSACTION|ISOLATION|READ_ONLY)))"
+    r"\b[^;]*;?\s*",
+    re.I | re.S,
+)
 
 
 def quote_name(name: str) -> str:
@@ -385,6 +391,12 @@ def format_one_phase_lock_name(xid: Xid) -> str:
 def is_rollback_to_savepoint(statement: str) -> bool:
     """Return True for ROLLBACK TO SAVEPOINT."""
     return _ROLLBACK_TO.match(statement) is not None
+
+
+def is_consistent_read(statement: str) -> bool:
+    """Return True for one statement that stays in a snapshot. Locking reads see the newest rows."""
+    code = _LITERAL_OR_COMMENT.sub(" ", statement)
+    return bool(_QUERY.fullmatch(code)) and not _LOCKS.search(code)
 
 
 def may_change_session(statement: str) -> bool:

@@ -7,7 +7,7 @@ the branch has committed, absent if it was rolled back, and locked until then.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from pymysql import MySQLError
 
@@ -51,6 +51,13 @@ class MarkerTable:
         """Return a statement that makes MySQL list the branches' locks on their markers."""
         keys = ", ".join(f"'{_key(xid)}'" for xid in xids)
         return f"SELECT 1 FROM syncpoint_marker WHERE branch IN ({keys}) FOR SHARE SKIP LOCKED"
+
+    async def find_missing(self, xids: Collection[Xid], query: Query) -> list[Xid]:
+        """Return the branches whose markers are not visible to `query`. It takes no locks."""
+        keys = ", ".join(f"'{_key(xid)}'" for xid in xids)
+        read = f"SELECT branch FROM {self._table} WHERE branch IN ({keys}) LIMIT {len(xids)}"
+        found = {key for (key,) in await query(read)} if xids else set()
+        return [xid for xid in xids if _key(xid) not in found]
 
     async def has_committed(self, xid: Xid) -> bool | None:
         """Read a branch's marker. Return None if it is absent and may have been purged.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar
 from weakref import WeakKeyDictionary
@@ -17,6 +17,7 @@ from syncpoint.adapter import ConfigurationError, Transaction, TransactionError
 
 from ..orm.interface import Statement, run_coroutine
 from .branch import MySQLBranch
+from .connection import BlockingMySQLConnection
 from .database import LOCATION
 from .drivers import DatabaseUnavailable, ServerError, execute_on_dbapi, find_effect
 
@@ -44,7 +45,7 @@ class MySQLORMDatabase:
     def __init__(self, branches: OpenBranches, engine: Any) -> None:
         self.participant, self._branches = branches.participant, branches
         self._database, self._name = branches.database, branches.database.name
-        self._engine = engine
+        self.engine = getattr(engine, "sync_engine", engine)
         self._engines: dict[tuple[str, str], Any] = {}
         self._commands: WeakKeyDictionary[Any, set[tuple[str, ...]]] = WeakKeyDictionary()
 
@@ -59,8 +60,6 @@ class MySQLORMDatabase:
 
     def connect_borrowed(self, transaction: Transaction, lock: Any = None) -> Any:
         """Return a SQLAlchemy `Connection` on the branch's pooled connection."""
-        from ..orm.sessions import connect_lent, create_borrowing_engine
-
         pooled = run_coroutine(transaction, self._branches.connect(transaction))
         branch = self._branches.by_transaction[transaction]
         if pooled is not branch.proxy:
@@ -68,12 +67,17 @@ class MySQLORMDatabase:
                 f"a connection to {self._name} is enlisted, so session() cannot be used: "
                 "enlist a session instead"
             )
-        url = "mysql+pymysql://" if transaction.blocking else "mysql+aiomysql://"
+        return self.lend(type(pooled)(branch, found_rows=True))
+
+    def lend(self, pooled: Any) -> Any:
+        """Return a SQLAlchemy `Connection` on a connection proxy."""
+        from ..orm.sessions import connect_lent, create_borrowing_engine
+
+        blocking = isinstance(pooled, BlockingMySQLConnection)
+        url = "mysql+pymysql://" if blocking else "mysql+aiomysql://"
         if (key := (url, pooled.get_server_info())) not in self._engines:  # a dialect remembers it
-            self._engines[key] = create_borrowing_engine(
-                url, blocking=transaction.blocking, like=self._engine
-            )
-        return connect_lent(self._engines[key], _BorrowedConnection(branch))
+            self._engines[key] = create_borrowing_engine(url, blocking=blocking, like=self.engine)
+        return connect_lent(self._engines[key], _BorrowedConnection(pooled))
 
     def find_connection(self, transaction: Transaction) -> Any:
         """Return the driver's connection on which the branch has begun, or None."""
@@ -150,11 +154,19 @@ class MySQLORMDatabase:
         return None
 
 
+async def run_in_greenlet(function: Callable[..., Any], *args: object) -> Any:
+    """Call synchronous code of SQLAlchemy from a coroutine."""
+    from sqlalchemy.util import greenlet_spawn
+
+    return await greenlet_spawn(function, *args)
+
+
 class _BorrowedConnection:
     """A pooled connection for SQLAlchemy, which sets up, resets and closes its connections."""
 
-    def __init__(self, branch: MySQLBranch) -> None:
-        self.branch, self.borrowed = branch, type(branch.proxy)(branch, found_rows=True)
+    def __init__(self, pooled: Any) -> None:
+        self.branch: MySQLBranch = pooled._branch
+        self.borrowed = pooled
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.borrowed, name)
@@ -164,6 +176,6 @@ class _BorrowedConnection:
 
     def rollback(self) -> Any:
         """Do nothing: the branch does this."""
-        return None if self.branch.transaction.blocking else asyncio.sleep(0)
+        return None if isinstance(self.borrowed, BlockingMySQLConnection) else asyncio.sleep(0)
 
     commit = ensure_closed = rollback

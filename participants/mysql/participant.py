@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Collection, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from syncpoint.adapter import (
     FINISHED,
@@ -31,6 +31,7 @@ from syncpoint.adapter import (
     Vote,
     VoteKind,
     Xid,
+    _current_reader,
     check_name,
     check_pool_size,
     create_handle,
@@ -48,7 +49,8 @@ from .connection import BlockingMySQLConnection, MySQLConnection
 from .database import MySQLDatabase
 from .lock_waits import LockWaitReader
 from .markers import MySQLSchema
-from .orm import MySQLORMDatabase
+from .orm import MySQLORMDatabase, run_in_greenlet
+from .reader import MySQLReader
 from .recovery import BranchRecovery
 from .url import MySQLURL
 
@@ -90,7 +92,8 @@ class MySQL:
         url: A `mysql://` or `mariadb://` URL with or without a `+driver`, a `sqlalchemy.URL`, a
             pydantic `MySQLDsn` or `SecretStr`, or a SQLAlchemy engine.
         pool_size: Maximum number of transactions that use this database concurrently. Up to four
-            more connections are used for recovery and deadlock detection.
+            more connections are used for recovery and deadlock detection, and as many as
+            `pool_size` for snapshots.
         auto_enlist: Make every session and connection of the engine join the transaction in which
             it is used, as if enlisted with `flush_on_commit`.
 
@@ -139,6 +142,8 @@ class MySQL:
 
         It comes from the participant's `AsyncEngine`, or else is one of aiomysql. The first call
         enlists the database. Later calls return the same connection, or the one given to `enlist`.
+        In a `Coordinator.snapshot` block it reads the snapshot, and rejects locking reads, `CALL`
+        and `DO`, which can see newer rows.
 
         Args:
             lock: Not supported. The commit checks the locks under which the transaction began.
@@ -152,11 +157,13 @@ class MySQL:
             TransactionAborted: The server is unreachable, or no connection became free. Retryable.
         """
         method = f"{self._name}.connection()"
+        if reader := self._find_reader(method, lock):
+            return reader.create_handle(method, partial(asyncio.sleep, 0, reader.proxy))
         branches, transaction = self._begin_call(method, lock)
 
         async def connect() -> Any:
             if uses_engine := self._check_engine(transaction):
-                await _run_in_greenlet(self._load_sqlalchemy().connect, transaction)
+                await run_in_greenlet(self._load_sqlalchemy().connect, transaction)
             return await branches.connect(transaction, wraps_orm=uses_engine)
 
         return create_handle(transaction, method, connect)
@@ -166,6 +173,7 @@ class MySQL:
 
         It uses the same connection as `connection`. `before_commit` listeners run before the
         vote, and `after_commit` listeners after the commit. Objects stay readable afterwards.
+        In a `Coordinator.snapshot` block it reads the snapshot, also after its `commit()`.
 
         Args:
             lock: Not supported.
@@ -178,9 +186,12 @@ class MySQL:
             TransactionError: As for `connection`, or the transaction has another connection.
         """
         method = f"{self._name}.session()"
+        if reader := self._find_reader(method, lock):
+            get_session = self._load_sqlalchemy().snapshot_session
+            return reader.create_handle(method, partial(run_in_greenlet, get_session, reader))
         _, transaction = self._begin_call(method, lock)
         self._check_engine(transaction)
-        acquire = partial(_run_in_greenlet, self._load_sqlalchemy().session, transaction)
+        acquire = partial(run_in_greenlet, self._load_sqlalchemy().session, transaction)
         return create_handle(transaction, method, acquire)
 
     def enlist(
@@ -213,7 +224,7 @@ class MySQL:
         async def enlist() -> None:
             if is_from_package(connection, "sqlalchemy"):
                 call = partial(self._load_sqlalchemy().enlist, flush_on_commit=flush_on_commit)
-                await _run_in_greenlet(call, transaction, connection)
+                await run_in_greenlet(call, transaction, connection)
             else:
                 await branches.enlist(transaction, connection)
 
@@ -227,8 +238,18 @@ class MySQL:
                 f"{self._name} cannot check fencing tokens, which needs PostgreSQL: omit lock=. A "
                 "transaction that begins in the lock's block commits only while the lock is held"
             )
+        if _current_reader(self, method, blocking=blocking):
+            raise TransactionError(
+                f"{method} was called in a snapshot, which only its own connection can read: use "
+                "connection() or session()"
+            )
         transaction = require_transaction(method, blocking=blocking)
         return self._require_open(), transaction
+
+    def _find_reader(
+        self, method: str, lock: object, *, blocking: bool = False
+    ) -> MySQLReader | None:
+        return _current_reader(self, method, blocking=blocking) if lock is None else None
 
     def _load_sqlalchemy(self, *, auto_enlist: bool = False) -> SQLAlchemyIntegration:
         if self._sqlalchemy is None:
@@ -341,6 +362,17 @@ class MySQL:
         xids = await self._require_open().recovery.list_in_doubt(self._log)
         return [Branch(xid, self._name) for xid in xids]
 
+    async def _open_reader(self, *, blocking: bool) -> MySQLReader:
+        database = self._require_open().database
+        reader = MySQLReader(self._orm_database, database, self._log, blocking=blocking)
+        lend = self._django.open_snapshot if self._django and blocking else None
+        if reader.engine is not None and reader.engine.dialect.is_async != blocking:
+            from ..orm.auto_enlist import lend_snapshot as lend
+        elif self._sqlalchemy is not None:
+            self._sqlalchemy.require_no_checkout_listeners("a driver of the snapshot's kind")
+        await reader.open(lend)
+        return reader
+
     def describe_branch(self, xid: Xid) -> BranchActivity | None:
         """Return what an open branch is doing; see `LockWaitReporter.describe_branch`."""
         own = self._branches.by_id.get(xid.branch) if self._database else None
@@ -400,6 +432,8 @@ class BlockingMySQL:
 
     def connection(self, *, lock: None = None) -> BlockingMySQLConnection:
         """Return the current transaction's connection, of the `Engine` or else of PyMySQL."""
+        if reader := self._find_reader("connection", lock):
+            return cast(BlockingMySQLConnection, reader.proxy)
         branches, transaction = self._begin_call("connection", lock)
         django = self._participant._django
         if uses_engine := self._participant._check_engine(transaction):
@@ -412,6 +446,8 @@ class BlockingMySQL:
 
     def session(self, *, lock: None = None) -> Session:
         """Return the current transaction's SQLAlchemy `Session`; see `MySQL.session`."""
+        if reader := self._find_reader("session", lock):
+            return cast("Session", self._participant._load_sqlalchemy().snapshot_session(reader))
         _, transaction = self._begin_call("session", lock)
         self._participant._check_engine(transaction)
         session: Session = self._participant._load_sqlalchemy().session(transaction)
@@ -434,15 +470,13 @@ class BlockingMySQL:
         elif not enlist_django(self._participant, transaction, connection):
             transaction.run(branches.enlist(transaction, connection))
 
+    def _find_reader(self, name: str, lock: object) -> MySQLReader | None:
+        method = f"{self._participant.name}.blocking.{name}()"
+        return self._participant._find_reader(method, lock, blocking=True)
+
     def _begin_call(self, name: str, lock: object) -> tuple[OpenBranches, Transaction]:
         method = f"{self._participant.name}.blocking.{name}()"
         return self._participant._begin_call(method, lock, blocking=True)
-
-
-async def _run_in_greenlet(function: Callable[..., Any], *args: object) -> Any:
-    from sqlalchemy.util import greenlet_spawn
-
-    return await greenlet_spawn(function, *args)
 
 
 class OpenBranches:

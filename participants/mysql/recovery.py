@@ -21,6 +21,7 @@ from .database import MySQLDatabase
 from .drivers import (
     XA_RECOVER,
     DatabaseUnavailable,
+    Query,
     ServerError,
     format_lock_name,
     format_one_phase_lock_name,
@@ -58,9 +59,11 @@ class BranchRecovery:
         unlocked = {xid for xid, is_free in zip(xids, flags, strict=True) if is_free == "1"}
         return [xid for xid in await self.list_prepared(log) if xid in unlocked]
 
-    async def list_prepared(self, log: LogId | None = None) -> list[Xid]:
+    async def list_prepared(
+        self, log: LogId | None = None, query: Query | None = None
+    ) -> list[Xid]:
         """List the database's prepared branches, by default those of every log."""
-        ids = [row[-1] for row in await self._database.query(XA_RECOVER)]
+        ids = [row[-1] for row in await (query or self._database.query)(XA_RECOVER)]
         if not self._database.is_mariadb:
             ids = [bytes.fromhex(data.removeprefix("0x")).decode("latin1") for data in ids]
         xids = (parse_xa_id(data, self._database.schema) for data in ids)

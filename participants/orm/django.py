@@ -81,7 +81,11 @@ class DjangoAlias:
 
         def check(execute: Callable[..., Any], statement: Any, *args: Any) -> Any:
             reader.check_statement(connection.connection, statement)
-            return execute(statement, *args)
+            try:
+                return execute(statement, *args)
+            except Error as error:
+                reader.note_error(error.__cause__ or error)
+                raise
 
         connection.execute_wrappers.append(check)
         vars(connection).update(_create_state([atomic(self.alias)]))

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 from syncpoint.adapter import ConfigurationError, Participant, Transaction, TransactionError
 from syncpoint.coordinator.transaction.context import snapshot_block
+from syncpoint.coordinator.transaction.unawaited import AwaitTracker, EnlistmentHandle
 
 _T = TypeVar("_T")
 
@@ -132,6 +133,15 @@ class ORMReader(ABC):
     @abstractmethod
     def connect_borrowed(self) -> Any:
         """Return a SQLAlchemy `Connection` on the result of the participant's `connection()`."""
+
+    def note_error(self, error: BaseException) -> None:  # noqa: B027
+        """Record the driver's exception for a statement, if it can end a transaction unnoticed."""
+
+    def create_handle(
+        self, method: str, acquire: Callable[[], Coroutine[Any, Any, _T]]
+    ) -> EnlistmentHandle[_T]:
+        """Create the result of an asynchronous `connection()` or `session()`."""
+        return EnlistmentHandle(method, acquire, AwaitTracker())
 
     def enter(self) -> None:
         """Let Django's ORM read the snapshot in the thread of a synchronous block."""

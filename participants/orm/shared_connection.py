@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any, NoReturn, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Dialect, Engine, Pool, event
 from sqlalchemy.exc import ArgumentError
@@ -56,6 +56,7 @@ _HINTS = {
 
 _pool_processes: WeakKeyDictionary[Pool, int] = WeakKeyDictionary()
 """The process in which each engine's pool was first seen."""
+_readers: WeakKeyDictionary[Connection, ref[ORMReader]] = WeakKeyDictionary()
 _inherited_pools: list[Pool] = []
 """Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
 
@@ -244,6 +245,9 @@ class SnapshotConnection(SharedConnection):
                 self._reader.check_statement(self.dbapi_connection, statement)
 
         event.listen(connection, "before_cursor_execute", check)
+        _readers[connection] = ref(self._reader)
+        if not event.contains(self.dialect, "handle_error", _on_snapshot_error):
+            event.listen(self.dialect, "handle_error", _on_snapshot_error)
 
     def set_modes(self, options: Mapping[str, Any]) -> None:
         """Keep the modes of the snapshot."""
@@ -266,6 +270,11 @@ class SnapshotConnection(SharedConnection):
             self.is_over = True
             if self.proxy.is_valid:
                 self.proxy.close()
+
+
+def _on_snapshot_error(context: Any) -> None:
+    if context.connection in _readers and (reader := _readers[context.connection]()):
+        reader.note_error(context.original_exception)
 
 
 def doom(
