@@ -262,6 +262,12 @@ class KeyValueLog(ABC):
         async with opened(self._connect()) as client:
             return bool((await client.get(Get(self._layout.identity))).pairs)
 
+    async def _peek_metadata(self, name: str) -> str:
+        """Read a metadata entry without opening the log, which would fence a restored one."""
+        async with opened(self._connect()) as client:
+            pairs = (await client.get(Get(self._layout.metadata.key(name.encode())))).pairs
+            return pairs[0].value.decode(errors="replace") if pairs else ""
+
     async def mark_restored(self) -> None:
         """Raise the horizon after a restore, so that lost decisions cannot be made again."""
         async with opened(self._connect()) as client:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -290,7 +290,14 @@ class _ReplacedLog(msgspec.Struct, frozen=True):
     is_self_contained: bool = False
 
 
-def restore(path: Path, source: Path, *, force: bool, progress: PageCopyProgress) -> RestoreResult:
+def restore(
+    path: Path,
+    source: Path,
+    *,
+    force: bool,
+    progress: PageCopyProgress,
+    metadata: Mapping[str, str] = {},
+) -> RestoreResult:
     """Restore the backup `source` to `path`. An existing log is replaced only with `force`.
 
     No process may have the log open. After any error, including one from `progress`, the existing
@@ -299,7 +306,7 @@ def restore(path: Path, source: Path, *, force: bool, progress: PageCopyProgress
     The backup lacks later decisions. A still prepared branch of such a transaction would be rolled
     back as undecided, so no decision may ever be recorded for it. The horizon is therefore raised
     in a temporary file before that file becomes the log. If the restore is killed, the path holds
-    the old log, the restored log with its new horizon, or nothing.
+    the old log, the restored log with its new horizon and `metadata`, or nothing.
 
     Raises:
         ConfigurationError: The backup or the path cannot be used.
@@ -319,7 +326,7 @@ def restore(path: Path, source: Path, *, force: bool, progress: PageCopyProgress
         with temporary_sibling(path) as temporary:
             with _open_backup(source) as backup, translate_write_errors(str(path)):
                 copy_pages(backup, temporary, progress)
-            summary = _verify_and_raise_horizon(temporary, source, replaced)
+            summary = _verify_and_raise_horizon(temporary, source, replaced, metadata)
             with translate_write_errors(str(path)):
                 if path.exists():
                     _copy_ownership(path, temporary)
@@ -391,7 +398,9 @@ def _open_backup(source: Path) -> Iterator[apsw.Connection]:
             close_without_checkpoint(connection)
 
 
-def _verify_and_raise_horizon(copied: Path, source: Path, replaced: _ReplacedLog) -> LogFileSummary:
+def _verify_and_raise_horizon(
+    copied: Path, source: Path, replaced: _ReplacedLog, metadata: Mapping[str, str]
+) -> LogFileSummary:
     """Verify the copy, raise its horizon, and return its summary."""
     connection = apsw.Connection(os.fspath(copied), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
@@ -419,6 +428,8 @@ def _verify_and_raise_horizon(copied: Path, source: Path, replaced: _ReplacedLog
             "UPDATE log SET horizon = ?, created_ms = ?",
             (pack_transaction(id_floor(present_ms)), present_ms),
         )
+        for entry in metadata.items():
+            connection.execute("INSERT OR REPLACE INTO past VALUES (?, ?)", entry)
         connection.pragma("journal_mode", "wal")
         return summary
     except apsw.Error as error:

@@ -1,7 +1,7 @@
 """The command groups `syncpoint log`, for a whole decision log, and `syncpoint backup`.
 
 `create`, `copy` and `restored` are for logs shared between machines. `backup` and `restore` are for
-SQLite logs, and give instructions for others. Only the log is opened, so participants may be down.
+SQLite logs, and give instructions for others. Participants are needed only with a manifest.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from .identity import Recording
 from .options import Application, ConfigFile, Json
 
 if TYPE_CHECKING:
+    from syncpoint.coordinator.coordinator import Coordinator
     from syncpoint.coordinator.log.kv.log import KeyValueLog
     from syncpoint.coordinator.log.kv.migrate import KeyCopyProgress
     from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -197,13 +198,23 @@ def restored(
             help="This machine's clock is right: lower a horizon that lies in the future.",
         ),
     ] = False,
+    manifest: Annotated[
+        Path | None,
+        typer.Option(
+            "--manifest", metavar="FILE", help="The manifest that `syncpoint backup` has written."
+        ),
+    ] = None,
 ) -> int:
-    """Mark a shared decision log as restored from a backup.
+    """Mark a decision log as restored from a backup.
 
     Run this after restoring the database or cluster that holds the log, and before any service
     starts: not every restore can be detected automatically. The horizon is raised to the present,
     so that no later transaction is presumed aborted. Branches that are still prepared are
     quarantined for an operator.
+
+    With --manifest, it verifies that every database is from that backup, restores an SQLite log
+    from the copy next to the manifest, and rolls back the transactions that were undecided. No
+    operator is needed afterwards. The command can be repeated.
 
     It also repairs a log whose horizon a wrong clock has moved into the future, if the log's
     servers confirm this machine's time or you give --clock-was-ahead, which works for a file too.
@@ -215,7 +226,12 @@ def restored(
 
     from .loader import load_coordinator
 
-    log, members = open_log(load_coordinator(config, application).log_url)
+    coordinator = load_coordinator(config, application)
+    if manifest is not None:
+        if clock_was_ahead:
+            raise ConfigurationError("both --manifest and --clock-was-ahead are given: give one")
+        return _complete_restore(coordinator, manifest)
+    log, members = open_log(coordinator.log_url)
     if clock_was_ahead and isinstance(log, SQLiteLog):
         return _report_lowering(log.path, lower_horizon(log.path))
     if not isinstance(log, KeyValueLog):
@@ -233,6 +249,20 @@ def restored(
         "backup that are still prepared are never presumed aborted: `syncpoint recover` "
         "quarantines them, and `syncpoint list` shows them."
     )
+    return ExitCode.OK
+
+
+def _complete_restore(coordinator: Coordinator, path: Path) -> int:
+    from ..admin.backup import MANIFEST_NAME, read_manifest
+    from ..admin.restore import complete_restore
+
+    path = path / MANIFEST_NAME if path.is_dir() else path
+    manifest = read_manifest(path)
+    if asyncio.run(complete_restore(coordinator, manifest, path.parent, print_line)):
+        taken = format_clock(manifest.created_ms)
+        print_line(f"The databases and the log are restored to {taken}. Start the services.")
+    else:
+        print_line(f"Backup {manifest.id} was already restored here: nothing was changed.")
     return ExitCode.OK
 
 
