@@ -18,6 +18,8 @@ from syncpoint._operations.admin.restore import complete_restore
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.model import Branch, Decision, Verdict, Xid
+from syncpoint.participants.memory import Memory
+from syncpoint.postgres import PostgreSQL
 from tests.integration.backup.deployment import (
     ARCHIVING,
     Deployment,
@@ -308,3 +310,39 @@ async def test_restored_changes_nothing_after_services_have_resumed(
             assert "nothing was changed" in " ".join(capsys.readouterr().out.split())
             await service.transfer(3)
         await check_copy(admin, Requests([0, 1, 2, 3], [0, 1]))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_same_broker", [True, False])
+async def test_restored_leaves_branch_outside_the_backup_to_its_own_resource(
+    postgres_server, deploy, is_same_broker
+):
+    source, copy = deploy("sqlite", postgres_server), deploy("sqlite", postgres_server)
+    await fill(source)
+    events, transaction = Memory("events"), str(uuid7())
+    async with open_existing_log(source.log) as log:
+        await log.register("events", events.store.identity, 0)
+        branch = Branch(Xid((await log.open()).id, "0" * 16, transaction, "1" * 16), "events")
+        await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, (branch,))))
+    manifest = await source.back_up("dump", postgres_server)
+    restore_dumps(postgres_server, manifest, copy)
+    participants = [PostgreSQL(name, url) for name, url in copy.databases.items()]
+    participants.append(events if is_same_broker else Memory("events"))
+    coordinator = Coordinator(copy.log, cluster="crash", participants=participants)
+    assert await complete_restore(coordinator, read_manifest(manifest), manifest.parent, print)
+    async with open_existing_log(copy.log) as log:
+        assert (await log.read(transaction)).record.finished is not is_same_broker
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("layout", ["sqlite", "colocated"])
+async def test_restored_refuses_while_a_service_runs(postgres_server, deploy, layout):
+    source = deploy(layout, postgres_server)
+    requests = await fill(source)
+    manifest = await source.back_up("dump", postgres_server)
+    restore_dumps(postgres_server, manifest, source)
+    async with Service(source).coordinator:
+        with pytest.raises(ConfigurationError, match="has live members"):
+            await source.run("log", "restored", "--manifest", manifest)
+    await source.run("log", "restored", "--manifest", manifest)
+    await check_copy(source, requests)
