@@ -40,6 +40,7 @@ from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.log.sqlite.backup import write_copy
 from syncpoint.coordinator.log.sqlite.file import close_without_checkpoint
+from syncpoint.coordinator.log.sqlite.log import SQLiteFreeze
 from syncpoint.coordinator.model import Branch, LogId, Xid
 from syncpoint.coordinator.passwords import SECRET_OPTIONS
 from syncpoint.coordinator.runtime.posix import fsync_path
@@ -414,9 +415,9 @@ class Backup:
         """Fix the moment of the backup in every part, while the log is frozen."""
         self._attempts += 1
         self._match(await freeze.resources())  # a service may have registered another database
-        if isinstance(self._log, SQLiteLog):
+        if isinstance(freeze, SQLiteFreeze):
             self._unpin()
-            self._pinned = freeze.pin()  # type: ignore[attr-defined]
+            self._pinned = freeze.pin()
 
         async def export(database: _Database) -> None:
             ((database.position,),) = await database.query(_EXPORT, session=1)
