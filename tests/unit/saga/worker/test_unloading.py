@@ -102,18 +102,18 @@ class Process:
         return self.sagas.engine().journal
 
     async def wait_until_unloaded(self, handle):
-        await eventually(lambda: self.find(handle), lambda run: run.due_ms)
+        await advance_until(lambda: self.find(handle), lambda run: run.due_ms)
         assert not self.sagas.engine().drivers
         return await self.find(handle)
 
     async def wait_until_ended(self, handle):
-        await eventually(lambda: self.find(handle), lambda run: run.ended_ms)
+        await advance_until(lambda: self.find(handle), lambda run: run.ended_ms)
 
     def find(self, handle):
         return self.journal.find_saga(handle.id)
 
 
-async def eventually(read, holds):
+async def advance_until(read, holds):
     async with asyncio.timeout(10 * NAP):
         while not holds(await read()):
             await asyncio.sleep(0.5)
