@@ -245,7 +245,7 @@ async def test_totals_with_postgresql_are_exact_during_transfers(
     async def transfer(account):
         update = f"UPDATE account SET balance = balance + {{}} WHERE id = '{account}'"
         while not is_done:
-            async with bank.coordinator.transaction(timeout=PATIENCE):
+            async with bank.coordinator.transaction(timeout=30):
                 await bank.execute(update.format(-1))
                 await (await bank.new.connection()).execute(update.format(1))
 
@@ -254,7 +254,7 @@ async def test_totals_with_postgresql_are_exact_during_transfers(
             writers.create_task(transfer(account))
         try:
             while len(seen) < 15:
-                async with bank.coordinator.snapshot(bank.old, bank.new, timeout=PATIENCE):
+                async with bank.coordinator.snapshot(bank.old, bank.new, timeout=30):
                     ((old,),) = await execute(await bank.old.connection(), total)
                     new = await (await bank.new.session()).scalar(text(total))
                 seen.add((old, new))
