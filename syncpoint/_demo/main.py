@@ -11,13 +11,17 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from contextvars import Context
 from pathlib import Path
 
 import psycopg
 from aiokafka.errors import KafkaError
 
 from syncpoint._console import progress_bar, stdout_console
+from syncpoint._demo.apps.transfer import build_service
 from syncpoint._demo.crashes import (
+    ACCOUNT,
+    AMOUNT,
     CONCURRENCY,
     CrashResult,
     crash_before_decision,
@@ -37,6 +41,7 @@ from syncpoint._demo.output import DemoReporter, UnexpectedResult, build_compari
 from syncpoint._demo.saga_scenario import run_saga_scenario
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.participants.kafka.embedded.java import VERSION
+from syncpoint.participants.postgres import PostgreSQL
 
 
 def run(*, transfers: int, keep: bool) -> int:
@@ -95,6 +100,8 @@ def _run_chapters(reporter: DemoReporter, transfers: int, keep: bool) -> None:
         _print_comparison(reporter, [handwritten, between, earlier])
         reporter.chapter("An order over three services, as a saga")
         run_saga_scenario(reporter, env, config)
+        reporter.chapter("A report over both databases")
+        _compare_reads(reporter, env, config)
         if keep:
             _keep_servers_running(reporter, env, config)
 
@@ -163,6 +170,47 @@ def _print_comparison(reporter: DemoReporter, crashes: list[CrashResult]) -> Non
     reporter.table(
         build_comparison_table("Killed with kill -9", [crash.label for crash in crashes], rows)
     )
+
+
+def _compare_reads(reporter: DemoReporter, env: DemoEnvironment, config: Path) -> None:
+    reporter.paragraph(
+        f"A report adds up accounts and then ledger. Between its two reads, a transfer of {AMOUNT} "
+        "commits. Nothing crashes, but the total is wrong:"
+    )
+    money = env.total()
+    plain, exact = asyncio.run(_read_totals(env, config))
+    reporter.expect(plain == money + AMOUNT, f"plain reads gave {plain:,}")
+    reporter.failure(f"Plain reads: {plain:,}. The transfer is counted twice.")
+    reporter.paragraph("The same report in a snapshot, again with a transfer between its reads:")
+    reporter.code("async with coordinator.snapshot(accounts, ledger):\n    ...")
+    reporter.expect(set(exact) == {money}, f"snapshots gave {exact}")
+    reporter.success(f"Snapshots: {'; '.join(f'{total:,}' for total in exact)}. All are exact.")
+
+
+async def _read_totals(env: DemoEnvironment, config: Path) -> tuple[int, list[int]]:
+    """Return one total from plain reads and three from snapshots, each around a transfer."""
+    coordinator, transfer = build_service(config)
+    accounts, ledger = (coordinator.participant(each.name, PostgreSQL) for each in env.databases)
+
+    async def transfer_as_other_client() -> None:
+        await asyncio.create_task(transfer(ACCOUNT, ACCOUNT, AMOUNT), context=Context())
+
+    async def read(database: PostgreSQL) -> int:
+        connection = await database.connection()
+        cursor = await connection.execute("SELECT sum(balance) FROM account")
+        return sum([int(total) async for (total,) in cursor])
+
+    async def read_in_snapshot() -> int:
+        async with coordinator.snapshot(accounts, ledger):
+            first = await read(accounts)
+            await transfer_as_other_client()
+            return first + await read(ledger)
+
+    async with coordinator:
+        first = env.accounts.total()
+        await transfer_as_other_client()
+        plain = first + env.ledger.total()
+        return plain, [await read_in_snapshot() for _ in range(3)]
 
 
 def _keep_servers_running(reporter: DemoReporter, env: DemoEnvironment, config: Path) -> None:

@@ -72,6 +72,11 @@ class TestDemo:
         assert "right after the payment: stock 99, payments 1, deliveries 0" in text
         assert re.search(r"finished it in [0-9.]+ s: stock 99, payments 1, deliveries 1", text)
 
+    def test_snapshots_are_exact_where_plain_reads_are_wrong(self, demo_output: str) -> None:
+        report = demo_output[demo_output.index("A report over both databases") :]
+        assert "Plain reads: 40,100." in report
+        assert "Snapshots: 40,000; 40,000; 40,000." in report
+
     def test_summary_table_compares_crashes(self, demo_output: str) -> None:
         table = demo_output[
             demo_output.index("Summary of the crashes") : demo_output.index(
