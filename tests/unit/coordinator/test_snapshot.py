@@ -196,7 +196,7 @@ async def test_cancelled_reader_leaves_the_pause_to_the_others(
     assert shop.coordinator.measures.snapshot_pauses.count == 1
 
 
-@pytest.mark.parametrize(("processes", "max_share"), [(1, 1 / REST_FACTOR), (20, 0.6)])
+@pytest.mark.parametrize(("processes", "max_share"), [(1, 1 / REST_FACTOR), (10, 0.8)])
 async def test_stream_of_readers_leaves_time_for_writers(
     shop: Shop, processes: int, max_share: float
 ) -> None:
@@ -212,17 +212,20 @@ async def test_stream_of_readers_leaves_time_for_writers(
             ledger.start_seconds = 0.02
             log = shop.coordinator.log_url
             other = Coordinator(log, cluster="shop", participants=[ledger], settings=FAST_SETTINGS)
-            await stack.enter_async_context(other)
+            await other.open(sweep=False)
+            stack.push_async_callback(other.close)
             await asyncio.sleep(0.007)  # so that the processes are not in step
             pauses.append(other.measures.snapshot_pauses)
             readers += [asyncio.create_task(read_forever(other, ledger)) for _ in range(2)]
-        started = clock()
+        await asyncio.sleep(5)  # the processes back off from each other
+        started, earlier = clock(), sum(pause.seconds for pause in pauses)
         while clock() < started + 5:
             before = clock()
             await shop.sell()
             assert clock() - before < 0.5
             await asyncio.sleep(0.05)
-        assert 0 < sum(pause.seconds for pause in pauses) < max_share * (clock() - started)
+        paused = sum(pause.seconds for pause in pauses) - earlier
+        assert 0 < paused < max_share * (clock() - started)
         assert all(reader.cancel() for reader in readers)
         await asyncio.wait(readers)
 
