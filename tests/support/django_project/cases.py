@@ -14,7 +14,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import User
 from django.core.handlers.wsgi import WSGIHandler
-from django.db import DatabaseError, IntegrityError, connection, connections, transaction
+from django.db import DatabaseError, Error, IntegrityError, connection, connections, transaction
 from django.db.backends.postgresql.psycopg_any import IsolationLevel
 from django.db.models.signals import post_delete
 from django.test import TestCase, TransactionTestCase
@@ -546,6 +546,38 @@ class ExplicitEnlistment(TransactionTestCase):
             with pytest.raises(TransactionError, match="before its first statement"):
                 call(place)
         assert committed() == (["early"], [])
+
+
+class SnapshotCases(TransactionTestCase):
+    databases = Common.databases
+
+    def test_snapshot_hides_later_commits_and_rejects_writes(self):
+        outer, seen = connections["ledger"], []
+        run(place)
+        with coordinator.blocking.snapshot(orders, ledger):
+            in_thread(lambda: place("later"))
+            with pytest.raises((DatabaseError, TransactionError)), transaction.atomic("ledger"):
+                Entry.objects.create(name="refused")
+            for end in (transaction.commit, transaction.rollback):
+                with pytest.raises(transaction.TransactionManagementError):
+                    end()
+            with pytest.raises(TransactionError):
+                execute("COMMIT")
+            connection.close()
+            transaction.on_commit(lambda: seen.append(names()[0]))
+            assert names() == LAMP and len(list(Entry.objects.iterator())) == 1
+            with pytest.raises(TransactionError, match="snapshot of another thread"):
+                in_thread(partial(copy_context().run, names))
+        assert connections["ledger"] is outer and seen == [["lamp", "later"]]
+        run(partial(place, "last"))
+
+    def test_snapshot_fails_after_a_lost_connection(self):
+        with coordinator.blocking.snapshot(orders):
+            kill_connection()
+            for _ in range(2):
+                with pytest.raises((Error, TransactionError)):
+                    Order.objects.count()
+        assert names() == NOTHING
 
 
 @pytest.mark.django_db(databases="__all__")
