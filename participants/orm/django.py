@@ -95,7 +95,11 @@ class DjangoAlias:
 
     def enter_snapshot(self, reader: ORMReader) -> None:
         """Replace this thread's connection by the reader's, until the reader is left."""
-        outer, private = connections[self.alias], self.open_snapshot(reader)
+        outer = connections[self.alias]
+        if any(block._from_testcase for block in outer.atomic_blocks):
+            reader.django = outer  # no other connection sees the data of a `TestCase`
+            return
+        private = self.open_snapshot(reader)
 
         def restore() -> None:
             connections[self.alias] = outer

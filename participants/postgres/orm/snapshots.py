@@ -17,7 +17,7 @@ from typing import Any, NoReturn, TypeVar, cast
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.model import Branch, Xid
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
@@ -203,10 +203,16 @@ class PostgresReader(ORMReader):
         return self.database.lend(cast(Any, self), self.get_connection())
 
     def attach(self, connection: Any) -> None:
-        with closing(connection.cursor()) as cursor:
-            cursor.execute(f"SET TRANSACTION {_MODES}")
-            cursor.execute(f"SET TRANSACTION SNAPSHOT '{self._snapshot_id}'")
-            cursor.execute(_DECLARE_GUARD)
+        try:
+            with closing(connection.cursor()) as cursor:
+                cursor.execute(f"SET TRANSACTION {_MODES}")
+                cursor.execute(f"SET TRANSACTION SNAPSHOT '{self._snapshot_id}'")
+                cursor.execute(_DECLARE_GUARD)
+        except Exception as error:  # of any driver
+            raise TransactionError(
+                f"the ORM's connection cannot read the snapshot of {self._name}: {one_line(error)}"
+                ". If a connection was lost, take a new snapshot"
+            ) from error
 
     def check_statement(self, connection: Any, statement: object) -> None:
         _check(self._name, statement, is_open=inspection.is_in_transaction(connection))

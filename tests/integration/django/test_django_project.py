@@ -90,7 +90,7 @@ def test_django_runner_passes_a_sample_and_drops_its_databases(run_module, drive
     ],
 )
 def test_django_runner_passes_all_cases(run_module, driver, settings):
-    assert "Ran 48 tests" in run_module(RUNNER, driver, **settings)
+    assert "Ran 50 tests" in run_module(RUNNER, driver, **settings)
 
 
 @pytest.mark.parametrize("selection", ["db_fixture", long("", id="all")])

@@ -87,6 +87,11 @@ class Common:
         run(place)
         assert names() == LAMP
 
+    def test_snapshot_sees_earlier_work(self):
+        run(place)
+        with coordinator.blocking.snapshot(orders, ledger):
+            assert names() == LAMP
+
     def test_first_atomic_is_savepoint(self):
         def undo():
             with suppress(KeyError), transaction.atomic():
