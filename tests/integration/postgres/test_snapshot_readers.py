@@ -48,13 +48,13 @@ async def _resolve(awaitable):
 class Application:
     """A coordinator with one database, whose engine has a single connection and never resets it."""
 
-    def __init__(self, kind, url, **options):
+    def __init__(self, kind, url, level="SERIALIZABLE", **options):
         driver, _, self.blocking = kind.partition("-")
         self.engine = target = None
         if driver != "url":
             create = create_engine if self.blocking else create_async_engine
             pool = {"pool_size": 1, "max_overflow": 0, "pool_reset_on_return": None}
-            target = create(sqlalchemy_url(url, driver), isolation_level="SERIALIZABLE", **pool)
+            target = create(sqlalchemy_url(url, driver), isolation_level=level, **pool)
             self.engine = getattr(target, "sync_engine", target)
             options["auto_enlist"] = True
         self.accounts = PostgreSQL("accounts", target or url, **options)
@@ -175,7 +175,7 @@ def test_snapshot_fails_after_a_lost_connection(kind, database):
             query(database, f"SELECT pg_terminate_backend(pid, 60000) {OPEN}")
             query(database, TAKE)
             for source in (session, connection) * 2:
-                with pytest.raises((TransactionError, exc.DBAPIError, psycopg.Error)):
+                with pytest.raises((TransactionError, exc.StatementError, psycopg.Error)):
                     fetch(source)
                 session.rollback()
         with app.snapshot():
@@ -196,7 +196,7 @@ def test_snapshot_fails_after_a_rollback_on_the_driver(kind, database):
 
 @on_engines
 def test_snapshot_applies_the_listeners_of_the_engine(kind, database):
-    app = Application(kind, database)
+    app = Application(kind, database, "READ COMMITTED")
     tenant = "SELECT current_setting('app.tenant', true)"
     policy = "CREATE POLICY own ON account USING (id = current_setting('app.tenant'))"
     query(database, policy)
