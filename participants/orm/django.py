@@ -104,7 +104,7 @@ class DjangoAlias:
         def restore() -> None:
             connections[self.alias] = outer
             for _, callback, is_robust in private.run_on_commit:
-                outer.on_commit(callback, is_robust)
+                call_outside_snapshot(partial(outer.on_commit, callback, is_robust))
 
         connections[self.alias] = private
         reader.cleanup.callback(restore)
