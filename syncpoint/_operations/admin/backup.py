@@ -19,7 +19,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Collection, Coroutine, Iterable, Iterator, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -45,6 +45,8 @@ from syncpoint.coordinator.model import Branch, LogId, Xid
 from syncpoint.coordinator.passwords import SECRET_OPTIONS
 from syncpoint.coordinator.runtime.posix import fsync_path
 from syncpoint.coordinator.runtime.scheduling import now_ms, stop_tasks
+from syncpoint.coordinator.stores.postgresql.client import table_exists
+from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.urls.postgresql import format_conninfo
 from syncpoint.coordinator.urls.sources import mark_expanded
 from syncpoint.participants.postgres import DatabaseUnavailable, PostgreSQL
@@ -313,12 +315,16 @@ class Backup:
 
     async def _take(self) -> BackupManifest:
         coordinator = self.coordinator
+        missing = ConfigurationError(
+            "the decision log does not exist: correct its URL, or start a service first"
+        )
+        if isinstance(self._log, PostgreSQLLog):  # its client would create the tables
+            with closing(await StoreSession.open(self._log.location, self.timeout)) as session:
+                if not await table_exists(session, self._log.location, self.timeout):
+                    raise missing
         async with open_existing_log(coordinator.log_url) as log:
             if log is None:
-                raise ConfigurationError(
-                    "the decision log does not exist, so there is nothing to back up: correct its "
-                    "URL, or start a service first"
-                )
+                raise missing
             log_id, resources = (await log.open()).id, await log.resources()
         async with AsyncExitStack() as stack:
             stack.callback(self._unpin)

@@ -302,7 +302,7 @@ def test_restore_point_waits_for_the_archive(site, server, urls, tmp_path):
 
     archive_with("")
     try:
-        # The archive accepts nothing, so this timeout always passes.
+        # timing: the archive accepts nothing, so this timeout always passes.
         error = site.fails(1, "restore-point", site.target, "--archive-timeout", "0.05")
         assert "has not archived" in error and "archive_command" in error
     finally:
