@@ -22,7 +22,6 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.snapshot import Snapshotter, _Retry
 from syncpoint.participants.postgres.embedded import find_binaries
-from tests.support.marks import long
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.postgres import new_database, query
 from tests.support.waiting import PATIENCE, until_blocking
@@ -153,7 +152,8 @@ def test_dump_has_markers_and_no_password(site, server, tmp_path, monkeypatch):
     site.assert_no_markers()
 
 
-@pytest.mark.parametrize("home", ["logs", long("ledger")])
+@pytest.mark.parametrize("home", ["logs", "ledger"])
+@pytest.mark.long
 def test_dump_contains_postgresql_log(site, urls, home):
     site.log = f"{urls[home]}?schema=dumped"
     site.start_once()
@@ -167,6 +167,7 @@ def test_dump_contains_postgresql_log(site, urls, home):
     )
 
 
+@pytest.mark.long
 def test_dump_uses_only_the_validated_attempt(site, urls, monkeypatch):
     validate, rejected = Snapshotter._validate, []
 
@@ -249,6 +250,7 @@ def test_backup_refuses_unsupported_or_missing_log(site, urls, server):
     assert query(urls["logs"], "SELECT to_regnamespace('absent')") == [(None,)]
 
 
+@pytest.mark.long
 def test_backup_names_missing_grants(site, server, urls):
     site.participants = {
         name: f"postgresql://plain:plain-secret@{server.address}/{name}"
@@ -263,7 +265,8 @@ def test_backup_names_missing_grants(site, server, urls):
     assert site.run("restore-point", site.target)[0] == 0
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, long(signal.SIGTERM)])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.long
 def test_interrupted_dump_leaves_nothing(site, urls, number):
     command = [sys.executable, "-m", "syncpoint", "backup", "dump", site.target]
     with psycopg.connect(urls["ledger"]) as blocker:
@@ -291,6 +294,7 @@ def test_backup_deletes_markers_of_failed_attempt(site, monkeypatch):
     assert "division by zero" in site.fails(2)
 
 
+@pytest.mark.long
 def test_restore_point_waits_for_the_archive(site, server, urls, tmp_path):
     site.log = f"{urls['logs']}?schema=archived"
     site.start_once()
@@ -320,6 +324,7 @@ def test_restore_point_waits_for_the_archive(site, server, urls, tmp_path):
     site.assert_no_markers()
 
 
+@pytest.mark.long
 def test_restore_point_refuses_server_without_archive(site, postgres_server):
     site.participants["stock"] = new_database(postgres_server)
     site.configure()
