@@ -172,8 +172,8 @@ async def test_connection_is_reused_and_unusable_after_its_snapshot(report):
         with pytest.raises(TransactionError, match="snapshot that is over"):
             kept.cursor()
     if report.engine is None:
-        await report.run(lambda: report.query("SELECT @tenant := 7"))
-        assert await report.run(lambda: report.query("SELECT @tenant")) is None
+        await report.run(lambda: report.query("SELECT last_insert_id(7)"))
+        assert await report.run(lambda: report.query("SELECT last_insert_id()")) == 0
         return
 
     def write():
