@@ -56,7 +56,7 @@ POLL_SECONDS = 0.001
 REST_FACTOR = 5
 MAX_REST_FACTOR = 500
 """A process rests this many times as long as its last pause. The factor doubles if it met another
-process's pause, and otherwise falls by a quarter, so that many processes also leave time to writers.
+process's pause, and otherwise falls by a quarter, so that many readers leave time to writers.
 """
 MAX_REST_SECONDS = 2.5
 
