@@ -192,8 +192,8 @@ async def _read_totals(env: DemoEnvironment, config: Path) -> tuple[int, list[in
     coordinator, transfer = build_service(config)
     accounts, ledger = (coordinator.participant(each.name, PostgreSQL) for each in env.databases)
 
-    async def transfer_as_other_client() -> None:
-        await asyncio.create_task(transfer(ACCOUNT, ACCOUNT, AMOUNT), context=Context())
+    async def move() -> None:
+        await transfer(ACCOUNT, ACCOUNT, AMOUNT)
 
     async def read(database: PostgreSQL) -> int:
         connection = await database.connection()
@@ -203,12 +203,12 @@ async def _read_totals(env: DemoEnvironment, config: Path) -> tuple[int, list[in
     async def read_in_snapshot() -> int:
         async with coordinator.snapshot(accounts, ledger):
             first = await read(accounts)
-            await transfer_as_other_client()
+            await asyncio.create_task(move(), context=Context())  # outside the snapshot
             return first + await read(ledger)
 
     async with coordinator:
         first = env.accounts.total()
-        await transfer_as_other_client()
+        await move()
         plain = first + env.ledger.total()
         return plain, [await read_in_snapshot() for _ in range(3)]
 
