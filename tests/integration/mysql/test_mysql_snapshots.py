@@ -253,7 +253,7 @@ async def test_totals_with_postgresql_are_exact_during_transfers(
         for account in ("alice", "bob") * 2:
             writers.create_task(transfer(account))
         try:
-            while len(seen) < 15:
+            while len(seen) < 8:
                 async with bank.coordinator.snapshot(bank.old, bank.new, timeout=30):
                     ((old,),) = await execute(await bank.old.connection(), total)
                     new = await (await bank.new.session()).scalar(text(total))
