@@ -524,7 +524,7 @@ class LogFreeze(Protocol):
     async def resources(self) -> Sequence[RegisteredResource]:
         """Return all registered resources."""
 
-    async def validate(self) -> bool:
+    def validate(self) -> Awaitable[bool]:
         """Release the writers, and return True if the log stayed frozen. The last call."""
 
 

@@ -565,7 +565,8 @@ class Observer:
         """Run an operation in a read transaction."""
         with self._access(), self.connection:
             self._store.begin()
-            return operation(self._store)
+            result = operation(self._store)
+        return result
 
     def pin(self) -> None:
         """Begin a read transaction that lasts until the connection is closed."""
