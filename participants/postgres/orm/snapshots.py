@@ -122,7 +122,8 @@ class PostgresReader(ORMReader):
             if session.is_connected and not session.is_clean:
                 await session.execute(statements.ROLLBACK, ROLLBACK_TIMEOUT)  # and the reset
                 session.statement_cache.forget(session.raw)
-                if session.is_clean and session.statement_cache.needs_deallocation:
+                is_idle = session.pgconn.transaction_status == TransactionStatus.IDLE
+                if is_idle and session.statement_cache.needs_deallocation:
                     await session.deallocate(ROLLBACK_TIMEOUT)
         finally:
             self._manager.reader_pool.release(session)
