@@ -566,7 +566,7 @@ class Observer:
         with self._access(), self.connection:
             self._store.begin()
             result = operation(self._store)
-        return result
+        return result  # noqa: RET504 - for mypy, the connection may suppress an exception
 
     def pin(self) -> None:
         """Begin a read transaction that lasts until the connection is closed."""
