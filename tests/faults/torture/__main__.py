@@ -1,7 +1,7 @@
 """Run the torture test from the command line.
 
     python -m tests.faults.torture --minutes 3 [--seed 7] [--clients 32] [--kafka] [--store etcd]
-        [--mysql mariadb]
+        [--mysql mariadb] [--no-snapshots]
     python -m tests.faults.torture check FOLDER
 
 The first form runs it and prints the result; Ctrl-C ends the faults early and checks the run so
@@ -51,6 +51,7 @@ def main() -> int:
     parser.add_argument(
         "--mysql", default="", choices=["", *FLAVORS], help="the server of the second database"
     )
+    parser.add_argument("--no-snapshots", action="store_true", help="run without readers")
     parser.add_argument("--every", type=float, default=3.5, help="seconds from fault to fault")
     parser.add_argument("--longest", type=float, default=15.0, help="seconds of a fault at most")
     parser.add_argument("--folder", type=Path, help="where to keep everything, also of a success")
@@ -64,6 +65,7 @@ def main() -> int:
         store=arguments.store,
         mysql=arguments.mysql,
         two_way=TWO_WAY_SHARE,
+        reader="" if arguments.no_snapshots else "snapshot",
         longest=arguments.longest,
         interval=(arguments.every * 4 / 7, arguments.every * 10 / 7),
     )
@@ -73,6 +75,7 @@ def main() -> int:
     command += f" --every {arguments.every:g} --longest {arguments.longest:g}"
     command += f" --store {arguments.store}" if arguments.store else ""
     command += f" --mysql {arguments.mysql}" if arguments.mysql else ""
+    command += " --no-snapshots" if arguments.no_snapshots else ""
     print_line(
         f"seed {seed}: {options.clients} clients in {options.processes} processes, in {directory}"
     )

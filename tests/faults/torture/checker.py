@@ -25,6 +25,7 @@ from tests.faults.torture.model import (
     Invoked,
     Marker,
     OutcomeLine,
+    SnapshotLine,
     StatusLine,
     WaitLine,
 )
@@ -43,6 +44,8 @@ INVARIANTS = {
     "I11": "a status never goes backwards, but to forgotten",
     "once": "nothing is applied twice, and nothing that nobody asked for",
     "money": "every balance is what its marker rows add up to, and the total never changes",
+    "snapshot": "every total that a snapshot shows is exact",
+    "evidence": "a run with readers proves nothing unless a snapshot succeeded before the calm",
     "keys": "an idempotency key commits once, and repeats are told of that one",
     "order": "the records of a key are in the order of its transactions",
     "deadlock": "no transaction ends by its timeout because of a cycle of lock waits",
@@ -74,10 +77,16 @@ def check(evidence: Evidence) -> list[Violation]:
     run = _Run(evidence)
     checks = (
         run.histories, run.rows, run.reported_outcomes, run.keys, run.statuses, run.records,
-        run.decisions, run.deadlocks,
+        run.decisions, run.deadlocks, run.snapshots,
         run.left_behind, run.money, run.topic, run.processes, run.end,
     )  # fmt: skip
     return [violation for item in checks for violation in item()]
+
+
+def find_snapshots(evidence: Evidence) -> list[SnapshotLine]:
+    """Return the attempts of all readers, including those that failed."""
+    lines = (line for history in evidence.histories for line in history.lines)
+    return [line for line in lines if isinstance(line, SnapshotLine)]
 
 
 class Cycle(msgspec.Struct, frozen=True):
@@ -374,6 +383,21 @@ class _Run:
                     )
         if total:
             yield Violation("money", f"there is {total:+} in all accounts together")
+
+    def snapshots(self) -> Iterator[Violation]:
+        expected = BALANCE * sum(len(accounts) for accounts in self.found.balances.values())
+        lines = find_snapshots(self.evidence)
+        for line in lines:
+            if line.is_surprise:
+                yield Violation("told", f"a snapshot raised {line.error}")
+            elif line.total is not None and line.total != expected:
+                when = f"from {line.since:.3f} to {line.mono:.3f}"
+                yield Violation("snapshot", f"the total is off by {line.total - expected:+} {when}")
+        healed = max((item.mono + item.seconds for item in self.evidence.faults), default=math.inf)
+        has_total = any(line.total is not None and line.since < healed for line in lines)
+        if self.evidence.options.reader and not has_total:
+            errors = Counter(line.error for line in lines if line.error).most_common(3)
+            yield Violation("evidence", f"no snapshot succeeded among the faults: {errors}")
 
     def topic(self) -> Iterator[Violation]:
         for name, detail in check_records(self.found, self.invoked, self.markers):

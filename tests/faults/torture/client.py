@@ -2,7 +2,8 @@
 
 The torture starts it as `python -m tests.faults.torture.client PLAN`. On SIGTERM it finishes its
 current operations and exits; if its parent dies, it exits immediately. In an asynchronous process
-the last client is a thread. In a synchronous process all clients are.
+the last client is a thread. In a synchronous process all clients are. If the plan has a reader, it
+runs beside them, so that every fault of the process also hits its snapshots.
 """
 
 from __future__ import annotations
@@ -45,10 +46,13 @@ from tests.faults.torture.operations import (
 )
 from tests.faults.torture.outcomes import outcome_fields
 from tests.faults.torture.planted import WITHOUT_DETECTION, GuessingMySQL
+from tests.faults.torture.readers import Reader
 
 LOCK_TIMEOUT_SECONDS = 1.0
 POOL_SIZE = 6
 MAX_THINK_SECONDS = 0.05
+LULL_PERIOD = 4.0
+LULL_SECONDS = 1.0
 OPEN_RETRY_DELAY = 0.1
 MAX_RECENT_IDS = 16
 _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG
@@ -124,7 +128,8 @@ class Client:
         )
 
     def pause(self) -> float:
-        return self.draw.uniform(0, MAX_THINK_SECONDS)
+        lull = LULL_SECONDS - time.monotonic() % LULL_PERIOD if self._plan.has_lulls else 0.0
+        return max(self.draw.uniform(0, MAX_THINK_SECONDS), lull)
 
 
 async def client_on_the_loop(
@@ -193,6 +198,7 @@ class Service:
             participants=[*self.participants.values(), *events],
             settings=SETTINGS if plan.detects_deadlocks else WITHOUT_DETECTION,
         )
+        self.reader = Reader(plan, self.coordinator, self.participants, self.history, self.stop)
         signal.signal(signal.SIGTERM, lambda *_: self.stop.set())
 
     def run(self) -> None:
@@ -210,6 +216,7 @@ class Service:
             threading.Thread(target=self._in_a_thread, args=(number,))
             for number in range(self.plan.clients)
         ]
+        threads.append(threading.Thread(target=self.reader.run_blocking))
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -244,7 +251,7 @@ class Service:
             )
             for number in range(last)
         ]
-        await asyncio.gather(thread, *on_the_loop)
+        await asyncio.gather(thread, self.reader.run(), *on_the_loop)
         await self.coordinator.close()
 
     def _log_member_id(self) -> None:

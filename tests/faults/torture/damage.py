@@ -22,12 +22,14 @@ from tests.faults.torture.model import (
     OutcomeLine,
     Recorded,
     Sent,
+    SnapshotLine,
     StatusLine,
     WaitLine,
 )
 from tests.faults.torture.sample_run import OWN_GID, SCANS, transaction
 
 T = TypeVar("T")
+TOTAL = len(DATABASES) * 8 * BALANCE
 
 # Damage.
 
@@ -464,3 +466,33 @@ def somebody_was_told_twice(evidence: Evidence) -> Evidence:
 @damage("history")
 def a_fault_was_not_undone(evidence: Evidence) -> Evidence:
     return change(evidence, faults=(Fault("pause server", "", 1.0, 1.0, 2.0, "Traceback ..."),))
+
+
+def with_snapshot(evidence: Evidence, since: float = 0.5, **fields: Any) -> Evidence:
+    """Give the run readers, and add one attempt of theirs."""
+    line = SnapshotLine(n=0, at=since, mono=since + 0.1, since=since, **fields)
+    return change(
+        evidence,
+        options=change(evidence.options, reader="snapshot"),
+        histories=(*evidence.histories, History("reader", (line,))),
+    )
+
+
+@damage("snapshot")
+def a_snapshot_shows_half_a_transfer(evidence: Evidence) -> Evidence:
+    return with_snapshot(evidence, total=TOTAL - 3)
+
+
+@damage("evidence")
+def every_snapshot_was_refused(evidence: Evidence) -> Evidence:
+    return with_snapshot(evidence, error="LogUnavailable: the log is locked")
+
+
+@damage("evidence")
+def snapshots_succeeded_only_after_the_faults(evidence: Evidence) -> Evidence:
+    return with_snapshot(evidence, since=30.0, total=TOTAL)
+
+
+@damage("told")
+def a_snapshot_raised_a_bug(evidence: Evidence) -> Evidence:
+    return with_snapshot(with_snapshot(evidence, total=TOTAL), error="KeyError", is_surprise=True)

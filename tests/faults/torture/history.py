@@ -74,7 +74,7 @@ class Tail:
         self._lock = threading.Lock()
 
     def look(self) -> dict[str, int]:
-        """Return the counts of invocations and of each outcome so far, over all files."""
+        """Return the counts of invocations, of each outcome and of totals, over all files."""
         with self._lock:
             self._read_new_lines()
             return dict(self.outcomes)
@@ -89,5 +89,7 @@ class Tail:
             for text in whole.splitlines():
                 line = msgspec.json.decode(text)
                 kind = line.get("outcome") or {"invoke": "invoked"}.get(line["type"])
+                if line.get("total") is not None:
+                    kind = "totals"
                 if kind:
                     self.outcomes[kind] = self.outcomes.get(kind, 0) + 1

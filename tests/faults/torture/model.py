@@ -34,6 +34,8 @@ SETTINGS = Settings(
 MAX_CYCLE_SECONDS = 2.0
 """The time that deadlock detection gets to break a cycle: twice its target across processes."""
 
+ReaderKind = Literal["", "snapshot", "plain"]
+
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The parameters of a run.
@@ -63,6 +65,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The share of operations that are transfers in both directions between a few accounts."""
     detects_deadlocks: bool = True
     """False is a planted bug: only timeouts end the cycles."""
+    reader: ReaderKind = ""
+    """How each process reads the total of both databases, if at all. "plain" is a planted bug."""
 
     @property
     def is_replicated(self) -> bool:
@@ -90,6 +94,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     planted_bug: bool = False
     two_way: float = 0.0
     detects_deadlocks: bool = True
+    reader: ReaderKind = ""
+    has_lulls: bool = False
+    """Whether the clients rest regularly, so that an optimistic snapshot can succeed."""
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
@@ -174,6 +181,18 @@ class StatusLine(msgspec.Struct, frozen=True, tag="asked", kw_only=True):
     status: str
 
 
+class SnapshotLine(msgspec.Struct, frozen=True, tag="snapshot", kw_only=True):
+    """The sum of all balances, read from `since` to `mono`, or the error that prevented it."""
+
+    n: int
+    at: float
+    mono: float
+    since: float
+    total: int | None = None
+    error: str = ""
+    is_surprise: bool = False
+
+
 class Ended(msgspec.Struct, frozen=True, tag="end", kw_only=True):
     """The process closed its coordinator and wrote this as the last line."""
 
@@ -182,7 +201,7 @@ class Ended(msgspec.Struct, frozen=True, tag="end", kw_only=True):
     mono: float
 
 
-Line = Invoked | OutcomeLine | WaitLine | StatusLine | Ended
+Line = Invoked | OutcomeLine | WaitLine | StatusLine | SnapshotLine | Ended
 
 
 class History(msgspec.Struct, frozen=True):

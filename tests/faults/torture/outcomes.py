@@ -52,6 +52,11 @@ def outcome_fields(
     return fields | {"outcome": _outcome(error)}
 
 
+def is_surprise(error: BaseException) -> bool:
+    """Return True if no caller should ever see this exception."""
+    return _outcome(error) == "surprise"
+
+
 def _outcome(error: BaseException) -> str:
     if isinstance(error, OutcomeUnknown):
         return "unknown"

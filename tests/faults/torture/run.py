@@ -19,6 +19,7 @@ from tests.faults.torture.checker import (
     MAX_SCAN_GAP_SECONDS,
     Violation,
     check,
+    find_snapshots,
     find_timed_out_cycles,
 )
 from tests.faults.torture.environment import TortureEnvironment
@@ -32,6 +33,8 @@ from tests.support.waiting import PATIENCE
 PROGRESS_SECONDS = 5.0
 CALM_COMMITS_EACH = 5
 """The commits per process to wait for after the faults, before stopping the clients."""
+MIN_TOTALS = 30
+"""The faults of a run with readers continue until they have read this many totals."""
 RECOVERY_TIMEOUT = 30
 PREPARE_WAIT_TIMEOUT = 4.0
 SLOW_PREPARE_WAIT_TIMEOUT = 20.0
@@ -55,7 +58,7 @@ async def torture(
     clients have seen `min_outcomes`, so that a slow machine runs longer instead of testing less.
     """
     stop = stop or asyncio.Event()
-    wanted = Counter(min_outcomes)
+    wanted = Counter(min_outcomes, totals=MIN_TOTALS if options.reader else 0)
     async with TortureEnvironment(options, directory) as stage:
         observer = Observer(stage)
         await observer.start()
@@ -196,6 +199,8 @@ class TortureReport(msgspec.Struct, frozen=True):
     markers_at_end: int
     victims: int
     timed_out_cycles: int
+    totals: int
+    refused_snapshots: int
 
     @property
     def seen(self) -> str:
@@ -209,6 +214,7 @@ class TortureReport(msgspec.Struct, frozen=True):
         return (
             f"{self.operations} operations: {_outcomes(self.outcomes)}\n"
             f"{sum(self.faults.values())} faults: {faults or 'none'}\n"
+            f"{self.totals} totals read in snapshots; {self.refused_snapshots} snapshots failed\n"
             f"{self.victims} deadlock victims; {self.timed_out_cycles} cycles lasted until a "
             "timeout, which only a fault excuses\n"
             f"{self.recovered_by_sweeps} transactions recovered by sweeps, "
@@ -223,6 +229,7 @@ def check_run(directory: Path) -> TortureReport:
     """Check the directory of a run, now or later."""
     evidence = load(directory)
     outcomes = count_outcomes(evidence)
+    snapshots = find_snapshots(evidence)
     return TortureReport(
         violations=tuple(check(evidence)),
         operations=sum(outcomes.values()),
@@ -244,6 +251,8 @@ def check_run(directory: Path) -> TortureReport:
             for item in evidence.histories
         ),
         timed_out_cycles=len(find_timed_out_cycles(evidence)),
+        totals=sum(line.total is not None for line in snapshots),
+        refused_snapshots=sum(line.total is None for line in snapshots),
     )
 
 

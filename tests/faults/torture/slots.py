@@ -130,6 +130,8 @@ class ClientSlot(Slot):
             planted_bug=stage.options.planted_bug,
             two_way=stage.options.two_way,
             detects_deadlocks=stage.options.detects_deadlocks,
+            reader=stage.options.reader,
+            has_lulls=bool(stage.options.reader) and stage.options.is_replicated,
         )
         return "tests.faults.torture.client", msgspec.json.encode(plan).decode()
 

@@ -27,7 +27,10 @@ CORRECT = Evidence(
         Response("repeated", "payment", "repeat", "key:1"),
         Response("ordered", "saga", "committed"),
         Response("declined", "saga", "aborted"),
+        Response("no view", "snapshot", "aborted"),
+        Response("report", "snapshot", "committed", totals=((2, 71), (2, 71))),
     ),
+    has_readers=True,
     effects=(
         *in_both("moved", "transfer"),
         *in_both("undecided", "transfer", transaction="17"),
@@ -57,8 +60,12 @@ def with_effects(*effects):
     return replace(CORRECT, effects=(*CORRECT.effects, *effects))
 
 
-def with_response(*fields):
-    return replace(CORRECT, responses=(*CORRECT.responses, Response(*fields)))
+def with_response(*fields, **more):
+    return replace(CORRECT, responses=(*CORRECT.responses, Response(*fields, **more)))
+
+
+def with_totals(*totals):
+    return with_response("x", "snapshot", "committed", totals=totals)
 
 
 def late_write(token):
@@ -80,6 +87,9 @@ BUGS = {
     "compensated after pivot": ("saga effects", with_effects(in_ledger("ordered", "release"))),
     "step lost": ("saga effects", without("ordered", "reserve")),
     "compensation without step": ("saga effects", without("declined", "invoice")),
+    "half a transfer is visible": ("snapshots", with_totals((2, 71), (1, 30))),
+    "halves of two transfers are visible": ("snapshots", with_totals((1, 41), (1, 30))),
+    "no snapshot succeeded": ("snapshots", replace(CORRECT, responses=CORRECT.responses[:-1])),
     "process needs restart": ("resumption", replace(CORRECT, stalls=("client did not resume",))),
     "branch stays prepared": ("completion", replace(CORRECT, prepared=("sp:17:1",))),
     "saga stops halfway": ("completion", without("declined", "release")),

@@ -11,9 +11,11 @@ from tests.faults.torture.failover.run import Options, run
 
 
 @pytest.mark.long
-def test_failover_torture_finds_no_violation(tmp_path):
+@pytest.mark.parametrize(("setup", "beside"), [("participant", None), ("separate", "0.3.0")])
+def test_failover_torture_finds_no_violation(setup, beside, tmp_path):
     faults = ("kill-commit", "promote-cut-off")
-    result = run(Options(setup="participant", seed=1, seconds=0, faults=faults), tmp_path, print)
+    options = Options(setup=setup, seed=1, seconds=0, faults=faults, beside=beside)
+    result = run(options, tmp_path, print)
     assert result.violations == {}, f"logs and evidence are in {tmp_path}"
     assert result.faults.keys() == set(faults)
     assert all(result.responses[kind, "committed"] for kind in get_args(Kind))

@@ -119,3 +119,23 @@ def test_torture_finds_planted_bug_in_mysql_adapter() -> None:
     )
     directory, _, _ = run_torture(options, ["disrupt XA statements"], violated="I1")
     shutil.rmtree(directory)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("store", "mysql"),
+    [("", ""), ("postgresql", ""), ("etcd", ""), *(("", flavor) for flavor in FLAVORS)],
+)
+def test_torture_with_snapshots_reads_exact_totals(store: str, mysql: str) -> None:
+    options = msgspec.structs.replace(
+        OPTIONS, seconds=15.0, interval=(0.6, 1.2), store=store, mysql=mysql, reader="snapshot"
+    )
+    directory, _, _ = run_torture(options, applicable_faults(options), committed=30)
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+def test_torture_finds_wrong_totals_of_plain_reads() -> None:
+    options = msgspec.structs.replace(OPTIONS, reader="plain")
+    directory, _, _ = run_torture(options, ["kill client"], violated="snapshot", committed=500)
+    shutil.rmtree(directory)

@@ -11,12 +11,14 @@ import pytest
 from tests.faults.torture.checker import INVARIANTS, MAX_SCAN_GAP_SECONDS, check
 from tests.faults.torture.damage import (
     DAMAGE,
+    TOTAL,
     change,
     markers,
     on_mysql,
     records,
     with_cycle,
     with_final_state,
+    with_snapshot,
     without,
 )
 from tests.faults.torture.evidence import load
@@ -31,6 +33,10 @@ class TestChecker:
 
     def test_correct_mysql_evidence_passes(self) -> None:
         assert check(on_mysql(SampleRun().evidence())) == []
+
+    def test_refused_snapshot_passes_beside_exact_one(self) -> None:
+        evidence = with_snapshot(SampleRun().evidence(), total=TOTAL)
+        assert check(with_snapshot(evidence, error="LogUnavailable: the log is locked")) == []
 
     @pytest.mark.parametrize("name", DAMAGE)
     def test_damage_is_found(self, name: str) -> None:

@@ -4,11 +4,12 @@
 
 The exit code is 1 if a check fails. The seed fixes the faults, but not the timing of the clients.
 
-Three clients run transfers, one-phase commits, idempotent payments, fenced writes and sagas on two
-databases. `accounts` has a synchronous standby. One client connects directly and two through
-pgbouncer in transaction mode. The log is on its own server with a synchronous standby (`separate`)
-or in `accounts` (`participant`), both with `failover=lossless`, or on three servers (`paxos`). Runs
-share no ports or files. Faults come one at a time, until each has occurred; see `faults`.
+Three clients run transfers, one-phase commits, idempotent payments, fenced writes, sagas and
+snapshots on two databases. `accounts` has a synchronous standby. One client connects directly and
+two through pgbouncer in transaction mode. The log is on its own server with a synchronous standby
+(`separate`) or in `accounts` (`participant`), both with `failover=lossless`, or on three servers
+(`paxos`). Runs share no ports or files. Faults come one at a time, until each has occurred; see
+`faults`.
 
 With `--release 0.2.0` the run fails under kill-commit, promote-cut-off, restore-leader and
 lossy-switch, which shows that those faults hit.
@@ -26,7 +27,7 @@ from pathlib import Path
 
 from tests.faults.torture.failover.run import Options, Result, available_faults, run
 from tests.faults.torture.failover.servers import SETUPS
-from tests.released.versions import SECOND
+from tests.released.versions import SECOND, THIRD
 
 MAX_PRINTED_VIOLATIONS = 5
 
@@ -40,6 +41,7 @@ def parse_arguments() -> tuple[Options, Path | None]:
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--faults", nargs="+", metavar="FAULT", help="default: all that apply")
     parser.add_argument("--release", choices=[SECOND.name], help="run the clients on this release")
+    parser.add_argument("--beside", choices=[THIRD.name], help="add a client on this release")
     parser.add_argument(
         "--patience",
         type=float,
@@ -57,6 +59,7 @@ def parse_arguments() -> tuple[Options, Path | None]:
         seconds=60 * arguments.minutes,
         faults=arguments.faults or available,
         release=arguments.release,
+        beside=arguments.beside,
         patience=arguments.patience,
     )
     return options, arguments.folder

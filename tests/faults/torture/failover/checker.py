@@ -28,6 +28,7 @@ def check_atomicity(evidence: Evidence) -> Iterator[str]:
 def check_acknowledgements(evidence: Evidence) -> Iterator[str]:
     """Report lost commits, aborted operations that took effect, and undocumented exceptions."""
     applied = {effect.operation for effect in evidence.effects if effect.step in ("", PIVOT)}
+    applied |= {response.operation for response in evidence.responses if response.totals}
     for response in evidence.responses:
         subject = f"{response.kind} {response.operation}"
         if response.outcome == "committed" and response.operation not in applied:
@@ -85,6 +86,16 @@ def check_saga_effects(evidence: Evidence) -> Iterator[str]:
                 yield f"saga {saga} ran {', '.join(sorted(steps))} without {step}"
 
 
+def check_snapshots(evidence: Evidence) -> Iterator[str]:
+    """Report snapshots that show a part of a transaction, and readers that never saw one."""
+    snapshots = [response for response in evidence.responses if response.totals]
+    for response in snapshots:
+        if len(set(response.totals)) > 1:
+            yield f"{response.operation} read {response.totals} at {response.ended:.1f} s"
+    if evidence.has_readers and not any(response.totals[0][0] for response in snapshots):
+        yield "no snapshot with a transaction succeeded, so the run proves nothing about them"
+
+
 def check_resumption(evidence: Evidence) -> Iterator[str]:
     """Report processes that needed a restart after a fault that lost no data."""
     yield from evidence.stalls
@@ -114,6 +125,7 @@ CHECKS: dict[str, Callable[[Evidence], Iterator[str]]] = {
     "idempotency": check_keys,
     "fencing": check_fencing,
     "saga effects": check_saga_effects,
+    "snapshots": check_snapshots,
     "resumption": check_resumption,
     "completion": check_completion,
 }

@@ -32,6 +32,7 @@ WORKERS: tuple[tuple[Kind, ...], ...] = (
     ("transfer", "payment", "payment"),
     ("fenced", "single"),
     ("saga",),
+    ("snapshot",),
 )
 """The kinds of operation of each worker. A blocked kind does not hold up the others."""
 PAUSE_MAX = 0.5
@@ -81,7 +82,10 @@ async def serve(plan: ClientPlan) -> None:
     threading.Thread(target=read_commands, args=(draining,), daemon=True).start()
     workload = Workload(plan)
     await workload.open()
-    await asyncio.gather(*(work(workload, plan, n, draining) for n in range(len(WORKERS))))
+    workers = [
+        n for n, kinds in enumerate(WORKERS) if plan.takes_snapshots or "snapshot" not in kinds
+    ]
+    await asyncio.gather(*(work(workload, plan, n, draining) for n in workers))
     await asyncio.Event().wait()
 
 

@@ -5,7 +5,7 @@ Clients may run on a released version, so this module must not import other test
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Literal, get_args
 
 import msgspec
 
@@ -24,7 +24,7 @@ CREATE CONSTRAINT TRIGGER gate AFTER INSERT ON effect INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION pass_gate();
 """
 
-Kind = Literal["transfer", "single", "payment", "fenced", "saga"]
+Kind = Literal["transfer", "single", "payment", "fenced", "saga", "snapshot"]
 Outcome = Literal["committed", "aborted", "repeat", "unknown", "unexpected"]
 
 
@@ -36,6 +36,7 @@ class ClientPlan(msgspec.Struct, frozen=True, kw_only=True):
         barrier_url: A direct connection to `ledger`, for saga steps behind a barrier.
         skew: Seconds added to the wall clock of the process.
         transfers_only: Run no keys, locks or sagas, which a lossy failover may repeat.
+        takes_snapshots: Also read both databases in snapshots, which no release before 0.4.0 can.
     """
 
     name: str
@@ -46,12 +47,21 @@ class ClientPlan(msgspec.Struct, frozen=True, kw_only=True):
     barrier_url: str
     skew: float = 0.0
     transfers_only: bool = False
+    takes_snapshots: bool = False
+
+    @property
+    def kinds(self) -> set[Kind]:
+        """The kinds of operation that the client runs."""
+        if self.transfers_only:
+            return {"transfer"}
+        return {kind for kind in get_args(Kind) if kind != "snapshot" or self.takes_snapshots}
 
 
 class Response(msgspec.Struct, frozen=True):
     """The result that a client received. A compensated saga counts as aborted.
 
-    The times are seconds since the start of the run.
+    The times are seconds since the start of the run. A snapshot that succeeded counts as committed,
+    and has the `totals` of each database: the number and checksum of the rows that both must have.
     """
 
     operation: str
@@ -61,6 +71,7 @@ class Response(msgspec.Struct, frozen=True):
     error: str = ""
     started: float = 0.0
     ended: float = 0.0
+    totals: tuple[tuple[int, int], ...] = ()
 
 
 class Effect(msgspec.Struct, frozen=True):
@@ -90,9 +101,11 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         prepared: The gids of the branches that are still prepared.
         stalls: One description for each process that exited or did not resume after a fault.
+        has_readers: Whether any client took snapshots.
     """
 
     responses: tuple[Response, ...] = ()
     effects: tuple[Effect, ...] = ()
     prepared: tuple[str, ...] = ()
     stalls: tuple[str, ...] = ()
+    has_readers: bool = False

@@ -45,6 +45,7 @@ class Options:
     Attributes:
         seconds: The minimum duration. A run also lasts until every fault has occurred once.
         release: The recorded release on which the clients run, or None for the checkout.
+        beside: The recorded release of one more client, which writes while the others read.
         patience: Seconds in which clients must resume after a fault, and all work must end.
     """
 
@@ -53,6 +54,7 @@ class Options:
     seconds: float
     faults: Sequence[str]
     release: str | None = None
+    beside: str | None = None
     patience: float = 120.0
 
 
@@ -94,19 +96,26 @@ class _Runner:
         self._topology = topology
         self._directory = directory
         self._report = report
-        self._release = None
-        if options.release:
-            recorded = versions.HERE / options.release
-            self._release = versions.unpack_release(recorded, directory / "release")
+        self._release = self._unpack(options.release, "release")
+        self._beside = self._unpack(options.beside, "beside")
         self._epoch = time.monotonic()
         self._stalls: list[str] = []
+
+    def _unpack(self, release: str | None, folder: str) -> Path | None:
+        if release is None:
+            return None
+        return versions.unpack_release(versions.HERE / release, self._directory / folder)
 
     def run_lossless_faults(self) -> None:
         with ExitStack() as stack:
             clients = [
-                self._start_client(stack, name, pooled=name != "direct")
+                self._start_client(
+                    stack, name, pooled=name != "direct", takes_snapshots=self._release is None
+                )
                 for name in ("direct", "pooled", "victim")
             ]
+            if self._beside is not None:
+                clients.insert(-1, self._start_client(stack, "old", pooled=False, on=self._beside))
             self._wait_for_start(clients)
             for number, name in enumerate(self._schedule()):
                 draw = random.Random(f"{self._options.seed} fault {number}")
@@ -164,7 +173,9 @@ class _Runner:
                     return
                 yield name
 
-    def _start_client(self, stack: ExitStack, name: str, *, pooled: bool, **overrides) -> Client:
+    def _start_client(
+        self, stack: ExitStack, name: str, *, pooled: bool, on: Path | None = None, **overrides
+    ) -> Client:
         plan = ClientPlan(
             name=name,
             seed=self._options.seed,
@@ -173,7 +184,8 @@ class _Runner:
             urls=self._topology.database_urls(pooled=pooled),
             barrier_url=self._topology.ledger.url(),
         )
-        client = Client(msgspec.structs.replace(plan, **overrides), self._directory, self._release)
+        plan = msgspec.structs.replace(plan, **overrides)
+        client = Client(plan, self._directory, on or self._release)
         stack.callback(client.kill)
         client.start()
         return client
@@ -192,7 +204,8 @@ class _Runner:
 
         def has_resumed(client: Client) -> bool:
             recent = (response for response in client.responses if response.started > now)
-            return {r.kind for r in recent if r.outcome == "committed"}.issuperset(kinds)
+            committed = {r.kind for r in recent if r.outcome == "committed"}
+            return committed >= client.plan.kinds.intersection(kinds)
 
         holds_within_blocking(
             lambda: all(has_resumed(c) or not c.is_running for c in clients), timeout
@@ -235,8 +248,13 @@ class _Runner:
             for name, server in zip(DATABASES, self._topology.databases(), strict=True)
             for row in query(server.url(), f"{_EFFECTS} ORDER BY position")
         )
-        stalls = tuple(self._stalls)
-        return Evidence(responses=responses, effects=effects, prepared=prepared, stalls=stalls)
+        return Evidence(
+            responses=responses,
+            effects=effects,
+            prepared=prepared,
+            stalls=tuple(self._stalls),
+            has_readers=any(client.plan.takes_snapshots for client in clients),
+        )
 
     def _check(self, phase: str, evidence: Evidence, ignored: Sequence[str] = ()) -> None:
         (self._directory / f"{phase}.json").write_bytes(msgspec.json.encode(evidence))

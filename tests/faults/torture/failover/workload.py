@@ -1,4 +1,4 @@
-"""The operations of a client process. Uses only the API that release 0.2.0 also has."""
+"""The operations of a client process. Except for snapshots, release 0.2.0 can run them too."""
 
 from __future__ import annotations
 
@@ -27,12 +27,16 @@ from tests.faults.torture.failover.model import DATABASES, ClientPlan, Kind, Out
 
 SETTINGS = Settings(timeout=6, timeout_max=10, retention=120, sweep_interval=0.5, retry_most=1)
 LOCK_TTL = 1.0
+MAX_READ_DELAY = 0.1
 KEYS_PER_SECOND = 2
 MEAN_KEY_AGE = 8.0
 """Seconds. Clients repeat keys from before the latest fault."""
 INSERT = (
     "INSERT INTO effect (operation, kind, step, branches, name, token, transaction) "
     "VALUES (%s, %s, %s, %s, %s, %s, %s)"
+)
+READ_TOTAL = (
+    "SELECT count(*), coalesce(sum(hashtext(operation || step)), 0) FROM effect WHERE branches = 2"
 )
 
 
@@ -71,11 +75,13 @@ class Workload:
     async def run(self, operation: str, kind: Kind, draw: random.Random) -> Response:
         """Run one operation and return its response."""
         name, outcome, message = self._draw_name(kind, draw), "committed", ""
-        started = self._elapsed()
+        started, totals = self._elapsed(), ()
         one = [draw.choice(DATABASES)]
         try:
             if kind == "saga":
                 await self._order.with_id(operation)(operation, draw.random() < 0.3)
+            elif kind == "snapshot":
+                totals = await self._read_totals(draw)
             elif kind == "fenced":
                 delay = 1.5 * LOCK_TTL if draw.random() < 0.1 else 0
                 await self._write_fenced(operation, name, draw.choice((one, DATABASES)), delay)
@@ -90,7 +96,18 @@ class Workload:
             outcome, message = classify(kind, error), f"{type(error).__name__}: {error}"
             if outcome == "unexpected":
                 logging.exception("%s failed", operation)
-        return Response(operation, kind, outcome, name, message, started, self._elapsed())
+        return Response(operation, kind, outcome, name, message, started, self._elapsed(), totals)
+
+    async def _read_totals(self, draw: random.Random) -> tuple[tuple[int, int], ...]:
+        """Read both databases in one snapshot, with time for commits and faults in between."""
+        totals = []
+        async with self.coordinator.snapshot(*self.databases.values()):
+            for database in self.databases.values():
+                await pace(draw.uniform(0, MAX_READ_DELAY))
+                connection = await database.connection()
+                cursor = await connection.execute(READ_TOTAL, prepare=False)
+                totals.append(await cursor.fetchone())
+        return tuple(totals)
 
     def _elapsed(self) -> float:
         return time.monotonic() - self._plan.epoch
