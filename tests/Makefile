@@ -52,9 +52,9 @@ sleeping-sagas: setup  ## SAGAS=200000 LOG=postgresql: measure a worker's memory
 exhaustive: setup  ## model-check the protocol core with larger bounds
 	@$(BIN)/python -m tests.models.exhaustive
 
-simulate: setup  ## SEED=7 replays one simulated history, SEEDS=1000 runs that many; SAGAS=1 simulates sagas, CHILDREN=1 child sagas and deploys
+simulate: setup  ## SEED=7 replays one simulated history, SEEDS=1000 runs that many; READERS=1 adds snapshots; SAGAS=1 simulates sagas, CHILDREN=1 child sagas and deploys
 	@$(BIN)/python -m tests.models.$(if $(CHILDREN),saga_simulation.children,$(if $(SAGAS),saga_)simulation) \
-	    $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000))
+	    $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000)) $(if $(READERS),--readers)
 
 ballots: setup  ## HISTORIES=100000: simulate the Paxos log under faults; SUITES=1 adds real databases
 	@$(BIN)/python -m tests.models.ballots --histories $(or $(HISTORIES),100000) $(if $(SUITES),--suites) \

@@ -11,11 +11,11 @@ import time
 from collections.abc import Generator
 
 from tests.models.simulation.bugs import BUGS, BY_NAME, Bug
-from tests.models.simulation.faults import ALL, Options
+from tests.models.simulation.faults import ALL, READERS, Options
 from tests.models.simulation.runner import Failure, Summary, replay, run_seeds
-from tests.models.simulation.scenarios import FLOOR_SEEDS, missed
+from tests.models.simulation.scenarios import FLOOR_SEEDS, missed, missed_by_readers
 from tests.models.simulation.shrink import shrink
-from tests.models.simulation.world import REAL, Parts
+from tests.models.simulation.world import REAL, WITH_READERS, Parts
 
 MAX_BUG_SEEDS = 2_000
 COMMAND = "python -m tests.models.simulation"
@@ -50,7 +50,11 @@ def _parse() -> argparse.Namespace:
         help="processes that share the seeds, unless it is said one for each core",
     )
     parser.add_argument("--seed", type=int, help="replay this one world with its trace")
-    parser.add_argument("--bug", choices=sorted(BY_NAME), help="plant this bug")
+    variant = parser.add_mutually_exclusive_group()
+    variant.add_argument("--bug", choices=sorted(BY_NAME), help="plant this bug")
+    variant.add_argument(
+        "--readers", dest="bug", action="store_const", const=READERS, help="take snapshots too"
+    )
     parser.add_argument("--drop", default="", help="kinds of faults to leave out")
     parser.add_argument("--only", help="numbers of the transactions to keep, or none")
     parser.add_argument("--safety", type=float, help="seconds of faults")
@@ -62,6 +66,12 @@ def _parse() -> argparse.Namespace:
         "--bug-table", action="store_true", help="find every planted bug and say how soon"
     )
     return parser.parse_args()
+
+
+def _select_parts(bug: str | None) -> Parts:
+    if bug == READERS:
+        return WITH_READERS
+    return BY_NAME[bug].parts if bug else REAL
 
 
 # Many seeds.
@@ -79,7 +89,7 @@ def run_many(arguments: argparse.Namespace) -> int:
             total.add(summary)
             _progress(total.seeds, arguments.seeds, began, len(total.failures))
             _show_failures(summary.failures, bug)
-            if total.failures and (bug or len(total.failures) >= MAX_FAILURES):
+            if total.failures and (bug in BY_NAME or len(total.failures) >= MAX_FAILURES):
                 break
     except KeyboardInterrupt:
         interrupted = True
@@ -90,7 +100,8 @@ def run_many(arguments: argparse.Namespace) -> int:
         print_summary(total)
     if interrupted:
         start, left = arguments.start + total.seeds, arguments.seeds - total.seeds
-        print(f"interrupted; go on with: {COMMAND} --start {start} --seeds {left}")
+        readers = " --readers" if bug == READERS else ""
+        print(f"interrupted; go on with: {COMMAND} --start {start} --seeds {left}{readers}")
     return _verdict(total, bug, interrupted=interrupted, shrunk=not arguments.no_shrink)
 
 
@@ -111,8 +122,7 @@ def _ignore_interrupts() -> None:
 
 def _run_block(block: tuple[int, int, str]) -> Summary:
     start, end, bug = block
-    parts = BY_NAME[bug].parts if bug else REAL
-    return run_seeds(range(start, end), parts, stop_at_failure=bool(bug))
+    return run_seeds(range(start, end), _select_parts(bug), stop_at_failure=bug in BY_NAME)
 
 
 def _progress(done: int, of: int, began: float, failures: int) -> None:
@@ -146,7 +156,7 @@ def _show_failures(failures: list[tuple[int, str, str]], bug: str) -> None:
 def _verdict(total: Summary, bug: str, *, interrupted: bool, shrunk: bool) -> int:
     if total.failures:
         seed = min(total.failures)[0]
-        parts = BY_NAME[bug].parts if bug else REAL
+        parts = _select_parts(bug)
         failure = replay(Options(seed), parts)
         if failure is None:
             print(f"seed {seed} failed once and passes now: the simulation is not deterministic")
@@ -155,6 +165,8 @@ def _verdict(total: Summary, bug: str, *, interrupted: bool, shrunk: bool) -> in
         print(f"bad worlds: {', '.join(str(seed) for seed, _, _ in sorted(total.failures))}")
         return 1
     lines = [] if bug or total.seeds < FLOOR_SEEDS else missed(total)
+    if bug == READERS:
+        lines = missed_by_readers(total)
     for line in lines:
         print(f"reached too rarely: {line}")
     if interrupted:
@@ -190,7 +202,7 @@ def replay_one(arguments: argparse.Namespace) -> int:
     options = Options(
         arguments.seed, dropped=dropped, only=only, safety=arguments.safety, salt=arguments.salt
     )
-    parts = BY_NAME[arguments.bug].parts if arguments.bug else REAL
+    parts = _select_parts(arguments.bug)
     failure = replay(options, parts)
     if failure is not None:
         shrinks = not arguments.no_shrink and only is None and not dropped

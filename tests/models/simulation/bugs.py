@@ -35,6 +35,7 @@ from tests.models.simulation import bugs_outside_core as around
 from tests.models.simulation.planting import Bug, mutant
 from tests.models.simulation.saga_bugs import SAGA_BUGS
 from tests.models.simulation.server_bugs import SERVER_BUGS
+from tests.models.simulation.snapshot_bugs import SNAPSHOT_BUGS
 from tests.models.simulation.world import REAL, Parts
 
 
@@ -249,6 +250,7 @@ def _core(**methods: Any) -> Parts:
 BUGS: tuple[Bug, ...] = (
     *SERVER_BUGS,
     *SAGA_BUGS,
+    *SNAPSHOT_BUGS,
     Bug(
         "commit-before-decision",
         "the decision is recorded before any branch commits",

@@ -72,6 +72,9 @@ RARE = (
 
 ALL = (*KINDS, *RARE)
 
+READERS = "readers"
+"""In place of a bug's name: the real parts, and snapshot readers."""
+
 SHAPES = ("plain", "one-phase", "read-only", "remote", "last-resource", "handed", "keyed")
 """Every shape of a client's transaction."""
 
@@ -167,7 +170,7 @@ class Options:
         """Return the command that replays exactly this world."""
         parts = ["python -m tests.models.simulation", f"--seed {self.seed}"]
         if bug:
-            parts.append(f"--bug {bug}")
+            parts.append("--readers" if bug == READERS else f"--bug {bug}")
         if self.dropped:
             parts.append(f"--drop {','.join(self.dropped)}")
         if self.only is not None:

@@ -14,6 +14,7 @@ INVARIANTS = {
     "I9": "a record goes only when its branches have ended and its id can never be proposed again",
     "I11": "a status never goes backwards, but for forgotten",
     "money": "every transaction moves all of its money or none",
+    "snapshot": "a snapshot shows a transaction in all of its databases or in none",
     "keys": "an idempotency key commits once, one attempt at a time",
     "sagas": "a saga begins if and only if the transaction that starts it commits",
     "person": "what a person ended against a decision is shown",

@@ -7,6 +7,7 @@ message is sent, so a single event reports the timeout. A late response counts a
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from heapq import heappush
 from typing import TYPE_CHECKING, Any
 
@@ -14,7 +15,9 @@ from tests.models.simulation.faults import CALL_TIMEOUT, Options
 from tests.models.simulation.resources import HANGS
 
 if TYPE_CHECKING:
+    from tests.models.simulation.logserver import LogServer
     from tests.models.simulation.processes import Process
+    from tests.models.simulation.snapshots import Freeze
     from tests.models.simulation.world import World
 
 NEVER = float("inf")
@@ -43,6 +46,8 @@ class Network:
         self.duplicate = self.lost_answer + options.rate("duplicate", 0.01, 0.2)
         self.delay = self.duplicate + options.rate("delay", 0.01, 0.2)
         self.delay_most = options.rate("delay", 0.5, 4.0)
+        self.freezes: dict[LogServer, Freeze] = {}
+        """The logs whose writes a snapshot holds back."""
 
     def heal(self) -> None:
         self.loss = self.lost_answer = self.duplicate = self.delay = 0.0
@@ -119,6 +124,10 @@ class Network:
     ) -> None:
         world = self.world
         response = None
+        if self.freezes and (freeze := self._find_freeze(server, operation, request)):
+            again = partial(self._arrive, process, server, operation, request, done, context, lost)
+            if freeze.holds_back(process, again):
+                return
         if server.down:
             world.count(_DOWN.get(operation.__name__, "a request finds its server down"))
         elif (primary := getattr(server, "isolated", None)) is not None:
@@ -147,6 +156,14 @@ class Network:
                 (done, context, response),
             ),
         )
+
+    def _find_freeze(
+        self, server: Any, operation: Callable[[Any], Any], request: Any
+    ) -> Freeze | None:
+        """Return the freeze of the log to which a request writes, if any."""
+        if operation.__name__ == "carry":
+            return self.freezes.get(request[0].log)
+        return self.freezes.get(server) if operation.__name__ in WRITES else None
 
     def _let_go(
         self, process: Process, done: Callable[[Any, Any], None], context: Any, response: Any
@@ -177,6 +194,9 @@ class Network:
 
     def _arrive_again(self, server: Any, operation: Callable[[Any], Any], request: Any) -> None:
         if server.down:
+            return
+        if freeze := self._find_freeze(server, operation, request):
+            freeze.holds_back(None, partial(self._arrive_again, server, operation, request))
             return
         self.world.count("a request is delivered twice")
         if (primary := getattr(server, "isolated", None)) is not None:

@@ -8,6 +8,7 @@ minimum for all other scenarios.
 
 from __future__ import annotations
 
+from tests.models.simulation import snapshots
 from tests.models.simulation.runner import Summary
 
 FLOOR_SEEDS = 2_500
@@ -136,3 +137,13 @@ def missed(summary: Summary) -> list[str]:
         if summary.share(outcome) < share:
             lines.append(f"{outcome} told: {summary.share(outcome):.1%}, expected {share:.1%}")
     return lines
+
+
+def missed_by_readers(summary: Summary) -> list[str]:
+    """Like `missed`, for worlds with snapshot readers. Every scenario must occur in any run."""
+    floor = max(1, OFTEN * summary.seeds // FLOOR_SEEDS)
+    return [
+        f"{scenario}: {count} times in {summary.seeds} worlds, expected {floor}"
+        for scenario in snapshots.SCENARIOS
+        if (count := summary.counts.get(scenario, 0)) < floor
+    ]

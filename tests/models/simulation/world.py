@@ -32,6 +32,7 @@ from syncpoint.coordinator.model import (
     id_time_ms,
 )
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
+from syncpoint.coordinator.snapshot import Snapshotter
 from syncpoint.coordinator.stores.postgresql.continuity import ContinuityChecker
 from syncpoint.participants.postgres.sql.statements import VolatileXid
 from tests.models.simulation import clients, deadlocks, keys, services
@@ -50,6 +51,7 @@ from tests.models.simulation.logserver import LogServer
 from tests.models.simulation.network import Network
 from tests.models.simulation.processes import Process
 from tests.models.simulation.resources import NO_LIMIT, LastResource, Resource, Slot
+from tests.models.simulation.snapshots import ReadingService, readers_running
 from tests.models.simulation.sweeper import Sweeper
 
 MAX_SKEW = 4.0
@@ -85,9 +87,12 @@ class Parts(NamedTuple):
     status: Any = read_status
     continuity: Any = ContinuityChecker
     volatile_xid: Any = VolatileXid
+    snapshotter: Any = None
+    """If set, every process takes snapshots until the world heals."""
 
 
 REAL = Parts()
+WITH_READERS = Parts(snapshotter=Snapshotter)
 
 
 class World:
@@ -132,6 +137,7 @@ class World:
         }
         self.processes: list[Process] = []
         self.sweepers: list[Sweeper] = []
+        self.readers: list[ReadingService] = []
 
     def _read_rates(self, options: Options) -> None:
         self.crash_rate = options.rate("crash", 0.0005, 0.01)
@@ -296,6 +302,8 @@ class World:
             sweeper = self.parts.sweeper(process)
             self.sweepers.append(sweeper)
             sweeper.start()
+        if self.parts.snapshotter is not None and not self.healed:
+            self.readers.append(ReadingService(process))
         return process
 
     def died(self, process: Process) -> None:
@@ -342,6 +350,12 @@ class World:
 
     def run(self) -> None:
         """Run the whole history. Raises `Violation` as soon as an invariant breaks."""
+        with readers_running(self):
+            self._run_safety_phase()
+        self._heal()
+        self._require_an_end()
+
+    def _run_safety_phase(self) -> None:
         options = self.options
         draw = Random(f"plans {options.seed}")
         for process_index in range(options.processes):
@@ -357,8 +371,6 @@ class World:
                     self.at(client.plan.start, client.start)
         self._schedule_faults(Random(f"faults {options.seed}"))
         self.run_until(0.3 + options.safety)
-        self._heal()
-        self._require_an_end()
 
     def _schedule_faults(self, draw: Random) -> None:
         options, safety = self.options, self.options.safety
@@ -426,6 +438,8 @@ class World:
         """Raise the horizon manually past running transactions. Agreement must still hold."""
         log = self.logs[int(which * len(self.logs))]
         to = id_floor(self.epoch_ms + int((self.now + 1.0 - 3.0 * amount * amount) * 1000))
+        if freeze := self.network.freezes.get(log):
+            freeze.end()  # like any write, it comes after the freeze
         self.early_horizon_used = True
         self.count("the horizon is raised early")
         self.note(f"the horizon of {log} is raised to {to}")
@@ -468,4 +482,4 @@ class World:
         check_termination(self)
 
 
-__all__ = ["REAL", "Incident", "Parts", "Violation", "World"]
+__all__ = ["REAL", "WITH_READERS", "Incident", "Parts", "Violation", "World"]
