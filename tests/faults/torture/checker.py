@@ -43,8 +43,8 @@ INVARIANTS = {
     "I9": "a record goes only below the horizon",
     "I11": "a status never goes backwards, but to forgotten",
     "once": "nothing is applied twice, and nothing that nobody asked for",
+    "I12": "whole snapshots: every total that a snapshot shows is exact",
     "money": "every balance is what its marker rows add up to, and the total never changes",
-    "snapshot": "every total that a snapshot shows is exact",
     "evidence": "a run with readers proves nothing unless a snapshot succeeded before the calm",
     "keys": "an idempotency key commits once, and repeats are told of that one",
     "order": "the records of a key are in the order of its transactions",
@@ -392,7 +392,7 @@ class _Run:
                 yield Violation("told", f"a snapshot raised {line.error}")
             elif line.total is not None and line.total != expected:
                 when = f"from {line.since:.3f} to {line.mono:.3f}"
-                yield Violation("snapshot", f"the total is off by {line.total - expected:+} {when}")
+                yield Violation("I12", f"the total is off by {line.total - expected:+} {when}")
         healed = max((item.mono + item.seconds for item in self.evidence.faults), default=math.inf)
         has_total = any(line.total is not None and line.since < healed for line in lines)
         if self.evidence.options.reader and not has_total:

@@ -478,7 +478,7 @@ def with_snapshot(evidence: Evidence, since: float = 0.5, **fields: Any) -> Evid
     )
 
 
-@damage("snapshot")
+@damage("I12")
 def a_snapshot_shows_half_a_transfer(evidence: Evidence) -> Evidence:
     return with_snapshot(evidence, total=TOTAL - 3)
 

@@ -137,5 +137,5 @@ def test_torture_with_snapshots_reads_exact_totals(store: str, mysql: str) -> No
 @pytest.mark.long
 def test_torture_finds_wrong_totals_of_plain_reads() -> None:
     options = msgspec.structs.replace(OPTIONS, reader="plain")
-    directory, _, _ = run_torture(options, ["kill client"], violated="snapshot", committed=500)
+    directory, _, _ = run_torture(options, ["kill client"], violated="I12", committed=500)
     shutil.rmtree(directory)

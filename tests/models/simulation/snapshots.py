@@ -227,7 +227,7 @@ class ReadingService:
     async def _read_repeatedly(self) -> None:
         resources = self._world.resources
         while True:
-            await asyncio.sleep(MAX_THINK_SECONDS * self.draw.random())  # timing: simulated
+            await asyncio.sleep(MAX_THINK_SECONDS * self.draw.random())
             named = self.draw.sample(resources, self.draw.choice((2, len(resources))))
             openers = {resource.name: partial(self._open, resource) for resource in named}
             with suppress(SnapshotUnavailable):
@@ -242,7 +242,7 @@ class ReadingService:
         views = {connection.resource: connection.view for connection in connections}
         world.note(f"{self.process} has a snapshot of {[resource.name for resource in views]}")
         if None in views.values():
-            raise Violation("snapshot", f"{self.process} got a connection without a view")
+            raise Violation("I12", f"{self.process} got a connection without a view")
         if any(slot.log is log for resource in views for slot in resource.prepared.values()):
             world.count("a snapshot succeeds beside a prepared branch")
         for truth in world.checker.truths.values():
@@ -251,7 +251,7 @@ class ReadingService:
             slots = [s for s in truth.slots if s.accepted and s.writes and s.resource in views]
             shown = [slot for slot in slots if slot.id in views[slot.resource]]
             if shown and shown != slots:
-                raise Violation("snapshot", f"{self.process} sees only {shown} of {slots}")
+                raise Violation("I12", f"{self.process} sees only {shown} of {slots}")
             if len({slot.resource for slot in shown}) > 1:
                 self._count_shown(truth)
 

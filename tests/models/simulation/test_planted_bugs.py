@@ -22,7 +22,7 @@ def test_bug_is_found(bug: Bug, record_property: Callable[[str, object], None]) 
     assert result is not None, f"{bug.name} is not found in {MAX_SEEDS} seeds: {bug.rule}"
     seeds, invariant = result
     assert invariant in INVARIANTS
-    assert (invariant == "snapshot") == (bug.parts.snapshotter is not None)
+    assert (invariant == "I12") == (bug.parts.snapshotter is not None)
     record_property("seeds", seeds)
     record_property("invariant", invariant)
 
