@@ -56,6 +56,7 @@ class Freeze:
     def __init__(self, service: ReadingService, kind: str) -> None:
         self.kind = kind
         self.is_optimistic = kind == OPTIMISTIC
+        self.is_contended = False
         self._loop, self._process = service.loop, service.process
         self._log, self._world = service.process.log, service.process.world
         self._waiting: list[Callable[[], None]] = []
