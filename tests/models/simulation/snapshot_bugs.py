@@ -13,7 +13,8 @@ from tests.models.simulation.world import REAL
 class KeepsOldView(Snapshotter):
     async def _start(self, name, reader, commits, deadline):
         await super()._start(name, reader, commits, deadline)
-        reader.view = vars(reader).setdefault("first_view", reader.view)
+        if name == "db0":
+            reader.view = vars(reader).setdefault("first_view", reader.view)
 
 
 class HoldsNobody(Snapshotter):
