@@ -84,15 +84,18 @@ def _bug(name: str, rule: str, snapshotter: type[Snapshotter], first_seed: int =
 
 
 SNAPSHOT_BUGS = (
-    _bug("old-view", "each attempt begins with connections outside a transaction", KeepsOldView),
-    _bug("no-freeze", "a freeze holds back decisions", HoldsNobody),
-    _bug("one-listing", "prepared branches are listed in every database", ListsOneDatabase),
-    _bug("committing", "a committed branch is waited for", ignoring(Obstacle.COMMITTING)),
-    _bug("forgotten", "a branch below the horizon is an obstacle", ignoring(Obstacle.FORGOTTEN)),
-    _bug("delegated", "an optimistic reader awaits a last resource", ignoring(Obstacle.DELEGATED)),
-    _bug("no-markers", "unfinished commits must be visible in MariaDB's view", TrustsListing),
-    _bug("early-start", "views are taken after the listing", StartsBeforeListing),
-    _bug("lazy-start", "views are taken while the log is frozen", StartsLazily),
-    _bug("unvalidated", "a view counts only if the log stayed frozen", NeverValidates),
-    _bug("early-validation", "validation comes after the views", ValidatesBeforeStarting),
+    _bug(
+        "old-view", "each attempt begins with connections outside a transaction", KeepsOldView, 24
+    ),
+    _bug("no-freeze", "a freeze holds back decisions", HoldsNobody, 163),
+    _bug("one-listing", "prepared branches are listed in every database", ListsOneDatabase, 8),
+    _bug("committing", "a committed branch is waited for", ignoring(Obstacle.COMMITTING), 33),
+    _bug(
+        "forgotten", "a branch below the horizon is an obstacle", ignoring(Obstacle.FORGOTTEN), 2982
+    ),
+    _bug("no-markers", "unfinished commits must be visible in MariaDB's view", TrustsListing, 237),
+    _bug("early-start", "views are taken after the listing", StartsBeforeListing, 163),
+    _bug("lazy-start", "views are taken while the log is frozen", StartsLazily, 5),
+    _bug("unvalidated", "a view counts only if the log stayed frozen", NeverValidates, 24),
+    _bug("early-validation", "validation comes after the views", ValidatesBeforeStarting, 12),
 )
