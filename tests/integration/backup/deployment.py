@@ -76,7 +76,7 @@ class Deployment(msgspec.Struct):
         command = [sys.executable, "-m", "syncpoint", "backup", kind, target]
         finished = await asyncio.to_thread(
             subprocess.run,
-            [*command, "--config", self.write_config()],
+            [*command, "--timeout", "120", "--config", self.write_config()],
             env={**os.environ, "PATH": f"{server._bin_dir}{os.pathsep}{os.environ['PATH']}"},
             capture_output=True,
             text=True,
