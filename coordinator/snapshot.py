@@ -232,8 +232,9 @@ class Snapshotter:
 
     async def _attempt(self, pause: _Pause) -> None:
         """Run steps 2 to 5, or raise the reason why the views are not valid."""
-        members = [request.readers for request in pause.members]
-        listers = {name: reader for readers in members for name, reader in readers.items()}
+        # Each reader lists for itself: in a failover, those of one name may reach two servers.
+        pairs = [pair for request in pause.members for pair in request.readers.items()]
+        by_name = dict(pairs)
         pause.progress = "the log could not be frozen in time"
         async with self._freeze() as freeze:
             started = self._loop.time()
@@ -241,20 +242,20 @@ class Snapshotter:
             factor = self._rest_factor * (2 if freeze.is_contended else 0.75)
             self._rest_factor = min(max(factor, REST_FACTOR), MAX_REST_FACTOR)
             try:
-                pause.progress = f"the log or a database ({', '.join(listers)}) answered too slowly"
-                prepared = await self._list_prepared(listers)
+                pause.progress = f"the log or a database ({', '.join(by_name)}) answered too slowly"
+                prepared = await self._list_prepared(pairs)
                 blocking = await self._find_obstacle(freeze, prepared)
                 while blocking:
                     (name, xid), obstacle = next(iter(blocking.items()))
                     await self._wait(name, xid, obstacle, deadline)
+                    names = {name for name, _ in blocking}
                     # A branch that was prepared since the first listing has no record.
-                    prepared = await self._list_prepared({n: listers[n] for n, _ in blocking})
+                    prepared = await self._list_prepared([p for p in pairs if p[0] in names])
                     blocking = {key: why for key, why in blocking.items() if key in prepared}
-                commits = await self._read_commits(freeze, listers)
+                commits = await self._read_commits(freeze, by_name)
                 await _gather(
                     self._start(name, reader, commits.get(name, ()), deadline)
-                    for readers in members
-                    for name, reader in readers.items()
+                    for name, reader in pairs
                 )
                 for request in pause.members:
                     if request.action is not None:
@@ -266,9 +267,11 @@ class Snapshotter:
     def _freeze(self) -> AbstractAsyncContextManager[LogFreeze]:
         return self._log.freeze()
 
-    async def _list_prepared(self, readers: Readers) -> set[tuple[str, Xid]]:
-        listings = await _gather(reader.list_prepared() for reader in readers.values())
-        return {(name, xid) for name, xids in zip(readers, listings, strict=True) for xid in xids}
+    async def _list_prepared(
+        self, readers: Sequence[tuple[str, SnapshotReader]]
+    ) -> set[tuple[str, Xid]]:
+        found = await _gather(reader.list_prepared() for _, reader in readers)
+        return {(name, xid) for (name, _), xids in zip(readers, found, strict=True) for xid in xids}
 
     async def _find_obstacle(
         self, freeze: LogFreeze, prepared: Collection[tuple[str, Xid]]

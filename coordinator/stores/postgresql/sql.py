@@ -248,10 +248,10 @@ for one slow COMMIT, to raise the horizon for example, would stall every decisio
 """
 FREEZE_LOCK_TIMEOUT_MS = LOCK_TIMEOUT_MS // 2
 _OUTLAST_FREEZE = (
-    "(right(current_setting('lock_timeout'), 2) <> 'ms' "
+    "(strpos(left(current_setting('lock_timeout'), 5), 'ms') = 0 "
     "OR set_config('lock_timeout', '2s', true) <> '')"
 )
-"""A true condition that keeps an application's short `lock_timeout` from expiring in a freeze."""
+"""A true condition that keeps a `lock_timeout` of less than 1 s from expiring in a freeze."""
 
 
 Guard = Callable[[Binder], str]

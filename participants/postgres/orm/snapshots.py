@@ -92,6 +92,11 @@ class PostgresReader(ORMReader):
     async def list_prepared(self) -> Collection[Xid]:
         manager = self._manager
         branches = await manager.completer.list_prepared(self._session, manager.binding.log)
+        # A former primary may keep answering reads, without the commits since the failover.
+        if self._session.server_info.incarnation != manager.completer.incarnations.current:
+            self._session.found_dead = True  # the pool then closes its idle connections too
+            self._session.close()
+            raise DatabaseUnavailable(f"{self._name} has changed servers since it was connected")
         return [branch.xid for branch in branches]
 
     async def start(self, commits: Sequence[Branch]) -> Collection[Branch]:

@@ -20,6 +20,7 @@ from syncpoint.coordinator.log.base import Incident, KeyAttempt, OperatorDecisio
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import ABORT, CarriedEntry, Verdict
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
+from syncpoint.coordinator.stores.postgresql.sql import StoreSQL
 from syncpoint.postgres import PostgreSQL
 from tests.integration.conformance.journal_suite import create_running_saga, new_start
 from tests.integration.conformance.log_suite import (
@@ -251,3 +252,11 @@ async def test_failed_reader_releases_the_writers(harness: LogHarness, url: str,
         if reader.returncode is None and sent == signal.SIGSTOP:
             reader.kill()
         await reader.communicate()
+
+
+@pytest.mark.parametrize(("before", "after"), [("0", "0"), ("999ms", "2s"), ("7500ms", "7500ms")])
+def test_freeze_never_shortens_a_lock_timeout(database: str, before: str, after: str) -> None:
+    with psycopg.connect(database) as connection:
+        connection.execute(f"SET LOCAL lock_timeout = '{before}'")
+        connection.execute(f"SELECT {StoreSQL('unused').lock((), (), exclusive=False)}")
+        assert connection.execute("SHOW lock_timeout").fetchone() == (after,)

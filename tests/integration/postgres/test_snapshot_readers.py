@@ -309,3 +309,26 @@ async def test_snapshot_reader_refuses_a_standby():
                 primary.kill()
                 with pytest.raises(DatabaseUnavailable, match="standby"):
                     await accounts._open_reader(blocking=False)
+
+
+@pytest.mark.long
+async def test_snapshot_leaves_a_former_primary_that_still_answers():
+    with PrivateServer() as primary:
+        clean_database(primary)
+        with Standby(primary) as standby:
+            old, new = f"127.0.0.1:{primary.port}", f"127.0.0.1:{standby.port}"
+            url = standby.url_of_either(DATABASE).replace(f"{old},{new}", f"{new},{old}")
+            accounts = PostgreSQL("accounts", url)
+            port = "SELECT inet_server_port()"
+
+            async def read_port(block):
+                async with block:
+                    return (await (await (await accounts.connection()).execute(port)).fetchone())[0]
+
+            async with Coordinator("memory:", cluster="bank", participants=[accounts]) as bank:
+                assert await read_port(bank.snapshot(accounts)) == primary.port
+                query(standby.url(), "SELECT pg_promote()")
+                reader = await accounts._open_reader(blocking=False)
+                await reader._manager.fetch_incarnation()  # connects, as a new writer would
+                await reader.close()
+                assert await read_port(bank.snapshot(accounts)) == standby.port

@@ -182,6 +182,26 @@ async def test_readers_that_arrive_together_share_one_pause(shop: Shop) -> None:
     assert shop.coordinator.measures.snapshot_pauses.count == 1
 
 
+@pytest.mark.parametrize("blind", [0, 1])
+async def test_each_reader_of_a_shared_pause_lists_its_own_server(blind: int) -> None:
+    class TwoServers(SlowMemory):
+        async def _open_reader(self, *, blocking: bool) -> Any:
+            is_blind = self.open_readers == blind
+            reader = await super()._open_reader(blocking=blocking)
+            if is_blind:  # its server has finished the branch already
+                reader.list_prepared = lambda: asyncio.sleep(0, ())
+            return reader
+
+    ledger = TwoServers("ledger")
+    ledger.commit_seconds = 0.1
+    shop = Shop(ledger)
+    async with shop.coordinator:
+        sale = asyncio.create_task(shop.sell())
+        await until(lambda: shop.stock.committed)
+        assert (await asyncio.gather(read(shop), read(shop)))[1 - blind] == (1, 1)
+        await sale
+
+
 @pytest.mark.parametrize("delay", [0, 0.05])
 async def test_cancelled_reader_leaves_the_pause_to_the_others(
     shop: Shop, ledger: SlowMemory, delay: float
