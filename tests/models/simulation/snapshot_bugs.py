@@ -27,7 +27,7 @@ class HoldsNobody(Snapshotter):
 
 class ListsOneDatabase(Snapshotter):
     async def _list_prepared(self, readers):
-        return await super()._list_prepared({min(readers): readers[min(readers)]})
+        return await super()._list_prepared([min(readers, key=lambda pair: pair[0])])
 
 
 def ignoring(ignored: Obstacle) -> type[Snapshotter]:
