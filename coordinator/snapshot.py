@@ -414,6 +414,7 @@ class _Scope:
     def _enter(self, stack: ExitStack | AsyncExitStack, readers: Readers, blocking: bool) -> None:
         """Make the readers current, and run their optional hooks in the caller's context."""
         block = SnapshotBlock({self._sources[n]: reader for n, reader in readers.items()}, blocking)
+        block.omitted = [p for p in self._coordinator.participants if p.name not in readers]
         snapshot_block.set(block)
         stack.callback(_leave, block)
         for reader in readers.values():

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
 from dataclasses import dataclass
@@ -118,6 +118,8 @@ class SnapshotBlock:
 
     readers: Mapping[object, SnapshotReader]
     blocking: bool
+    omitted: Sequence[Any] = ()
+    """The coordinator's other participants."""
     is_open: bool = True
 
 

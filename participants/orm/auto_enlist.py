@@ -50,6 +50,7 @@ from .interface import (
     call_outside_snapshot,
     list_readers,
     reject_autocommit,
+    reject_omitted,
     run_coroutine,
 )
 from .shared_connection import (
@@ -193,7 +194,14 @@ def _set_mode(original: Callable[..., None], option: str, connection: Any, value
 def _find_reader(dialect: Dialect) -> ORMReader | None:
     """Return the reader through which the engine's work must read now."""
     readers = list_readers() if dialect in participants else ()
-    return next((each for each in readers if each.engine and each.engine.dialect is dialect), None)
+    found = next((each for each in readers if each.engine and each.engine.dialect is dialect), None)
+    if found is None and dialect in participants:
+        reject_omitted(partial(_has_dialect, dialect))
+    return found
+
+
+def _has_dialect(dialect: Dialect, participant: object) -> bool:
+    return any(getattr(each(), "__self__", None) is participant for each in participants[dialect])
 
 
 def lock_reader(reader: ORMReader, purpose: str) -> TransactionLock:
@@ -211,6 +219,7 @@ def lend_snapshot(reader: ORMReader) -> SnapshotConnection:
             f"other API: use `{needed}.snapshot(...)`"
         )
     with lock_reader(reader, "checkout"):
+        reader.ensure_not_left()
         if reader.shared is None:
             pool = get_own_pool(reader.engine)
             connection = call_outside_snapshot(reader.engine.connect)
@@ -219,6 +228,7 @@ def lend_snapshot(reader: ORMReader) -> SnapshotConnection:
             try:
                 shared.end_listeners_work(pool)
                 shared.begin()
+                reader.ensure_not_left()
             except BaseException:
                 shared.proxy.invalidate()  # it may be dead, or in the middle of an exchange
                 raise
@@ -275,8 +285,8 @@ def _join_before(target: object, join: Callable[[Any], object], *methods: str) -
     def call(name: str, *args: Any, **options: Any) -> Any:
         target = reference()
         join(target)
-        method = vars(target)[name]
-        if getattr(method, "func", None) is call:  # no guard has replaced it
+        method = vars(target).get(name)
+        if method is None or getattr(method, "func", None) is call:  # no guard has replaced it
             method = partial(getattr(type(target), name), target)
         return method(*args, **options)
 
@@ -425,6 +435,16 @@ def _join_with_connections(session: Session) -> None:
             join_connection(connection)
 
 
+def _forget_other_states(session: Session) -> None:
+    """In a snapshot, keep `get`, which fires no event, from returning what was loaded earlier."""
+    if list_readers():
+        connections = list_connections(session)
+        for connection in connections:
+            _require_snapshot(connection)
+        if not connections:
+            expire_unmodified(session)
+
+
 def _on_session_use(session: Session, *_: object) -> None:
     join_session(session)
 
@@ -444,6 +464,7 @@ def _on_session_begin(session: Session, _: object, connection: Connection) -> No
         join_connection(connection)
         if _find_reader(connection.dialect) is not None:
             expire_unmodified(session)  # a query would keep the values that were loaded earlier
+        _join_before(session, _forget_other_states, "get")
         if join_session(session, connection.dialect) is None:
             _join_before(session, join_session, "begin", "commit")
             _join_before(session, _join_with_connections, "connection")

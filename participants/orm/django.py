@@ -40,6 +40,7 @@ from .interface import (
     StatementHistory,
     call_outside_snapshot,
     list_readers,
+    reject_omitted,
 )
 
 _OWN_SAVEPOINT = re.compile(r"([A-Z ]*)SAVEPOINT .(s\d+_x\d+).")
@@ -214,6 +215,7 @@ class _ConnectionHooks:
                 "an event loop: use the ORM in the thread of a synchronous transactional function. "
                 "Asynchronous code calls that function with sync_to_async"
             )
+        reject_omitted(lambda each: getattr(each, "_django", None) and each._django.alias == alias)
         for reader in list_readers():
             django = getattr(reader.database.participant, "_django", None)
             if django and django.alias == alias and reader.django is not self.connection:

@@ -121,6 +121,7 @@ class ORMReader(ABC):
         """The private connection of Django, once it is open."""
         self.locks: dict[str, Any] = {}
         self.cleanup = ExitStack()
+        self._is_left = False
 
     @abstractmethod
     def attach(self, connection: Any) -> None:
@@ -148,12 +149,20 @@ class ORMReader(ABC):
         if self.blocking and (alias := getattr(self.database.participant, "_django", None)):
             alias.enter_snapshot(self)
 
+    def ensure_not_left(self) -> None:
+        """Raise `TransactionError` if nothing would return a connection any more."""
+        if self._is_left:
+            name = self.database.participant.name
+            raise TransactionError(f"the snapshot of {name} is over: await its tasks in the block")
+
     def leave(self) -> None:
         """Close the session and return the ORMs' connections. Idempotent."""
+        self._is_left = True
         self.cleanup.close()
 
     async def aleave(self) -> None:
         """Like `leave`, in the task of an asynchronous block."""
+        self._is_left = True
         if self.locks:  # SQLAlchemy was used
             from sqlalchemy.util import greenlet_spawn
 
@@ -165,6 +174,16 @@ def list_readers() -> list[ORMReader]:
     block = snapshot_block.get()
     readers = block.readers.values() if block is not None and block.is_open else ()
     return [reader for reader in readers if isinstance(reader, ORMReader)]
+
+
+def reject_omitted(is_used: Callable[[Any], object]) -> None:
+    """Raise `TransactionError` if an ORM uses a participant that the current snapshot omits."""
+    block = snapshot_block.get()
+    for participant in filter(is_used, block.omitted) if block and block.is_open else ():
+        raise TransactionError(
+            f"{participant.name} was used in a snapshot that does not include this participant: "
+            "add it to the arguments of snapshot(), or use it outside the block"
+        )
 
 
 def call_outside_snapshot(function: Callable[[], _T]) -> _T:

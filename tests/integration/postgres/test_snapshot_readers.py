@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import Coordinator, TransactionError
+from syncpoint.participants.memory import Memory
 from syncpoint.participants.postgres.sql.responses import DatabaseUnavailable
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long_except
@@ -244,6 +245,51 @@ def test_snapshot_is_read_by_automatically_enlisted_sessions(kind, database):
             session.execute(text(TAKE))
             session.commit()
         assert query(database, BALANCE) == [(98,)] and app.engine.pool.checkedout() == 0
+
+
+@on_engines
+def test_snapshot_does_not_get_an_object_that_was_loaded_earlier(kind, database):
+    create_tables(database)
+    ((key,),) = query(database, "INSERT INTO author (name) VALUES ('Bell') RETURNING id")
+    app = Application(kind, database)
+
+    @app.run
+    def _():
+        with Session(app.engine, expire_on_commit=False) as session:
+            author = session.get(Author, key)
+            with app.snapshot(), pytest.raises(TransactionError, match="before the snapshot"):
+                session.get(Author, key)
+            session.commit()
+            query(database, "UPDATE author SET name = 'Bronte'")
+            with app.snapshot():
+                assert session.get(Author, key) is author and author.name == "Bronte"
+
+
+@on_engines
+def test_snapshot_rejects_the_engine_of_an_omitted_participant(kind, database):
+    app, other = Application(kind, database), Memory("other")
+    app.coordinator = Coordinator("memory:", cluster="bank", participants=[app.accounts, other])
+
+    @app.run
+    def _():
+        with Session(app.engine) as session:
+            with app.enter("snapshot", other), pytest.raises(TransactionError, match="not include"):
+                fetch(session)
+            assert fetch(session) == 100
+
+
+def test_snapshot_returns_a_connection_that_arrives_after_its_end(database):
+    app = Application("asyncpg", database)
+
+    @app.run
+    def _():
+        reader = wait(app.accounts._open_reader(blocking=False))
+        wait(reader.start(()))
+        event.listen(app.engine, "checkout", lambda *_: wait(reader.aleave()))
+        with pytest.raises(TransactionError, match="is over"):
+            wait(reader.session())
+        wait(reader.close())
+        assert app.engine.pool.checkedout() == 0
 
 
 @pytest.mark.parametrize("kind", long_except(KINDS, "psycopg-blocking"))
