@@ -14,6 +14,7 @@ from django.db import Error, connection, models, transaction
 
 from syncpoint import Coordinator, TransactionError
 from syncpoint.django import participant
+from syncpoint.participants.memory import Memory
 from tests.support.waiting import PATIENCE, until_blocking
 
 DRIVER, CONNECT_ARGS = json.loads(sys.argv[1])
@@ -41,7 +42,13 @@ def run(statement: str) -> int:
 
 def main() -> None:
     stock, alice = participant(), Account.objects.filter(id="alice")
-    coordinator = Coordinator("memory:django", cluster="bank", participants=[stock])
+    other = Memory("other")
+    coordinator = Coordinator("memory:django", cluster="bank", participants=[stock, other])
+    with (
+        coordinator.blocking.snapshot(other, timeout=PATIENCE),
+        pytest.raises(TransactionError, match="not include"),
+    ):
+        alice.get()
     run("CREATE TABLE zone (id int)")
     with coordinator.blocking.snapshot(stock, timeout=PATIENCE):
         run("UPDATE account SET balance = 50")
