@@ -46,7 +46,7 @@ class TrustsListing(Snapshotter):
 
 class StartsBeforeListing(Snapshotter):
     async def _list_prepared(self, readers):
-        for reader in readers.values():
+        for _, reader in readers:
             if reader.view is None:
                 await reader.start(())
         return await super()._list_prepared(readers)
