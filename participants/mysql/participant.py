@@ -158,7 +158,7 @@ class MySQL:
         """
         method = f"{self._name}.connection()"
         if reader := self._find_reader(method, lock):
-            return reader.create_handle(method, partial(asyncio.sleep, 0, reader.proxy))
+            return reader.create_handle(method, lambda: asyncio.sleep(0, reader.proxy))
         branches, transaction = self._begin_call(method, lock)
 
         async def connect() -> Any:
