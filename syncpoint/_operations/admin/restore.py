@@ -55,7 +55,9 @@ WHERE classoid = 'pg_largeobject'::regclass AND description = {{}}
 _REMOVE_MARKER = f"""
 DO $$ BEGIN PERFORM lo_unlink({{0}});
 EXCEPTION WHEN insufficient_privilege THEN
-    EXECUTE (SELECT format('COMMENT ON LARGE OBJECT %s IS %L', lo_create(0), {_CANCELLATION})
+    EXECUTE (SELECT format('COMMENT ON LARGE OBJECT %1$s IS %2$L; '
+                           || 'GRANT SELECT ON LARGE OBJECT %1$s TO PUBLIC',  -- for later dumps
+                           lo_create(0), {_CANCELLATION})
              FROM pg_description AS marker
              WHERE classoid = 'pg_largeobject'::regclass AND objoid = {{0}});
 END $$

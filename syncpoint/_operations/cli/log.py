@@ -490,7 +490,8 @@ def dump(
     Runs the `pg_dump` on the PATH, in its custom format, and writes `manifest.json` last. After an
     error or Ctrl-C, the files are deleted. Change no schema and truncate no table meanwhile.
 
-    To restore, run `pg_restore` for each dump, then `syncpoint log restored --manifest FILE`.
+    To restore, run `pg_restore --single-transaction` for each dump, then
+    `syncpoint log restored --manifest FILE`.
     """
     from ..admin.backup import MANIFEST_NAME, Backup
     from .loader import load_with_existing_log

@@ -310,6 +310,10 @@ async def test_restored_changes_nothing_after_services_have_resumed(
             assert "nothing was changed" in " ".join(capsys.readouterr().out.split())
             await service.transfer(3)
         await check_copy(admin, Requests([0, 1, 2, 3], [0, 1]))
+    query(server.url(), "CREATE ROLE reader IN ROLE pg_read_all_data")
+    run_tool(
+        server, "pg_dump", "--role=reader", "-f", admin.directory / "next", admin.urls["ledger"]
+    )
 
 
 @pytest.mark.long
