@@ -56,6 +56,7 @@ from .handles import BlockingHandle, Handle
 from .journal import codec, envelopes
 from .journal.listing import ListedSaga, TimeBound, list_summaries, parse_cursor, select_sagas
 from .journal.retention import read_start_record
+from .journal.schedules import Overlap, create_schedule
 from .journal.store import create_event, find_run, resolve_saga_id, send_event
 from .replay.context_variables import ContextVariables, find_conflict
 from .replay.loop import verify_asyncio
@@ -66,6 +67,7 @@ from .worker.engine import SagaEngine
 from .worker.executor import no_barriers_error
 from .worker.handle import BlockingHandleAdapter, LookupHandle, RunHandle
 from .worker.locks import SagaLock
+from .worker.scheduler import bind_schedule
 from .worker.step_context import StepContext, current_step
 
 MAX_SAGA_ID_BYTES = 512
@@ -277,6 +279,10 @@ class Sagas:
         timeout: float | None = None,
         errors: tuple[type[Exception], ...] = (),
         undeclared_errors: UndeclaredErrors | None = None,
+        cron: str | None = None,
+        timezone: str = "UTC",
+        catch_up: int = 1,
+        overlap: Overlap = "allow",
     ) -> SagaDecorator: ...
 
     def saga(
@@ -288,6 +294,10 @@ class Sagas:
         timeout: float | None = None,
         errors: tuple[type[Exception], ...] = (),
         undeclared_errors: UndeclaredErrors | None = None,
+        cron: str | None = None,
+        timezone: str = "UTC",
+        catch_up: int = 1,
+        overlap: Overlap = "allow",
     ) -> Any:
         """Register a function as a saga: a call either completes, or all its steps are undone.
 
@@ -312,6 +322,14 @@ class Sagas:
             undeclared_errors: The response to such an exception before the pivot: `"compensate"`,
                 or `"park"` until a process with corrected code continues the saga. Default: the
                 option of `Sagas`.
+            cron: Start the saga at each occurrence of this cron expression. With six fields, the
+                first is seconds. The function's first `datetime` parameter gets the occurrence's
+                time, and any other parameter needs a default.
+            timezone: The IANA name of the time zone of `cron`.
+            catch_up: How many of the latest missed occurrences start after an outage, up to 1,000.
+                An occurrence is missed when it is more than a minute late.
+            overlap: `"skip"` leaves out an occurrence while the previous saga is unfinished, even
+                if that is parked. Of several that are due together, only the latest starts.
 
         Returns:
             The saga function, or a decorator that creates it.
@@ -324,6 +342,9 @@ class Sagas:
             action = self._undeclared_errors if undeclared_errors is None else undeclared_errors
             definition: SagaFunction[..., Any, Any] = SagaFunction(
                 target, self._instances, self, name, timeout, errors, action
+            )
+            definition._schedule = create_schedule(
+                definition.display_name, cron, timezone=timezone, catch_up=catch_up, overlap=overlap
             )
             return self._add(self.functions, definition)
 
@@ -368,6 +389,8 @@ class Sagas:
             step.check()
         for function in self.functions.values():
             function.resolve_hints()
+            if function._schedule is not None:
+                bind_schedule(function, function._schedule)
 
     # For use in saga functions.
 

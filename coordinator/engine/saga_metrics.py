@@ -246,6 +246,14 @@ SAGA_METRICS = (
     ),
     SagaMetric(
         "counter",
+        "schedule_occurrences",
+        "Occurrences of schedules that this process has started, skipped because of overlap, or "
+        "missed (at most 1,000 per outage)",
+        ("function", "outcome"),
+        lambda stats: stats.occurrences.copy(),
+    ),
+    SagaMetric(
+        "counter",
         "lra_callback_failures",
         "Failed complete, compensate, forget and after callbacks, each of which is retried",
         ("callback",),

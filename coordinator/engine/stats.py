@@ -177,6 +177,8 @@ class SagaStats:
         self.labels = LabelLimiter()
         self.functions: defaultdict[str, FunctionStats] = defaultdict(FunctionStats)
         self.steps: defaultdict[StepLabels, StepStats] = defaultdict(StepStats)
+        self.occurrences: Counter[tuple[str, str]] = Counter()
+        """The occurrences of schedules that this process has decided, by function and outcome."""
         self.lra_failures = dict.fromkeys(("complete", "compensate", "forget", "after"), 0)
         """The failed LRA callbacks, by type."""
         self.lra_durations: defaultdict[str, Histogram] = defaultdict(

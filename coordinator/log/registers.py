@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 
 import msgspec
 
-from ..model import Claim, MemberId, TransactionId
+from ..model import Claim, HeldLock, MemberId, TransactionId
 from . import get_log_file, open_log
 from .base import PERMANENT_TIMEOUT_MS, KeyAttempt, Log
 from .kv.log import KeyValueLog
@@ -26,6 +26,17 @@ class RegisterValue(msgspec.Struct, frozen=True):
 
     version: TransactionId
     text: str
+
+
+class RegisterVersion(HeldLock, frozen=True, gc=False):
+    """A condition for `Proposal.locks`: the register `name` still has the version `ticket`."""
+
+    space: str
+
+    @property
+    def claim(self) -> Claim:
+        """The log key of the register."""
+        return Claim(self.space, self.name)
 
 
 class RegisterSpace:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from datetime import timedelta
 from heapq import heappop, heappush
@@ -65,17 +66,26 @@ class SagaClock(WorkerClock):
     async def advance(self, time: timedelta | float) -> None:
         """Advance the clock, and fire the timers that become due in order.
 
-        After each timer the sagas run until they wait again, before the clock moves on.
+        After each timer the sagas run until they wait again, before the clock moves on. Schedules
+        start their sagas only here, and not while the clock skips ahead by itself.
 
         Args:
             time: The duration, in seconds or as a `timedelta`.
         """
         seconds = time.total_seconds() if isinstance(time, timedelta) else time
         until_ms = self._now_ms + round(seconds * 1000)
-        await self._wait_until_idle()
-        while self._timers and self._timers[0][0] <= until_ms:
-            self._fire_next()
+        while True:
             await self._wait_until_idle()
+            ticks = [await engine.scheduler.tick() for engine in self._engines()]
+            if any(map(math.isfinite, ticks)):
+                await self._wait_until_idle()
+            next_ms = min([*ticks, until_ms + 1])
+            if self._timers and self._timers[0][0] <= min(next_ms, until_ms):
+                self._fire_next()
+            elif next_ms <= until_ms:
+                self._now_ms = max(self._now_ms, int(next_ms))
+            else:
+                break
         self._now_ms = until_ms
 
     def advance_blocking(self, time: timedelta | float) -> None:

@@ -28,6 +28,7 @@ from .options import MAX_SAGA_SECONDS, UndeclaredErrors, check_undeclared_errors
 from .signature import InstanceRegistry, RecordedFunction
 
 if TYPE_CHECKING:
+    from ..journal.schedules import Schedule
     from ..sagas import Sagas
 
 P = ParamSpec("P")
@@ -110,6 +111,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
     """A saga function. It runs on a deterministic event loop; the engine runs its steps."""
 
     KIND = "saga"
+    _schedule: Schedule | None = None
 
     def __init__(
         self,

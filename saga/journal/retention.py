@@ -19,6 +19,7 @@ from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 
 from ..core.model import CompensationCause, SagaFinished, SagaState
 from . import codec, envelopes
+from .schedules import is_settled, list_schedules
 
 
 def build_tombstone(run: SagaRun, last: bytes) -> bytes | None:
@@ -86,9 +87,15 @@ async def purge_sagas(
     # A heartbeat is always a little old, so only a larger difference means another clock.
     now_ms = min(now_ms, smallest_clock_ms(await engine.read_members(), now_ms) + TOLERANCE_MS)
     before_ms = now_ms - int(engine.settings.saga_retention * 1000)
-    sagas = 0
+    sagas, schedules = 0, await list_schedules(engine.log, with_removed=True)
+
+    def keep_unless_scheduled(run: SagaRun, last: bytes) -> bytes | None:
+        return None if keep is None or is_settled(run.start.saga, schedules) else keep(run, last)
+
     while count := await journal.forget_sagas(
-        PURGE_BATCH_SIZE, ended_before_ms=before_ms, keep=keep
+        PURGE_BATCH_SIZE,
+        ended_before_ms=before_ms,
+        keep=keep_unless_scheduled if schedules else keep,
     ):
         sagas += count
     ids_before_ms = now_ms - int(engine.settings.saga_id_retention * 1000)

@@ -75,6 +75,7 @@ from .driver import PARKED_REASON, SagaDriver
 from .executor import StepExecutor, logger
 from .locks import release_ended_saga_locks
 from .ownership import REQUEST_TIMEOUT, Crashes, Ownership, find_crashes, find_owner, is_waiting
+from .scheduler import Scheduler
 from .stats import run_census
 from .thread_pool import SagaThreadPool
 
@@ -178,6 +179,7 @@ class SagaEngine:
         self.executor = StepExecutor(coordinator, sagas, self.threads, clock, self._saga_id)
         self.clock = clock
         self.drivers: dict[RunId, SagaDriver] = {}
+        self.scheduler = Scheduler(self, sagas, coordinator.payloads)
         self._coordinator = coordinator
         self._sagas = sagas
         self._services = sagas.services
@@ -224,6 +226,7 @@ class SagaEngine:
             loop.create_task(self._unload_loop()),
             loop.create_task(self._retry_parked()),
             loop.create_task(self._purge_loop()),
+            self.scheduler.start(),
             loop.create_task(run_census(self, self._sagas.functions)),
         ]
 

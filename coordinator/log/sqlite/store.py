@@ -15,7 +15,6 @@ import msgspec
 
 from ...errors import ProtocolError
 from ...model import (
-    LOCKS,
     BranchId,
     BranchOutcomeKind,
     Claim,
@@ -340,7 +339,7 @@ class SQLiteStore:
             return conflict
         for lock in encoded.locks:
             current = self._cursor.execute(
-                "SELECT id FROM attempt WHERE space = ? AND key = ?", (LOCKS, lock.name)
+                "SELECT id FROM attempt WHERE space = ? AND key = ?", (lock.claim.space, lock.name)
             ).get
             if current != pack_transaction(lock.ticket):
                 return LockNotHeld(lock.claim)
