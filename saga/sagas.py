@@ -110,6 +110,10 @@ class Sagas:
     progress = staticmethod(context.progress)
     idempotency_key = staticmethod(step_context.idempotency_key)
     step_key = staticmethod(step_context.step_key)
+    saga_id = staticmethod(step_context.saga_id)
+    attempt = staticmethod(step_context.attempt)
+    heartbeat = staticmethod(step_context.heartbeat)
+    retry_after = staticmethod(step_context.retry_after)
     barrier = staticmethod(step_context.barrier)
 
     def __init__(

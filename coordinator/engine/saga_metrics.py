@@ -238,6 +238,20 @@ SAGA_METRICS = (
         _per_step(lambda step: step.retries),
     ),
     SagaMetric(
+        "counter",
+        "saga_step_postponements",
+        "Failed attempts in this process that called sagas.retry_after",
+        _STEP,
+        _per_step(lambda step: step.postponements),
+    ),
+    SagaMetric(
+        "counter",
+        "saga_step_heartbeats",
+        "Heartbeats that this process recorded to keep a running or postponed step",
+        _STEP,
+        _per_step(lambda step: step.heartbeats),
+    ),
+    SagaMetric(
         "histogram",
         "saga_step_duration_seconds",
         "Time from the start to the end of steps and compensations, including retries",

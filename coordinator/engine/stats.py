@@ -151,11 +151,13 @@ class SagaCensus(msgspec.Struct):
 class StepStats:
     """The counters of one step, or of its compensation, in one saga function."""
 
-    __slots__ = ("durations", "failures", "retries")
+    __slots__ = ("durations", "failures", "heartbeats", "postponements", "retries")
 
     def __init__(self) -> None:
         self.failures = 0
         self.retries = 0
+        self.heartbeats = 0
+        self.postponements = 0
         self.durations = Histogram(DURATION_BOUNDS)
 
 

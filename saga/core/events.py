@@ -165,6 +165,7 @@ class FunctionRaised(msgspec.Struct, frozen=True, gc=False):
 
     cause: CompensationCause
     parks: bool = False
+    not_before_ms: int = 0
     is_undeclared: bool = False
     place: str = ""
 
@@ -211,6 +212,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
         backoff_ms: After a failure, the delay before the next attempt.
         result_schema: After a step's failure, the JSON schema of its result.
         parks: The step's failure is a configuration error, which parks the saga.
+        not_before_ms: After a failure, the earliest time for the next attempt.
     """
 
     step: StepId
@@ -228,8 +230,17 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
 class CallDeferred(msgspec.Struct, frozen=True, gc=False):
     """A `CallStep` failed for lack of threads, files, memory or connections.
 
-    The step is called again, and nothing is written to the journal.
+    The step is called again, and nothing is written to the journal. With `is_stale` it has not
+    failed: it waited for so long that it needs a new transaction id.
     """
+
+    step: StepId
+    operation: OperationKind
+    is_stale: bool = False
+
+
+class HeartbeatDue(msgspec.Struct, frozen=True, gc=False):
+    """A `CallStep` is making progress, and the journal has not grown for minutes."""
 
     step: StepId
     operation: OperationKind
@@ -286,6 +297,7 @@ SagaInput = (
     | MarkChecked
     | ChildReported
     | MarkerNeeded
+    | HeartbeatDue
     | ActivationCompleted
     | ActivationFailed
     | CallCompleted
@@ -334,6 +346,7 @@ class CallStep(msgspec.Struct, frozen=True, gc=False):
         failures: The number of failures so far, which determines the backoff.
         skip_backoff: An operator has asked for an immediate retry.
         first_attempt: After a failure, the first transaction, whose age counts in a deadlock.
+        not_before_ms: The earliest time for the attempt, from `sagas.retry_after`.
     """
 
     started: StepStarted
@@ -343,6 +356,7 @@ class CallStep(msgspec.Struct, frozen=True, gc=False):
     failures: int
     skip_backoff: bool = False
     first_attempt: TransactionId | None = None
+    not_before_ms: int = 0
 
 
 class EndBackoff(msgspec.Struct, frozen=True, gc=False):

@@ -165,7 +165,7 @@ class ContextValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class OwnerChanged(msgspec.Struct, frozen=True, array_like=True, tag="owner", gc=False):
     """The entry's writer has taken over the saga. A previous owner that reads this stops.
 
-    With `is_renewal`, the current owner confirms that it has read an operator's request.
+    With `is_renewal`, the current owner confirms an operator's request, or records a heartbeat.
     """
 
     member: MemberId
@@ -210,7 +210,8 @@ class AttemptFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed", 
     `counts` is False for an outage of the log or of a resource, which does not use up an attempt. A
     declared error is recorded here before the step is fenced, and becomes the outcome if fencing
     shows that no call took effect. `backoff_ms` is the delay before the next attempt, if there is
-    one; releases up to 0.2.0 record neither that nor a traceback.
+    one; releases up to 0.2.0 record neither that nor a traceback. `not_before_ms` is the time that
+    the attempt gave to `sagas.retry_after`; releases up to 0.3.0 ignore it.
     """
 
     step: StepId
@@ -219,6 +220,7 @@ class AttemptFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed", 
     counts: bool = True
     backoff_ms: int | None = None
     traceback: RecordedTraceback | None = None
+    not_before_ms: int = 0
 
 
 class StepEnded(

@@ -59,6 +59,7 @@ from .events import (
     FunctionOutcome,
     FunctionRaised,
     FunctionReturned,
+    HeartbeatDue,
     JournalLoaded,
     JournalPurged,
     MarkChecked,
@@ -627,11 +628,8 @@ class SagaStateMachine:
         match event.outcome:
             case StepFailure() as failure:
                 traceback = self.journal_state.tracebacks.to_record(event.traceback)
-                self._record(
-                    AttemptFailed(
-                        step.id, event.operation, failure, event.counts, event.backoff_ms, traceback
-                    )
-                )
+                details = event.counts, event.backoff_ms, traceback, event.not_before_ms
+                self._record(AttemptFailed(step.id, event.operation, failure, *details))
                 self._park_if_exhausted(step, failure)
                 self._record_result_schema(step, event.result_schema)
             case StepResult(value) if event.operation is OperationKind.STEP:
@@ -665,7 +663,8 @@ class SagaStateMachine:
         """Schedule another call. As after a crash, the first call may have taken effect."""
         step, operation_state = self._find_in_flight(event, CallStep, CancelOperation)
         operation_state.in_flight = None
-        operation_state.failures += 1
+        operation_state.failures += not event.is_stale
+        operation_state.is_urgent |= event.is_stale
         step.in_doubt |= event.operation is OperationKind.STEP
         self._advance()
 
@@ -720,6 +719,11 @@ class SagaStateMachine:
     def _on_marker_needed(self, event: MarkerNeeded) -> None:
         self._record_marker()
         self._advance()
+
+    def _on_heartbeat_due(self, event: HeartbeatDue) -> None:
+        if self.is_written:  # any other entry has the same effect
+            self._record(OwnerChanged(self._member, is_renewal=True))
+            self._advance()
 
     def _record_marker(self) -> None:
         is_ending = bool(self._appending) and isinstance(self._appending[-1], SagaFinished)
@@ -1113,6 +1117,7 @@ class SagaStateMachine:
             operation_state.failures,
             skip_backoff=operation_state.is_urgent,
             first_attempt=operation_state.first_attempt if operation_state.failures else None,
+            not_before_ms=operation_state.not_before_ms,
         )
         operation_state.is_urgent = False
         self._emit(operation_state.in_flight)
@@ -1252,6 +1257,7 @@ RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
     (SagaPhase.FORWARD, ChildReported): _S._on_child_reported,
     (SagaPhase.FORWARD, MarkChecked): _S._on_mark_checked,
     (SagaPhase.FORWARD, MarkerNeeded): _S._on_marker_needed,
+    (SagaPhase.FORWARD, HeartbeatDue): _S._on_heartbeat_due,
     (SagaPhase.FORWARD, TimerDue): _S._on_timer_due,
     (SagaPhase.FORWARD, EntryRecorded): _S._on_entry_recorded,
     (SagaPhase.FORWARD, JournalPurged): _S._on_journal_purged,
@@ -1262,6 +1268,7 @@ RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
     (SagaPhase.BACKWARD, ChildReported): _S._on_child_reported,
     (SagaPhase.BACKWARD, MarkChecked): _S._on_mark_checked,
     (SagaPhase.BACKWARD, MarkerNeeded): _S._on_marker_needed,
+    (SagaPhase.BACKWARD, HeartbeatDue): _S._on_heartbeat_due,
     (SagaPhase.BACKWARD, TimerDue): _S._ignore,
     (SagaPhase.BACKWARD, EntryRecorded): _S._on_entry_recorded,
     (SagaPhase.BACKWARD, JournalPurged): _S._on_journal_purged,
@@ -1271,6 +1278,7 @@ RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
     (SagaPhase.PARKED, ChildReported): _S._ignore,
     (SagaPhase.PARKED, MarkChecked): _S._ignore,
     (SagaPhase.PARKED, MarkerNeeded): _S._ignore,
+    (SagaPhase.PARKED, HeartbeatDue): _S._ignore,
     (SagaPhase.PARKED, TimerDue): _S._ignore,
     (SagaPhase.PARKED, EntryRecorded): _S._on_entry_recorded_while_parked,
     (SagaPhase.PARKED, JournalPurged): _S._on_journal_purged,
@@ -1287,6 +1295,7 @@ for _phase in (SagaPhase.ENDED, SagaPhase.RELEASED):
             ChildReported,
             MarkChecked,
             MarkerNeeded,
+            HeartbeatDue,
             TimerDue,
             EntryRecorded,
             JournalPurged,

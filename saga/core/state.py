@@ -166,6 +166,7 @@ class StepOperation:
         counted_failures: The number of those failures that use up an attempt.
         in_flight: The action that this owner's engine is performing for the operation.
         is_urgent: An operator has asked for the next attempt to start without a backoff.
+        not_before_ms: The earliest time for the next attempt, according to the last failure.
         mark: The outcome that an operator has stated. The operation is not called while it is set.
         marked_result: The mark's result in its stored form, once it has been validated.
         mark_error: Why the mark's result was rejected.
@@ -184,6 +185,7 @@ class StepOperation:
         "mark",
         "mark_error",
         "marked_result",
+        "not_before_ms",
     )
 
     def __init__(self, attempt: TransactionId | None, *, durable: bool) -> None:
@@ -191,6 +193,7 @@ class StepOperation:
         self.counted_failures = 0
         self.in_flight: SagaAction | None = None
         self.is_urgent = False
+        self.not_before_ms = 0
         self.first_attempt = attempt
         self.set_mark(None)
         self.start_attempt(attempt, durable=durable)
@@ -531,6 +534,7 @@ class SagaJournalState:
             step.declared = event.failure
             return
         operation_state.is_urgent = False
+        operation_state.not_before_ms = event.not_before_ms
         operation_state.failures += 1
         operation_state.counted_failures += event.counts
         if event.operation is OperationKind.STEP:

@@ -280,6 +280,7 @@ class _TimelineBuilder:
                 )
             case AttemptFailed(step, operation, failure):
                 retry_ms = None if event.backoff_ms is None else clock_ms + event.backoff_ms
+                retry_ms = retry_ms and max(retry_ms, event.not_before_ms)
                 self._get_operation(step, operation).failures.append(
                     Failure(clock_ms, _format_failure(failure), retry_ms)
                 )

@@ -78,7 +78,7 @@ class _FailureReader:
         self._timeline = timeline
         self._texts = state.tracebacks.texts
         self._lines = {line.step: line for line in timeline.steps}
-        self._backoffs: dict[StepId, tuple[Work, int]] = {}
+        self._backoffs: dict[StepId, tuple[Work, int, int]] = {}
 
     def apply(self, event: JournalEvent, clock_ms: int) -> None:
         match event:
@@ -88,7 +88,7 @@ class _FailureReader:
                 last_line = ": ".join(filter(None, (error, message)))
                 work.traceback = self._format(event.traceback, last_line)
                 if event.backoff_ms is not None:
-                    self._backoffs[step] = work, event.backoff_ms
+                    self._backoffs[step] = work, event.backoff_ms, event.not_before_ms
             case SagaParked(step=None) | SagaCompensating():
                 if event.traceback is not None or isinstance(event, SagaParked):
                     self._timeline.traceback = self._format(event.traceback)
@@ -106,14 +106,15 @@ class _FailureReader:
         return "\n".join(filter(None, (notice, self._texts[recorded.id], last_line)))
 
     def _reschedule(self, clock_ms: int, *, restarts_backoff: bool) -> None:
-        for step, (work, _) in list(self._backoffs.items()):
+        for step, (work, *_) in list(self._backoffs.items()):
             index = bisect_right(work.failures, clock_ms, key=lambda failure: failure.at_ms) - 1
             if work.ended_ms is not None and work.ended_ms < clock_ms:
                 del self._backoffs[step]
             elif index >= 0:
                 if not restarts_backoff:
-                    self._backoffs[step] = work, 0
-                retry_ms = clock_ms + self._backoffs[step][1]
+                    self._backoffs[step] = work, 0, 0
+                _, backoff_ms, not_before_ms = self._backoffs[step]
+                retry_ms = max(clock_ms + backoff_ms, not_before_ms)
                 work.failures[index] = replace(work.failures[index], retry_ms=retry_ms)
 
 

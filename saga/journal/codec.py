@@ -10,7 +10,7 @@ stored after the required ones, each with its position: releases before 0.2.0 sk
 later ones skip those that they do not know. Every encoding or decoding failure raises `ValueError`.
 
 Each failed attempt adds one event with the exception's class and message. Its appended fields
-`backoff_ms` and `traceback` do not affect a replay. `core.tracebacks` and
+`backoff_ms`, `traceback` and `not_before_ms` do not affect a replay. `core.tracebacks` and
 `serialization.tracebacks` limit the stored text.
 """
 

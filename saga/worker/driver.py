@@ -59,6 +59,7 @@ from ..core.events import (
     EntryRecorded,
     FenceStep,
     FunctionRaised,
+    HeartbeatDue,
     JournalLoaded,
     JournalPurged,
     MarkChecked,
@@ -106,6 +107,9 @@ _T = TypeVar("_T")
 
 ACTIVATION_RETRY = StepId("held")
 """Timer key for retrying an activation after a resource shortage. Inputs queue meanwhile."""
+
+HEARTBEAT_INTERVAL = 240.0
+"""Seconds without an entry after which a heartbeat is recorded. A takeover needs at least 600."""
 
 PARKED_REASON = "it is parked, and its journal says why"
 
@@ -180,6 +184,14 @@ class SagaDriver:
         if self._unchanged[0] != self.machine.next_entry:
             self._unchanged = self.machine.next_entry, now
         return now - self._unchanged[1]
+
+    def renew(self, call: CallStep) -> None:
+        """Keep other processes from taking the saga over while `call` makes progress."""
+        step = call.started.step
+        is_running = step in self._calls and self._calls[step][0] is call
+        idle_time = self.measure_idle_time(asyncio.get_running_loop().time())
+        if is_running and idle_time >= HEARTBEAT_INTERVAL:
+            self.post(HeartbeatDue(step, call.operation))
 
     # Starting and stopping.
 

@@ -249,6 +249,8 @@ logger = logging.getLogger("syncpoint.sagas")
 MAX_BACKOFF = 30.0
 """Maximum seconds between two attempts of a step or of a compensation."""
 
+RENEWAL_INTERVAL = 120.0
+"""Seconds between the heartbeats of a call that waits for the time of `sagas.retry_after`."""
 
 MAX_SHORTAGE_RETRIES = 10
 """After this many failures, which take minutes, a resource shortage is an ordinary failure."""
@@ -303,9 +305,14 @@ class StepExecutor:
     ) -> CallCompleted | CallDeferred:
         if call.failures and not call.skip_backoff:
             delay = backoff_delay(step.options.backoff, call.failures)
+            requested = (call.not_before_ms - self.clock.now_ms()) / 1000
             if (observer := self.find_observer()) is not None:
                 delay = observer.adjust_backoff(run, call, delay)
-            await self._back_off(delay * _jitter_factor(run, call, call.failures))
+                requested = observer.adjust_backoff(run, call, requested)
+            delay = max(delay * _jitter_factor(run, call, call.failures), requested)
+            await self._back_off(run, call, delay)
+            if call.attempt is not None and delay > MAX_BACKOFF:  # the log refuses an old id
+                return CallDeferred(call.started.step, call.operation, is_stale=True)
         if _get_function(call, step).is_coroutine:
             return await self._attempt(run, call, step, None, marker)
         worker = await self._threads.acquire_thread()
@@ -314,7 +321,7 @@ class StepExecutor:
         finally:
             worker.dismiss()
 
-    async def _back_off(self, seconds: float) -> None:
+    async def _back_off(self, run: RunId, call: CallStep, seconds: float) -> None:
         """Wait before a retry, unless or until `end_backoff` is called for this task."""
         task = asyncio.current_task()
         assert task is not None
@@ -323,9 +330,19 @@ class StepExecutor:
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None) as self._backoffs[task]:
+                    while seconds > RENEWAL_INTERVAL:
+                        await self.clock.pause(RENEWAL_INTERVAL)
+                        self.renew(run, call)
+                        seconds -= RENEWAL_INTERVAL
                     await self.clock.pause(seconds)
         finally:
             self._backoffs.pop(task, None)
+
+    def renew(self, run: RunId, call: CallStep) -> None:
+        """Pass a heartbeat of `call` to its saga's driver, if that still runs here."""
+        engine = self._sagas.running
+        if engine is not None and (driver := engine.drivers.get(run)) is not None:
+            driver.renew(call)
 
     def end_backoff(self, task: asyncio.Task[None]) -> None:
         """Let the task of a call start its attempt now, if it has not yet done so."""
@@ -361,7 +378,9 @@ class StepExecutor:
         completed = partial(CallCompleted, call.started.step, call.operation)
         context = _create_context(run, call, step, AttemptTimeout(self._get_timeout(call, step)))
         context.coordinator, context.worker = self._coordinator, worker
-        context.marker = marker
+        context.marker, context.clock = marker, self.clock
+        context.saga_id, context.attempt = self._get_saga_id(run), call.failures + 1
+        context.renew = partial(self.renew, run, call)
         try:
             async with context.timeout:
                 return completed(
@@ -381,7 +400,8 @@ class StepExecutor:
             kind = classify_error(error)
             parks = kind is ErrorKind.CONFIGURATION and call.operation is OperationKind.STEP
             is_condition = kind is ErrorKind.CONDITION or self._is_database_condition(error)
-            counts = not (parks or is_condition or _is_transient(call, step, error))
+            is_temporary = context.not_before_ms > 0 or is_network_error(error)
+            counts = not (parks or is_condition or (is_temporary and _has_free_retry(call, step)))
             is_final = isinstance(error, PERMANENT_ERRORS)
             failures = call.failures + 1
             delay = backoff_delay(step.options.backoff, failures)
@@ -394,6 +414,7 @@ class StepExecutor:
                 traceback=capture_traceback(error, call.started.arguments),
                 result_schema=step.result.schema if call.operation is OperationKind.STEP else b"",
                 parks=parks,
+                not_before_ms=context.not_before_ms,
             )
 
     def report_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
@@ -574,10 +595,10 @@ class StepExecutor:
         )
 
 
-def _is_transient(call: CallStep, step: StepFunction[..., Any, Any], error: BaseException) -> bool:
-    """Return whether this is a network error to retry for free, as for steps without `attempts`."""
+def _has_free_retry(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:
+    """Return whether a temporary error is retried for free, as for steps without `attempts`."""
     uses_default_retries = call.operation is OperationKind.STEP and step.options.attempts is None
-    return uses_default_retries and call.failures + 1 < NETWORK_ATTEMPTS and is_network_error(error)
+    return uses_default_retries and call.failures + 1 < NETWORK_ATTEMPTS
 
 
 def backoff_delay(backoff: float, failures: int) -> float:

@@ -1,8 +1,9 @@
 """Derive from a journal who owns a saga, and how long that owner may stay silent.
 
 A live owner may stay silent for ten to twenty minutes, and each successor for twice as long, so
-that two processes do not take over from each other indefinitely. A plain step that runs longer is
-thus called again, with the same key. A parked saga has no owner until an operator writes an entry.
+that two processes do not take over from each other indefinitely. A plain step that runs longer
+without a heartbeat is thus called again, with the same key. A parked saga has no owner until an
+operator writes an entry.
 
 A member notes a takeover before it runs any code of the saga, and again if it closes cleanly. The
 other notes of dead members count as crashes until the saga makes progress. Every saga of a process

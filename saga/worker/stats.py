@@ -12,7 +12,7 @@ from syncpoint.coordinator.engine.stats import SagaStats, StepStats
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event
 
-from ..core.events import CallCompleted, EntryRecorded, JournalLoaded, SagaInput
+from ..core.events import CallCompleted, EntryRecorded, HeartbeatDue, JournalLoaded, SagaInput
 from ..core.failing import FailureThreshold
 from ..core.model import (
     AttemptFailed,
@@ -86,6 +86,8 @@ class SagaRecorder:
                 self._get_step(operation).retries += 1
             elif isinstance(event.outcome, StepFailure) and event.step in self._names:
                 self._failed.add(operation)
+        elif isinstance(event, HeartbeatDue) and event.step in self._names:
+            self._get_step((event.step, event.operation)).heartbeats += 1
         elif isinstance(event, JournalLoaded):
             for entry in event.entries:
                 self._read_entry(entry)
@@ -137,7 +139,9 @@ class SagaRecorder:
             return  # a declared error is an ordinary outcome
         self._failed.add((event.step, event.operation))
         if is_own:
-            self._get_step((event.step, event.operation)).failures += 1
+            step = self._get_step((event.step, event.operation))
+            step.failures += 1
+            step.postponements += event.not_before_ms > 0
             failures, operation = self._stats.totals.failures, str(event.operation)
             failures[operation] = failures.get(operation, 0) + 1
 

@@ -12,7 +12,10 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+from math import ceil, inf, isnan
 from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +34,7 @@ from ..core.events import CallStep, EntryRecorded, MarkerNeeded
 from ..core.model import OperationKind, StepId
 from ..core.protocol import SagaStateMachine
 from ..serialization.values import RecordedValueCodec
+from .clock import WorkerClock
 from .thread_pool import StepThread
 
 if TYPE_CHECKING:
@@ -194,6 +198,9 @@ class AttemptTimeout:
 NULL_RESULT = b"null"
 """The encoded form of a None result."""
 
+MAX_RETRY_AFTER = 86_400.0
+"""The most seconds by which a service can postpone an attempt."""
+
 _step_context: ContextVar[StepContext | None] = ContextVar("syncpoint_step", default=None)
 
 
@@ -206,6 +213,12 @@ class StepContext:
 
     `name` is used in messages. `result` is the codec of the step's result; None for a compensation.
     """
+
+    saga_id: str
+    attempt: int
+    clock: WorkerClock
+    renew: Callable[[], None]
+    """Handles a heartbeat, on the coordinator's event loop."""
 
     def __init__(
         self,
@@ -235,6 +248,16 @@ class StepContext:
         self.has_entered_barrier = False
         self.missing_await = ""
         """Describes the first call without `await`, with its location."""
+        self.not_before_ms = 0
+        self._loop = asyncio.get_running_loop()
+        self._next_heartbeat = -inf
+
+    def send_heartbeat(self) -> None:
+        """Call `renew` from any thread, at most once a second."""
+        if (now := self._loop.time()) >= self._next_heartbeat:
+            self._next_heartbeat = now + 1
+            with suppress(RuntimeError):  # a thread can outlive the loop
+                self._loop.call_soon_threadsafe(self.renew, context=Context())
 
     def activate(self) -> None:
         """Make this the context of the calling task and of the tasks that it creates."""
@@ -289,6 +312,92 @@ def step_key() -> str:
         TransactionError: No step or compensation is running.
     """
     return _require_step("step_key").key(OperationKind.STEP)
+
+
+def saga_id() -> str:
+    """Get the id of the saga that the running step or compensation belongs to.
+
+    Returns:
+        The id given to `with_id`, or the generated one.
+
+    Raises:
+        TransactionError: No step or compensation is running.
+    """
+    return _require_step("saga_id").saga_id
+
+
+def attempt() -> int:
+    """Get the attempt number of the running step or compensation.
+
+    An attempt that a crash interrupts is repeated under its number, so 1 does not prove that this
+    is the first call. A compensation counts separately, and from 1 again after an operator resumes
+    or retries the saga.
+
+    Returns:
+        One more than the number of failures so far.
+
+    Raises:
+        TransactionError: No step or compensation is running.
+    """
+    return _require_step("attempt").attempt
+
+
+def heartbeat() -> None:
+    """Report that the running step or compensation makes progress, so that it is not taken over.
+
+    Call it at least every five minutes, without `await`. It does not block, and adds at most one
+    journal entry in four minutes. It does not extend the step's `timeout`.
+
+    Raises:
+        TransactionError: No step or compensation is running.
+    """
+    _require_step("heartbeat").send_heartbeat()
+
+
+def retry_after(when: str | float | timedelta | datetime | None) -> None:
+    """Postpone the next attempt of the running step or compensation, if this one raises.
+
+    The time is recorded with the failure, so it also holds after a takeover. It does not shorten
+    the backoff, and is limited to one day. A step without `attempts` is then retried as after a
+    network error. An exception in the step's `errors` is still not retried.
+
+    Args:
+        when: A `Retry-After` header with seconds or an HTTP date, a delay, or a `datetime` with a
+            time zone. None and a malformed header have no effect.
+
+    Raises:
+        TransactionError: No step or compensation is running.
+        ConfigurationError: `when` has another type, or is a `datetime` without a time zone.
+    """
+    context = _require_step("retry_after")
+    now_ms = context.clock.now_ms()
+    seconds = _parse_delay(when, now_ms / 1000)
+    if seconds is not None and not isnan(seconds):
+        context.not_before_ms = now_ms + ceil(1000 * min(max(seconds, 0), MAX_RETRY_AFTER))
+
+
+def _parse_delay(when: object, now: float) -> float | None:
+    """Return the seconds from `now` that the argument of `retry_after` means, if any."""
+    match when:
+        case None:
+            return None
+        case str():
+            with suppress(ValueError):
+                return float(when)
+            with suppress(ValueError, OverflowError):
+                date = parsedate_to_datetime(when)
+                return date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now
+            return None
+        case timedelta():
+            return when.total_seconds()
+        case datetime() if when.utcoffset() is not None:
+            return when.timestamp() - now
+        case int() | float():
+            return when
+    raise ConfigurationError(
+        f"sagas.retry_after() got {when!r}: give a Retry-After header as a str, seconds, a "
+        "timedelta, or a datetime with a time zone"
+    )
 
 
 def current_step() -> StepContext | None:
