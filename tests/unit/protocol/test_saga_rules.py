@@ -17,6 +17,7 @@ from syncpoint.saga.core.events import (
     CallDeferred,
     ChildReported,
     EntryRecorded,
+    HeartbeatDue,
     JournalLoaded,
     JournalPurged,
     MarkChecked,
@@ -49,6 +50,7 @@ EVENTS: tuple[SagaInput, ...] = (
     EntryRecorded(99, JournalEntry(WriterToken("ab" * 8), 1, ())),
     JournalPurged(),
     MarkerNeeded(),
+    HeartbeatDue(STEP, OperationKind.STEP),
     MarkChecked(MarkValidated(STEP, 0, b"1")),
     ChildReported(ChildEnded(STEP, "child")),
 )

@@ -77,6 +77,7 @@ EVENTS: tuple[JournalEvent, ...] = (
     ),
     AttemptRetried(STEP, OperationKind.COMPENSATION, ATTEMPT),
     AttemptFailed(STEP, OperationKind.STEP, FAILURE, counts=False),
+    AttemptFailed(STEP, OperationKind.STEP, FAILURE, not_before_ms=7),
     StepEnded(STEP, StepResult(b"{}"), 1),
     StepEnded(STEP, DeclaredError(b"[17]"), 2),
     StepEnded(STEP, FAILURE, 3),
