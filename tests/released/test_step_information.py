@@ -67,7 +67,7 @@ def test_release_continues_postponed_saga(release, present, program, tmp_path):
     program(present, "postpone")
     shown = run(present, "-m", "syncpoint", "sagas", "show", "o1", "--json", cwd=tmp_path)
     [step] = json.loads(shown)["steps"]
-    assert step["next_retry_ms"] >= step["started_ms"] + 3_600_000
+    assert step["next_retry_ms"] >= step["began_ms"] + 3_600_000
     assert program(release, "finish") == "charged\n"
 
 

@@ -78,7 +78,7 @@ class World:
             await self.work(process, "export")
 
         @export.compensation
-        async def remove(result: None | Unknown) -> None:
+        async def remove(result: Unknown | None) -> None:
             await self.work(process, "remove")
 
         @sagas.saga(errors=(KeyError,))

@@ -72,13 +72,13 @@ async def test_step_and_compensation_read_id_and_attempt(coordinator, sagas, is_
     def book() -> None:
         work("book")
 
-    def cancel(result: None | Unknown) -> None:
+    def cancel(result: Unknown | None) -> None:
         work("cancel")
 
     async def book_async() -> None:
         work("book")
 
-    async def cancel_async(result: None | Unknown) -> None:
+    async def cancel_async(result: Unknown | None) -> None:
         work("cancel")
 
     step = sagas.step(attempts=3)(book_async if is_coroutine else book)
