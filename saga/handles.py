@@ -52,6 +52,18 @@ class Handle(Protocol[T]):
             The last value that the saga function passed to `sagas.progress`, or None.
         """
 
+    async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
+        """Send an event to the saga; see `Sagas.send`.
+
+        Args:
+            event: The event's name.
+            value: The event's value.
+            key: An idempotency key, such as the id of a webhook.
+
+        Raises:
+            TransactionError: The same errors as for `Sagas.send`.
+        """
+
     async def cancel(self, reason: str) -> None:
         """Request compensation of the saga, which is possible until its pivot starts.
 
@@ -101,6 +113,18 @@ class BlockingHandle(Protocol[T]):
 
         Returns:
             The last value that the saga function passed to `sagas.progress`, or None.
+        """
+
+    def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
+        """Send an event to the saga; see `Sagas.send`.
+
+        Args:
+            event: The event's name.
+            value: The event's value.
+            key: An idempotency key, such as the id of a webhook.
+
+        Raises:
+            TransactionError: The same errors as for `Sagas.send`.
         """
 
     def cancel(self, reason: str) -> None:

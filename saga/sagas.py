@@ -57,10 +57,10 @@ from .journal import codec, envelopes
 from .journal.listing import ListedSaga, TimeBound, list_summaries, parse_cursor, select_sagas
 from .journal.retention import read_start_record
 from .journal.schedules import Overlap, create_schedule
-from .journal.store import create_event, find_run, resolve_saga_id, send_event
+from .journal.store import find_run
 from .replay.context_variables import ContextVariables, find_conflict
 from .replay.loop import verify_asyncio
-from .worker import evictable_function, locks, step_context
+from .worker import evictable_function, locks, outbox, step_context
 from .worker.clock import WorkerClock
 from .worker.driver import SagaDriver
 from .worker.engine import SagaEngine
@@ -643,8 +643,8 @@ class Sagas:
         """Send an event to a saga, whose function receives it with `await sagas.event(...)`.
 
         The event is stored until the function waits for it, and each wait receives one event. A
-        step must pass a key, normally `sagas.idempotency_key()`. An event cannot be sent in a
-        transaction, because it would be delivered even if that aborts.
+        step that is not transactional must pass a key, normally `sagas.idempotency_key()`. In a
+        transaction, the event is checked now and delivered if the transaction commits.
 
         Args:
             saga_id: The saga's id.
@@ -658,20 +658,10 @@ class Sagas:
             SagaEnded: The saga no longer accepts events.
             IdempotencyKeyConflict: The key was already used with a different value.
             TransactionError: The value does not match the type that the saga waits for.
+            ConfigurationError: The transaction was begun by another service or coordinator.
             LogUnavailable: The event may have been sent. Send it again with the same key.
         """
-        step_context.check_can_send(event, key)
-        sent = create_event(event, value, key, self._services.name)
-        engine = self.engine()
-        run = await resolve_saga_id(engine.journal, _validate_saga_id(saga_id), self._services.name)
-        await send_event(
-            engine.journal,
-            run.start.saga,
-            sent,
-            engine.engine.settings.timeout,
-            engine.clock.now_ms,
-        )
-        await engine.on_appended(run.start.saga, run.start.run, may_be_unloaded=bool(run.due_ms))
+        await outbox.send(self, _validate_saga_id(saga_id), event, value, key)
 
     # Starting sagas, for `SagaInvocation`.
 

@@ -22,8 +22,9 @@ from ..protocol import TransactionStateMachine
 MOVE_LOG = "keep the decision log in that database"
 _NEEDS_RECORD = (
     "the commit must be recorded in a decision log elsewhere, because the transaction has an "
-    "idempotency key, is a saga step, starts a saga, calls a service, depends on a lock that this "
-    "database does not check, holds a lock and has another participant, or its id was read",
+    "idempotency key, is a saga step, starts a saga, sends an event to one, calls a service, "
+    "depends on a lock that this database does not check, holds a lock and has another "
+    "participant, or its id was read",
     MOVE_LOG,
 )
 _CALLED = (

@@ -217,6 +217,14 @@ SAGA_METRICS = (
         },
     ),
     SagaMetric(
+        "counter",
+        "saga_committed_events",
+        "Events of committed transactions that this process has delivered, or dropped because "
+        "their saga could no longer take them",
+        ("outcome",),
+        lambda stats: {(outcome,): count for outcome, count in stats.committed_events.items()},
+    ),
+    SagaMetric(
         "histogram",
         "saga_duration_seconds",
         "Time from the start to the end of sagas that this process has finished",

@@ -181,6 +181,8 @@ class SagaStats:
         self.steps: defaultdict[StepLabels, StepStats] = defaultdict(StepStats)
         self.occurrences: Counter[tuple[str, str]] = Counter()
         """The occurrences of schedules that this process has decided, by function and outcome."""
+        self.committed_events = dict.fromkeys(("delivered", "dropped"), 0)
+        """The events of committed transactions that this process has handled, by outcome."""
         self.lra_failures = dict.fromkeys(("complete", "compensate", "forget", "after"), 0)
         """The failed LRA callbacks, by type."""
         self.lra_durations: defaultdict[str, Histogram] = defaultdict(

@@ -433,6 +433,10 @@ class GlobalTransaction:
             raise TransactionError(f"transaction {self.id_in_logs} is over: it can start no saga")
         return self._sagas.setdefault(start.saga, start)
 
+    def _replace_start(self, start: SagaStart) -> None:
+        self.start_saga(start)
+        self._sagas[start.saga] = start
+
     def name_lock(self, lock: LockHandle, compared_by: str = "") -> None:
         """Make the commit depend on a held lock, whose token `compared_by` checks, if given."""
         participants = self._locks.setdefault(lock, set())

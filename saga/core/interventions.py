@@ -126,10 +126,13 @@ def skip(state: SagaJournalState, step: str, by: str, reason: str) -> Interventi
     )
 
 
-def send(state: SagaJournalState, sent: EventSent) -> InterventionResult:
+def send(
+    state: SagaJournalState, sent: EventSent, *, is_committed: bool = False
+) -> InterventionResult:
     """Send an external event to the saga function, once per name and key.
 
-    A rejected event does not use up its key: a corrected one is stored under a derived key.
+    A rejected event does not use up its key: a corrected one is stored under a derived key. The
+    sender of a committed event cannot be told to correct it, so its value is left to the saga.
     """
     name, existing = sent.name, state.sent.get(sent.id)
     if existing is not None:
@@ -137,7 +140,8 @@ def send(state: SagaJournalState, sent: EventSent) -> InterventionResult:
         if before == now:
             return InterventionResult(f"has already received this event {name}")
         if sent.id in state.rejected:
-            return send(state, msgspec.structs.replace(sent, key=f"{sent.key} (corrected)"))
+            corrected = msgspec.structs.replace(sent, key=f"{sent.key} (corrected)")
+            return send(state, corrected, is_committed=is_committed)
         message = (
             f"has already received an event {name} with the key {sent.key!r} and a different "
             "value: each event needs its own key"
@@ -148,14 +152,29 @@ def send(state: SagaJournalState, sent: EventSent) -> InterventionResult:
         return InterventionResult(
             f"{message}: it no longer accepts events", is_rejected=True, is_too_late=True
         )
-    if state.idle is not None and name in state.idle.events:
+    if not is_committed and state.idle is not None and name in state.idle.events:
         mismatch = explain_invalid_event(state.event_schemas.get(name, b""), sent.value)
         if mismatch:
             return _rejected(f"expects a different value for event {name}: {mismatch}")
-    if len(state.undelivered) >= MAX_UNDELIVERED_EVENTS:
+    if not is_committed and len(state.undelivered) >= MAX_UNDELIVERED_EVENTS:
         return _rejected(f"has {MAX_UNDELIVERED_EVENTS} undelivered events and accepts no more")
     later = " when it is resumed, since it is parked" if state.parked else ""
     return InterventionResult(f"will receive the event {name}{later}", sent)
+
+
+def deliver(
+    state: SagaJournalState, committed: tuple[EventSent, ...]
+) -> tuple[tuple[EventSent, ...], list[tuple[EventSent, str]]]:
+    """Apply a transaction's events. Return the new ones, and the rejected ones with the reasons."""
+    events, rejected = [], []
+    for sent in committed:
+        result = send(state, sent, is_committed=True)
+        if isinstance(result.event, EventSent):
+            state.apply(result.event, durable=False)
+            events.append(result.event)
+        elif result.is_rejected:
+            rejected.append((sent, result.message))
+    return tuple(events), rejected
 
 
 def describe_end(state: SagaJournalState) -> str:

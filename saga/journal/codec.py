@@ -42,6 +42,9 @@ from ..core.service import ServiceIdentity
 LRA_MARKER = "LRA"
 """Stored in the start record of an LRA in place of a saga's argument digest."""
 
+DELIVERY_FUNCTION = "syncpoint:send"
+"""The function name of a run that holds the events of a transaction; see `worker.outbox`."""
+
 FORMAT_VERSION = 1
 EXTENDED_START_VERSION = 2
 """The format of a start record with fields that must not be ignored; 0.2.0 refuses it."""

@@ -22,7 +22,7 @@ from syncpoint.coordinator.members.base import Membership
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
-from .codec import is_lra
+from .codec import DELIVERY_FUNCTION, is_lra
 from .store import ENTRIES_PER_READ
 
 FORMAT_VERSION = 1
@@ -81,6 +81,8 @@ async def _read_unfinished(journal: Journal) -> AsyncIterator[StoredJournal]:
     while True:
         page = await journal.sagas(after, PAGE_SIZE)
         for start in (run.start for run in page.runs if not is_lra(run.start)):
+            if start.definition == DELIVERY_FUNCTION:
+                continue  # it has no code to check
             entries: list[bytes] = []
             while True:
                 part = await journal.entries(start.run, len(entries), ENTRIES_PER_READ)

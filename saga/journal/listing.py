@@ -34,6 +34,7 @@ from ..core.model import AttemptFailed, ChildBlocked, SagaCompensating, SagaPark
 from ..core.service import ServiceIdentity
 from ..core.timeline import ENCODED_NOTICE, Timeline, read_timeline
 from . import store
+from .codec import DELIVERY_FUNCTION
 from .store import get_service, outline_timeline
 
 # Times, as operators type them.
@@ -309,6 +310,8 @@ async def iter_matching_sagas(
 
 
 def _matches_start(selection: SagaSelection, run: SagaRun) -> bool:
+    if run.start.definition == DELIVERY_FUNCTION and run.ended_ms and not selection.function:
+        return False
     if selection.function == ALL_LRAS and run.start.definition.partition(" ")[0] != ALL_LRAS:
         return False
     return not selection.service or selection.service == get_service_label(run)

@@ -92,11 +92,11 @@ async def resolve_saga_id(journal: Journal, saga: str, service: str) -> SagaRun:
     plain_id, _, suffix = saga.rpartition("@")
     run, owner = await find_run(journal, saga), ""
     if run is not None:
-        owner = _get_service_name(run)
+        owner = get_service_name(run)
         if not service or owner in ("", service, suffix):
             return run
     elif (
-        plain_id and (run := await find_run(journal, plain_id)) and _get_service_name(run) == suffix
+        plain_id and (run := await find_run(journal, plain_id)) and get_service_name(run) == suffix
     ):
         return run
     if owner:
@@ -107,7 +107,8 @@ async def resolve_saga_id(journal: Journal, saga: str, service: str) -> SagaRun:
     raise NoSuchSaga(saga)
 
 
-def _get_service_name(run: SagaRun) -> str:
+def get_service_name(run: SagaRun) -> str:
+    """Return the name of the service that owns a saga, or an empty string."""
     service = get_service(run)
     return "" if service is None else service.name
 
@@ -335,8 +336,18 @@ async def send_event(
         await asyncio.sleep(RETRY_INTERVAL)
     if result is None:
         if await journal.forgotten_saga(saga) is not None:
-            raise SagaEnded(saga, "has ended: it no longer accepts events")
+            raise purged_saga_error(saga)
         raise NoSuchSaga(saga)
+    raise_if_rejected(saga, sent, result)
+
+
+def purged_saga_error(saga: str) -> SagaEnded:
+    """Return the error for an event that is sent to a purged saga."""
+    return SagaEnded(saga, "has ended: it no longer accepts events")
+
+
+def raise_if_rejected(saga: str, sent: EventSent, result: InterventionResult) -> None:
+    """Raise the error that tells the sender why a saga does not take its event."""
     if result.is_too_late:
         raise SagaEnded(saga, result.message)
     if result.is_key_conflict:

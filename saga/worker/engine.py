@@ -74,6 +74,7 @@ from .clock import WorkerClock
 from .driver import PARKED_REASON, SagaDriver
 from .executor import StepExecutor, logger
 from .locks import release_ended_saga_locks
+from .outbox import deliver
 from .ownership import REQUEST_TIMEOUT, Crashes, Ownership, find_crashes, find_owner, is_waiting
 from .scheduler import Scheduler
 from .stats import run_census
@@ -658,7 +659,10 @@ class SagaEngine:
             return  # still blocked, since the journal is unchanged
         try:
             saga = self._sagas.functions.get(saga_run.start.definition)
-            if saga is None:
+            if saga_run.start.definition == codec.DELIVERY_FUNCTION:
+                if await self._should_take_over(saga_run, alive, member_died=False):
+                    await deliver(self, run)
+            elif saga is None:
                 await self._check_unknown_saga(saga_run, alive)
             elif await self._should_take_over(saga_run, alive, member_died=member_died):
                 service = read_start_record(saga_run.start).service

@@ -37,6 +37,7 @@ from ..handles import Handle
 from ..journal.retention import get_purged_outcome, read_start_record
 from ..journal.store import catch_up, intervene, read_entries, resolve_saga_id
 from ..serialization.exceptions import format_declared_error
+from . import outbox
 from .step_context import NULL_RESULT, current_step
 
 if TYPE_CHECKING:
@@ -146,6 +147,9 @@ class RunHandle:
         self._check_outside_start_transaction()
         self._engine().raise_if_stopped()
         return read_timeline(await read_entries(self._engine().journal, self._run))
+
+    async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
+        await outbox.send(self._sagas, self._id, event, value, key, exact=True)
 
     async def cancel(self, reason: str) -> None:
         if not isinstance(reason, str) or not reason.strip():
@@ -291,6 +295,9 @@ class BlockingHandleAdapter:
     def progress(self) -> Any:
         return self._wait(self._handle.progress())
 
+    def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
+        self._wait(self._handle.send(event, value, key=key))
+
     def cancel(self, reason: str) -> None:
         self._wait(self._handle.cancel(reason))
 
@@ -320,6 +327,9 @@ class LookupHandle:
 
     async def progress(self) -> Any:
         return await (await self._resolve()).progress()
+
+    async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
+        await self._sagas.send(self._id, event, value, key=key)
 
     async def cancel(self, reason: str) -> None:
         await (await self._resolve()).cancel(reason)

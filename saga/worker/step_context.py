@@ -429,20 +429,17 @@ def reject_unnamed_saga_in_step(saga: str) -> None:
 
 
 def check_can_send(event: str, key: str | None) -> None:
-    """Raise `ConfigurationError` where an event could be sent twice, or despite an abort."""
+    """Raise `ConfigurationError` where an event could be sent twice."""
     function = getattr(asyncio_compat.running_loop(), "saga_function", None)
     if function is not None:
         raise ConfigurationError(
             f"{function} sends event {event} itself, and would send it again after a crash: "
             "send it in a step"
         )
-    if active_transaction() is not None:
-        raise ConfigurationError(
-            f"event {event} was sent inside a transaction, and would come even if that aborts: "
-            "send it when the transaction has committed"
-        )
-    context = _step_context.get()
-    if context is not None and key is None:
+    context, transaction = _step_context.get(), active_transaction()
+    if context is None or key is not None:
+        return
+    if transaction is None or transaction is not context.timeout.transaction:
         raise ConfigurationError(
             f"event {event} was sent in {context.name}, which may run again and would send it "
             "twice: give it a key, key=sagas.idempotency_key()"

@@ -121,6 +121,7 @@ def test_example_with_deadline(examples: dict[str, Any]) -> None:
 async def test_example_with_webhook_approval() -> None:
     coordinator = Coordinator("memory:", cluster="page")
     names: dict[str, Any] = {"sagas": Sagas(coordinator), "__name__": "shown"}
+    names["coordinator"] = coordinator
     run(EVENTS, names)
     async with coordinator, asyncio.timeout(60):
         order = await names["buy_machine"].with_id("order-42").start("lathe")

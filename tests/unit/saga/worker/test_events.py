@@ -184,9 +184,6 @@ async def test_send_is_restricted_in_steps_transactions_and_saga_functions(offic
         await forward("many", None)
     with pytest.raises(TransactionError, match=r"parked, .*send it in a step"):
         await forward("many", None, True)
-    async with office.coordinator.transaction():
-        with pytest.raises(ConfigurationError, match="inside a transaction"):
-            await sagas.send("many", "number", 7)
     await forward("many", "mine")
     assert await sagas.handle("many").result() == [7]
 
