@@ -64,7 +64,7 @@ PARTICIPANT_METHODS = {
 NOT_INSTANTIATED = {"GlobalTransaction", "Lock", "Crash", "Fault", "EnlistmentHandle"}
 NOT_INSTANTIATED |= {"StepFunction", "SagaFunction", "SagaInvocation", "Handle", "BarrierBlock"}
 NOT_INSTANTIATED |= {"AsyncLock", "BlockingLock", "Batch", "LRABarrier", "MySQLConnection"}
-NOT_INSTANTIATED |= {"MySQLCursor", "BlockingMySQLConnection", "BlockingMySQLCursor"}
+NOT_INSTANTIATED |= {"MySQLCursor", "BlockingMySQLConnection", "BlockingMySQLCursor", "Limit"}
 """Classes whose constructors are internal."""
 
 

@@ -17,6 +17,7 @@ else:
     from syncpoint.coordinator.errors import CompensationFailed, SagaCompensated, StepFailed
 
     from .core.model import SagaState, State
+    from .definition.options import Limit
     from .definition.saga import SagaDecorator, SagaInvocation
     from .definition.step import ExactlyOnceStepDecorator, PlainStepDecorator, StepKeywords, Unknown
     from .journal.listing import ListedSaga
@@ -30,6 +31,7 @@ else:
 __all__ = [
     "CompensationFailed",
     "ExactlyOnceStepDecorator",
+    "Limit",
     "ListedSaga",
     "PlainStepDecorator",
     "SagaCompensated",

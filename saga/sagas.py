@@ -39,6 +39,7 @@ from .definition import context
 from .definition.options import (
     DEFAULT_BACKOFF,
     MAX_STEP_SECONDS,
+    Limit,
     StepOptions,
     UndeclaredErrors,
     check_undeclared_errors,
@@ -241,6 +242,9 @@ class Sagas:
             harmless: The step has nothing to undo.
             compensation_attempts: Number of failures after which the compensation is parked. By
                 default it is retried indefinitely.
+            limit: The result of `Sagas.limit`. Every attempt and compensation waits for it.
+            limit_key: A function of the step's arguments that returns a string, an integer or a
+                UUID. The limit then applies to each key separately.
 
         Returns:
             The step, or a decorator that creates it.
@@ -353,6 +357,32 @@ class Sagas:
             return self._add(self.functions, definition)
 
         return decorate if function is None else decorate(function)
+
+    def limit(
+        self, name: str, *, concurrency: int | None = None, per_second: float | None = None
+    ) -> Limit:
+        """Define a limit for `@sagas.step(limit=...)`, shared by all processes of the log.
+
+        A call waits without a thread. The wait counts towards neither the step's timeout nor a
+        takeover, but a saga's own timeouts keep running. A synchronous step that has timed out
+        counts until its thread ends. So does a step that waits for another saga, which therefore
+        must not need the same limit.
+
+        Args:
+            name: Identifies the limit among all services of the log.
+            concurrency: The most calls that run at a time. While processes with different values
+                have calls, the lowest applies.
+            per_second: The most calls that start per second. They are spaced evenly; a delay can
+                add a tenth of a second's calls, and one call per process, to any period. Clocks
+                that differ add the calls of that difference.
+
+        Returns:
+            The limit. Several steps may share it.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+        """
+        return Limit(name, concurrency, per_second)
 
     def _add(self, defined: dict[str, F], definition: F) -> F:
         other = defined.get(definition.name)

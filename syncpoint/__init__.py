@@ -40,7 +40,7 @@ from syncpoint.coordinator import (
 )
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.locks.lock import AsyncLock, BlockingLock, LockHandle
-from syncpoint.saga import ListedSaga, Sagas, SagaState, State, Unknown
+from syncpoint.saga import Limit, ListedSaga, Sagas, SagaState, State, Unknown
 from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.handles import BlockingHandle, Handle
@@ -61,6 +61,7 @@ __all__ = [
     "Handle",
     "HeuristicOutcome",
     "IdempotencyKeyConflict",
+    "Limit",
     "ListedSaga",
     "Lock",
     "LockHandle",

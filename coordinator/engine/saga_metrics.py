@@ -11,6 +11,7 @@ from .stats import (
     OPERATIONS,
     FunctionCensus,
     Histogram,
+    LimitStats,
     SagaCensus,
     SagaStats,
     StepCensus,
@@ -67,6 +68,10 @@ def _for_lras(read: Callable[[FunctionCensus], MetricValues]) -> _Reader:
 
 def _per_step(read: Callable[[StepStats], Any]) -> _Reader:
     return lambda stats: {labels: read(step) for labels, step in stats.steps.copy().items()}
+
+
+def _per_limit(read: Callable[[LimitStats], Any]) -> _Reader:
+    return lambda stats: {(name,): read(limit) for name, limit in stats.limits.copy().items()}
 
 
 def _by_activity(values: Mapping[str, float]) -> MetricValues:
@@ -265,6 +270,27 @@ SAGA_METRICS = (
         "Time from the start to the end of steps and compensations, including retries",
         _STEP,
         _per_step(lambda step: step.durations),
+    ),
+    SagaMetric(
+        "gauge",
+        "saga_limit_running",
+        "Calls in this process that a limit has admitted and that have not ended",
+        ("limit",),
+        _per_limit(lambda limit: limit.running),
+    ),
+    SagaMetric(
+        "gauge",
+        "saga_limit_waiting",
+        "Calls in this process that wait for a limit",
+        ("limit",),
+        _per_limit(lambda limit: limit.waiting),
+    ),
+    SagaMetric(
+        "histogram",
+        "saga_limit_wait_seconds",
+        "Time for which the calls that a limit has admitted in this process waited",
+        ("limit",),
+        _per_limit(lambda limit: limit.waits),
     ),
     SagaMetric(
         "counter",

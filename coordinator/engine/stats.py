@@ -161,6 +161,15 @@ class StepStats:
         self.durations = Histogram(DURATION_BOUNDS)
 
 
+class LimitStats:
+    """The calls of this process under one limit, over all of its keys."""
+
+    def __init__(self) -> None:
+        self.running = 0
+        self.waiting = 0
+        self.waits = Histogram(DURATION_BOUNDS)
+
+
 class FunctionStats:
     """The counters of one saga function. `finished` is by ending."""
 
@@ -179,6 +188,7 @@ class SagaStats:
         self.labels = LabelLimiter()
         self.functions: defaultdict[str, FunctionStats] = defaultdict(FunctionStats)
         self.steps: defaultdict[StepLabels, StepStats] = defaultdict(StepStats)
+        self.limits: defaultdict[str, LimitStats] = defaultdict(LimitStats)
         self.occurrences: Counter[tuple[str, str]] = Counter()
         """The occurrences of schedules that this process has decided, by function and outcome."""
         self.committed_events = dict.fromkeys(("delivered", "dropped"), 0)

@@ -26,6 +26,7 @@ from .model import (
     EventValidated,
     JournalEntry,
     JournalEvent,
+    LimitAwaited,
     MarkValidated,
     OperationKind,
     ProgressReported,
@@ -165,7 +166,6 @@ class FunctionRaised(msgspec.Struct, frozen=True, gc=False):
 
     cause: CompensationCause
     parks: bool = False
-    not_before_ms: int = 0
     is_undeclared: bool = False
     place: str = ""
 
@@ -225,6 +225,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
     traceback: CapturedTraceback | None = None
     result_schema: bytes = b""
     parks: bool = False
+    not_before_ms: int = 0
 
 
 class CallDeferred(msgspec.Struct, frozen=True, gc=False):
@@ -240,10 +241,11 @@ class CallDeferred(msgspec.Struct, frozen=True, gc=False):
 
 
 class HeartbeatDue(msgspec.Struct, frozen=True, gc=False):
-    """A `CallStep` is making progress, and the journal has not grown for minutes."""
+    """A `CallStep` has a `note` to record, or makes progress without a recent journal entry."""
 
     step: StepId
     operation: OperationKind
+    note: LimitAwaited | None = None
 
 
 class StepFenced(msgspec.Struct, frozen=True, gc=False):

@@ -491,6 +491,17 @@ class TakeoverNoted(msgspec.Struct, frozen=True, array_like=True, tag="takeover"
     stage: TakeoverStage
 
 
+class LimitAwaited(msgspec.Struct, frozen=True, array_like=True, tag="limit", gc=False):
+    """A call of a step or its compensation waits for a limit, or has been admitted after that.
+
+    It is repeated during a long wait, so that other processes see that the owner is not hung.
+    """
+
+    step: StepId
+    limit: str
+    has_ended: bool = False
+
+
 class ChildStart(StrEnum):
     """The moment at which a child saga starts."""
 
@@ -558,6 +569,7 @@ OptionalEvent = (
     | MarkValidated
     | ResultSchemaRecorded
     | TakeoverNoted
+    | LimitAwaited
 )
 
 RequiredEvent = (

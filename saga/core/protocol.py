@@ -721,8 +721,8 @@ class SagaStateMachine:
         self._advance()
 
     def _on_heartbeat_due(self, event: HeartbeatDue) -> None:
-        if self.is_written:  # any other entry has the same effect
-            self._record(OwnerChanged(self._member, is_renewal=True))
+        if event.note or self.is_written:  # any other entry has the effect of a renewal
+            self._record(event.note or OwnerChanged(self._member, is_renewal=True))
             self._advance()
 
     def _record_marker(self) -> None:

@@ -36,6 +36,7 @@ from .model import (
     EventValidated,
     JournalEntry,
     JournalEvent,
+    LimitAwaited,
     OperationKind,
     OwnerChanged,
     SagaCompensating,
@@ -83,8 +84,8 @@ class FailureGroup(msgspec.Struct, frozen=True, kw_only=True):
 class WaitLine(msgspec.Struct):
     """A period in which the saga waited.
 
-    `kind` is sleep, event, child or operator, or takeover for the moment at which the member `name`
-    took the saga over. `state` is waiting, ended, received, timed out or cancelled.
+    `kind` is sleep, event, child, limit or operator, or takeover for the moment at which the member
+    `name` took the saga over. `state` is waiting, ended, received, timed out or cancelled.
     """
 
     kind: str
@@ -114,6 +115,8 @@ class Work(msgspec.Struct):
     """While it is in progress, the number of failures that end it; 0 if there is no limit."""
     traceback: str = ""
     """The traceback of its last failure."""
+    awaited_limit: str = ""
+    """The limit for which its next attempt waits."""
 
 
 class StepLine(Work, kw_only=True):
@@ -231,6 +234,8 @@ class Timeline(msgspec.Struct):
             for label, work in ((step.name, step), (f"undo {step.name}", step.compensation)):
                 if work is not None and work.ended_ms is None:
                     failures = len(work.failures)
+                    if work.awaited_limit:
+                        label += f" waits for limit {work.awaited_limit}"
                     activities.append(f"{label}, failed {failures} times" if failures else label)
         activities += [f"waits for child saga {saga}" for saga in self.awaited_children]
         until = "" if self.until_ms is None else f" until {_format_time(self.until_ms)}"
@@ -269,6 +274,7 @@ class _TimelineBuilder:
         self._marks: dict[int, StepMarked] = {}
         """The operators' marks, by their index in `Timeline.said`."""
         self._previous_owner = ""
+        self._queued: dict[str, Work] = {}
 
     def apply(self, event: JournalEvent, clock_ms: int) -> None:
         self.state.apply(event, durable=True)
@@ -284,6 +290,10 @@ class _TimelineBuilder:
                 self._get_operation(step, operation).failures.append(
                     Failure(clock_ms, _format_failure(failure), retry_ms)
                 )
+            case LimitAwaited(step, limit, has_ended):
+                work = self._get_operation(step, OperationKind.COMPENSATION)
+                work.awaited_limit = "" if has_ended else limit
+                self._queued[step] = work
             case StepEnded(step, outcome, ended_ms):
                 self._end_step(step, outcome, ended_ms)
             case CompensationStarted(step, result, outcome=outcome):
@@ -299,6 +309,8 @@ class _TimelineBuilder:
                 )
             case OwnerChanged(member, is_renewal):
                 self._previous_owner = self.timeline.owner
+                while self._queued and not is_renewal:
+                    self._queued.popitem()[1].awaited_limit = ""
                 self.timeline.owner, self.timeline.owners = (
                     member,
                     self.timeline.owners + bool(member and not is_renewal) - self.timeline.unloaded,
@@ -367,6 +379,9 @@ class _TimelineBuilder:
         self._resolve_marks()
         timeline, state = self.timeline, self.state
         timeline.state, timeline.steps = state.state, list(self._steps.values())
+        for work in self._queued.values():
+            if work.ended_ms is not None or state.parked:
+                work.awaited_limit = ""
         parked = [
             candidate
             for candidate in state.steps.values()
@@ -398,7 +413,7 @@ class _TimelineBuilder:
         line = self._steps[step]
         if line.ended_ms is not None:
             return
-        line.ended_ms = ended_ms
+        line.ended_ms, line.awaited_limit = ended_ms, ""
         match outcome:
             case StepResult(value):
                 line.state, line.result = "succeeded", _decode_for_display(value)

@@ -12,10 +12,14 @@ from .model import (
     UNLOADED,
     AttemptFailed,
     ChildEnded,
+    CompensationEnded,
+    CompensationSkipped,
+    CompensationStarted,
     EventAwaited,
     EventReceived,
     JournalEntry,
     JournalEvent,
+    LimitAwaited,
     OperationKind,
     OwnerChanged,
     RecordedTraceback,
@@ -133,6 +137,7 @@ class _WaitReader:
         self._latest: dict[str, StepId] = {}
         self._open: dict[StepId, WaitLine] = {}
         self._parked: dict[StepId | None, WaitLine] = {}
+        self._limits: dict[StepId, WaitLine] = {}
         self._sleep_until_ms: int | None = None
         self._compensating_ms: int | None = None
         self._has_had_owner = False
@@ -163,6 +168,22 @@ class _WaitReader:
         if isinstance(event, StepStarted | TimerFired | EventReceived):
             self._sleep_until_ms = None
         self._apply_ownership(event, clock_ms)
+        self._apply_limit(event, clock_ms)
+
+    def _apply_limit(self, event: JournalEvent, clock_ms: int) -> None:
+        ended: list[StepId] = []
+        match event:
+            case LimitAwaited(step, limit, False) if step not in self._limits:
+                self._limits[step] = self._add("limit", limit, clock_ms)
+            case LimitAwaited(has_ended=True) | StepEnded() | CompensationStarted():
+                ended = [event.step]
+            case CompensationEnded(step) | CompensationSkipped(step):
+                ended = [step]
+            case OwnerChanged(is_renewal=False) | SagaParked(step=None) | SagaFinished():
+                ended = list(self._limits)
+        for key in ended:
+            if wait := self._limits.pop(key, None):
+                wait.state, wait.ended_ms = "ended", clock_ms
 
     def finish(self, timeline: Timeline) -> list[WaitLine]:
         """Return all waits, including those in progress."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import re
+from collections.abc import Callable, Collection
 from typing import Literal, get_args
 
 import msgspec
@@ -19,8 +20,34 @@ DEFAULT_BACKOFF = 0.5
 MAX_STEP_SECONDS = 24 * 3600.0
 MAX_SAGA_SECONDS = 10 * 365 * 24 * 3600.0
 MAX_EVENT_NAME_CHARACTERS = 200
+MAX_CONCURRENCY = 1_000_000
+MIN_RATE = 0.0001
+MAX_RATE = 1_000_000
 
 UndeclaredErrors = Literal["compensate", "park"]
+
+
+class Limit(msgspec.Struct, frozen=True):
+    """A limit on the calls of steps. Create it with `Sagas.limit`, which describes its fields."""
+
+    name: str
+    concurrency: int | None = None
+    per_second: float | None = None
+
+    def __post_init__(self) -> None:
+        name: object = self.name
+        calls, rate = self.concurrency, self.per_second
+        if not (isinstance(name, str) and re.fullmatch(r"[\w.:-]{1,100}", name)):
+            problem = "give a name of 1 to 100 letters, digits and the characters _ . : -"
+        elif calls is None and rate is None:
+            problem = "it limits nothing: give concurrency, per_second or both"
+        elif calls is not None and not (type(calls) is int and 1 <= calls <= MAX_CONCURRENCY):
+            problem = f"concurrency is {calls!r}: give an integer from 1 to {MAX_CONCURRENCY}"
+        elif rate is not None and not (type(rate) in (int, float) and MIN_RATE <= rate <= MAX_RATE):
+            problem = f"per_second is {rate!r}: give a number from {MIN_RATE} to {MAX_RATE}"
+        else:
+            return
+        raise ConfigurationError(f"limit {name!r:.120}: {problem}")
 
 
 class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,6 +63,8 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
     backoff: float = DEFAULT_BACKOFF
     timeout: float | None = None
     compensation_attempts: int | None = None
+    limit: Limit | None = None
+    limit_key: Callable[..., object] | None = None
 
     def validate(self, step: str) -> StepOptions:
         """Return self, or raise `ConfigurationError` naming the step, the option and the fix."""
@@ -62,6 +91,10 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
             reject("transactional commits with the step's record, so it needs no barrier")
         if self.barrier is not None and not isinstance(getattr(self.barrier, "name", None), str):
             reject(f"barrier is {self.barrier!r}: give the participant whose database it is")
+        if not isinstance(self.limit, Limit | None):
+            reject(f"limit is {self.limit!r}: give the result of sagas.limit(name, ...)")
+        if self.limit_key is not None and not (self.limit and callable(self.limit_key)):
+            reject(f"limit_key is {self.limit_key!r}: give a function, together with limit=")
         if self._retries_indefinitely and self.attempts is not None:
             kind = "retriable step" if self.retriable else "plain pivot"
             reject(f"a {kind} is repeated until its outcome is known: leave out attempts")

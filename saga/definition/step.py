@@ -24,6 +24,7 @@ from typing import (
     get_origin,
     overload,
 )
+from uuid import UUID
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat
@@ -31,7 +32,7 @@ from syncpoint.coordinator.runtime import asyncio_compat
 from ..core.model import StepMode
 from ..replay.runner import FunctionRunner
 from ..serialization.exceptions import DeclaredErrorCodec
-from .options import StepOptions
+from .options import Limit, StepOptions
 from .signature import InstanceRegistry, RecordedFunction, UserFunction
 
 P = ParamSpec("P")
@@ -272,6 +273,8 @@ class StepKeywords(TypedDict, total=False):
     backoff: float
     timeout: float
     compensation_attempts: int
+    limit: Limit
+    limit_key: Callable[..., str | int | UUID]
     name: str
 
 

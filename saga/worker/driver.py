@@ -77,6 +77,7 @@ from ..core.events import (
 from ..core.model import (
     CancellationRaised,
     JournalEntry,
+    LimitAwaited,
     SagaCompensating,
     SagaFinished,
     SagaParked,
@@ -110,6 +111,8 @@ ACTIVATION_RETRY = StepId("held")
 
 HEARTBEAT_INTERVAL = 240.0
 """Seconds without an entry after which a heartbeat is recorded. A takeover needs at least 600."""
+
+WRITE_POLL_INTERVAL = 0.005
 
 PARKED_REASON = "it is parked, and its journal says why"
 
@@ -148,6 +151,7 @@ class SagaDriver:
         self._committed: StepId | None = None
         """The latest transactional step that this driver has seen commit."""
         self._is_draining = False
+        self._is_taken_over = False
         self._idle = asyncio.Event()
         self._unchanged = -1, 0.0
         """A length of the journal, and the time at which `measure_idle_time` first saw it."""
@@ -212,11 +216,13 @@ class SagaDriver:
         self._function = EvictableFunction(
             self._saga, arguments, self.run, self._host.threads, self._context, self.saga_id
         )
+        self._is_taken_over = bool(entries)
         self.post(JournalLoaded(tuple(entries), self._host.clock.now_ms()))
 
     async def drain(self) -> None:
         """Wait until running calls have ended and are recorded, without starting new ones."""
         self._is_draining = True
+        self._host.executor.limiter.stop()
         # Checked again after each wake-up: a call's carried entry is posted before its end.
         while not self.is_stopped and (self._tasks or self._calls):
             self._idle.clear()
@@ -621,7 +627,8 @@ class SagaDriver:
         try:
             self._enter_context(call)
             with self._trace.child("step", step=call.started.name, operation=call.operation):
-                completion = await self._host.executor.call(self.run, call, self._marker)
+                executor = self._host.executor
+                completion = await executor.call(self.run, call, self._marker, self._record_wait)
         except StepUnavailable as error:
             self.drop(str(error))
             return
@@ -650,6 +657,18 @@ class SagaDriver:
                     failpoint.reach("append:after", self)
                     self.post(held.recorded)
         self.post(completion)
+
+    async def _record_wait(self, call: CallStep, event: LimitAwaited) -> None:
+        """Record a wait for a limit. After a takeover its end is durable before the call starts.
+
+        A death counts as a crash of the saga only outside such a wait; see `find_crashes`.
+        """
+        self.post(HeartbeatDue(event.step, call.operation, event))
+        number = self.machine.next_entry + 1  # an append may be in flight before this event's
+        while event.has_ended and self._is_taken_over and self.machine.next_entry <= number:
+            if self.machine.is_written:
+                return
+            await asyncio.sleep(WRITE_POLL_INTERVAL)
 
     def _enter_context(self, call: CallStep) -> None:
         """Set the saga's context variables in the task of a call. Raises `StepUnavailable`."""

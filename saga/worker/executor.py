@@ -61,6 +61,7 @@ from ..replay.runner import to_step_failure
 from ..serialization.exceptions import ErrorKind, classify_error, safe_str
 from ..serialization.tracebacks import capture_traceback
 from .clock import WorkerClock
+from .limits import Recorder, StepLimiter, derive_key
 from .step_context import NULL_RESULT, AttemptTimeout, MarkerWriter, NeverAwaited, StepContext
 from .thread_pool import SagaThreadPool, StepThread
 
@@ -284,24 +285,30 @@ class StepExecutor:
         self._sagas = sagas
         self._threads = threads
         self.clock = clock
+        self.limiter = StepLimiter(coordinator.engine(), lambda: self.clock)
         self._in_threads: set[asyncio.Task[Any] | None] = set()
         self._backoffs: dict[asyncio.Task[Any], asyncio.Timeout] = {}
         self._urgent: WeakSet[asyncio.Task[Any]] = WeakSet()
 
     def call(
-        self, run: RunId, call: CallStep, marker: MarkerWriter
+        self, run: RunId, call: CallStep, marker: MarkerWriter, record: Recorder
     ) -> Awaitable[CallCompleted | CallDeferred]:
-        """Run one attempt, after the backoff and once a thread is free if one is needed.
+        """Run one attempt, after waiting for its backoff, its limit and a thread, as needed.
 
         The caller must provide a dedicated task and context. Raises `StepUnavailable`.
         """
         step = self._get_step(call)
-        if not call.failures and _get_function(call, step).is_coroutine:
+        if not (call.failures or step.options.limit) and _get_function(call, step).is_coroutine:
             return self._attempt(run, call, step, None, marker)
-        return self._wait_and_attempt(run, call, step, marker)
+        return self._wait_and_attempt(run, call, step, marker, record)
 
     async def _wait_and_attempt(
-        self, run: RunId, call: CallStep, step: StepFunction[..., Any, Any], marker: MarkerWriter
+        self,
+        run: RunId,
+        call: CallStep,
+        step: StepFunction[..., Any, Any],
+        marker: MarkerWriter,
+        record: Recorder,
     ) -> CallCompleted | CallDeferred:
         if call.failures and not call.skip_backoff:
             delay = backoff_delay(step.options.backoff, call.failures)
@@ -313,13 +320,28 @@ class StepExecutor:
             await self._back_off(run, call, delay)
             if call.attempt is not None and delay > MAX_BACKOFF:  # the log refuses an old id
                 return CallDeferred(call.started.step, call.operation, is_stale=True)
-        if _get_function(call, step).is_coroutine:
-            return await self._attempt(run, call, step, None, marker)
-        worker = await self._threads.acquire_thread()
+        release = worker = None
+        if step.options.limit is not None:
+            try:
+                key = derive_key(step, call.started.arguments)
+            except ConfigurationError as error:
+                return await self._attempt(run, call, step, None, marker, error)
+            except TransactionError as error:
+                raise StepUnavailable(str(error)) from error
+            release = await self.limiter.admit(run, call, step.options.limit, key, record)
+            if release is None:
+                is_stale = self.limiter.has_kept(run, call)
+                return CallDeferred(call.started.step, call.operation, is_stale)
         try:
+            if not _get_function(call, step).is_coroutine:
+                worker = await self._threads.acquire_thread()
+                worker.on_exit = release
             return await self._attempt(run, call, step, worker, marker)
         finally:
-            worker.dismiss()
+            if worker is not None:
+                worker.dismiss()
+            elif release is not None:
+                release()
 
     async def _back_off(self, run: RunId, call: CallStep, seconds: float) -> None:
         """Wait before a retry, unless or until `end_backoff` is called for this task."""
@@ -351,9 +373,9 @@ class StepExecutor:
             backoff.reschedule(0)
 
     def is_coroutine(self, call: CallStep) -> bool:
-        """Return whether the step runs on the event loop, where it can be cancelled."""
+        """Return whether the step starts at once on the event loop, where it can be cancelled."""
         step = self._sagas.steps.get(call.started.name)
-        return step is not None and step.is_coroutine
+        return step is not None and step.is_coroutine and step.options.limit is None
 
     def check_mark(self, action: CheckMark) -> MarkValidated:
         """Convert an operator's result to the step's declared return type."""
@@ -374,6 +396,7 @@ class StepExecutor:
         step: StepFunction[..., Any, Any],
         worker: StepThread | None,
         marker: MarkerWriter,
+        refusal: ConfigurationError | None = None,
     ) -> CallCompleted | CallDeferred:
         completed = partial(CallCompleted, call.started.step, call.operation)
         context = _create_context(run, call, step, AttemptTimeout(self._get_timeout(call, step)))
@@ -382,6 +405,8 @@ class StepExecutor:
         context.saga_id, context.attempt = self._get_saga_id(run), call.failures + 1
         context.renew = partial(self.renew, run, call)
         try:
+            if refusal is not None:
+                raise refusal
             async with context.timeout:
                 return completed(
                     StepResult(await self._perform(call, step, context, worker)),

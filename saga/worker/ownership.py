@@ -145,7 +145,11 @@ def find_crashes(entries: Iterable[JournalEntry], alive: Container[MemberId]) ->
     """Return the crashes that a whole journal records."""
     stages: dict[MemberId, model.TakeoverStage] = {}
     cleared_at_ms = inf
+    queued = set[MemberId]()  # their last call waited for a limit, so it cannot have killed them
     for entry in entries:
+        for event in entry.events:
+            if isinstance(event, model.LimitAwaited) and stages:
+                (queued.discard if event.has_ended else queued.add)(next(reversed(stages)))
         match entry.events:
             case (model.TakeoverNoted(member, stage), *_):  # also precedes a park for crashes
                 if entry.clock_ms > cleared_at_ms:
@@ -158,7 +162,7 @@ def find_crashes(entries: Iterable[JournalEntry], alive: Container[MemberId]) ->
             case events if any(isinstance(event, _PROGRESS) for event in events):
                 stages.clear()
     stages = {member: stage for member, stage in stages.items() if stage != "closed"}
-    dead = [stage for member, stage in stages.items() if member not in alive]
+    dead = [stage for name, stage in stages.items() if name not in alive and name not in queued]
     strikes = len(list(takewhile(lambda stage: stage == "on trial", reversed(dead))))
     failed = len(list(takewhile(lambda stage: stage in ("in group", "on trial"), reversed(dead))))
     return Crashes(stages, len(dead), failed, strikes, dead.count("survived"))

@@ -151,6 +151,8 @@ class StepThread:
         self._loop = loop
         self._acquire = acquire
         self._release = release
+        self.on_exit: Callable[[], None] | None = None
+        """Called on the loop when the thread ends, which may be long after a timeout."""
         self._has_slot = True
         self._has_ended = False
         self._waits = 0
@@ -217,6 +219,8 @@ class StepThread:
     def _on_exit(self) -> None:
         self._has_ended = True
         self._free_slot()
+        if self.on_exit is not None:
+            self.on_exit()
 
     def dismiss(self) -> None:
         """End the thread, after its call if one is running."""

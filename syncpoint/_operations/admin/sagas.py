@@ -191,6 +191,11 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
         line = self.line
         running = [pair for pair in iter_operations(line) if pair[1].ended_ms is None]
         failing = [pair for pair in running if pair[1].failures]
+        if running and not failing and all(work.awaited_limit for _, work in running):
+            names = _join([work.awaited_limit for _, work in running])
+            subject = _capitalize(name_operation(*running[0], is_lra=False))
+            status = f"{subject} waits for the limit {names}."
+            return SagaSummary(status, "It continues after the calls that were waiting before it.")
         if failing:
             step, work = min(failing, key=lambda pair: pair[1].failures[0].at_ms)
             return self._explain_failures(step, work, len(failing) - 1)

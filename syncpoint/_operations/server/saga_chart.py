@@ -75,6 +75,7 @@ _WAIT_LABELS = {
     "sleep": ("sleeps", "slept"),
     "event": ("waits for event", "waited for event"),
     "child": ("waits for child saga", "waited for child saga"),
+    "limit": ("waits for limit", "waited for limit"),
     "operator": ("waits for an operator", "waited for an operator"),
     "takeover": ("taken over by", "taken over by"),
 }
