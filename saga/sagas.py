@@ -16,21 +16,18 @@ from syncpoint.coordinator.errors import (
     ConfigurationError,
     CoordinatorClosed,
     LockTimeout,
-    PayloadCodecError,
     TransactionError,
 )
 from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.locks.lock import check_seconds
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.participant import Participant
-from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.transaction.context import (
     active_transaction,
     ensure_no_running_loop,
     ensure_no_snapshot,
 )
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.coordinator.values import stored
 
 from .core.failing import FailureThreshold
 from .core.model import LOCK_STEP, ChildLinked, ChildStart, OperationKind, ParentLink, SagaState
@@ -58,8 +55,10 @@ from .journal import codec, envelopes
 from .journal.listing import ListedSaga, TimeBound, list_summaries, parse_cursor, select_sagas
 from .journal.retention import read_start_record
 from .journal.schedules import Overlap, create_schedule
+from .journal.starts import check_same_saga
+from .journal.starts import validate_saga_id as _validate_saga_id
 from .journal.store import find_run
-from .replay.context_variables import ContextVariables, find_conflict
+from .replay.context_variables import ContextVariables
 from .replay.loop import verify_asyncio
 from .worker import evictable_function, locks, outbox, step_context
 from .worker.clock import WorkerClock
@@ -70,8 +69,6 @@ from .worker.handle import BlockingHandleAdapter, LookupHandle, RunHandle
 from .worker.locks import SagaLock
 from .worker.scheduler import bind_schedule
 from .worker.step_context import StepContext, current_step
-
-MAX_SAGA_ID_BYTES = 512
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -744,7 +741,7 @@ class Sagas:
                 engine, saga, scoped_id, body, transaction, detached=detached
             )
         if recorded_start.run != start.run:
-            _check_same_saga(
+            check_same_saga(
                 recorded_start, start, self._explain_foreign(saga, start, recorded_start)
             )
         return RunHandle(self, saga, requested_id, start.saga, recorded_start.run, transaction)
@@ -1021,58 +1018,3 @@ def _find_driver(coordinator: Coordinator, run: RunId) -> SagaDriver | None:
         if isinstance(engine, SagaEngine) and run in engine.drivers:
             return engine.drivers[run]
     return None
-
-
-def _validate_saga_id(saga_id: object) -> str:
-    try:
-        size = len(saga_id.encode()) if isinstance(saga_id, str) else 0
-    except UnicodeEncodeError:  # a lone surrogate
-        size = 0
-    if not 0 < size <= MAX_SAGA_ID_BYTES:
-        raise ConfigurationError(
-            f"a saga's id is text of 1 to {MAX_SAGA_ID_BYTES} bytes, not {saga_id!r:.80}"
-        )
-    return str(saga_id)
-
-
-def _check_same_saga(recorded_start: SagaStart, start: SagaStart, foreign_reason: str) -> None:
-    """Raise `TransactionError` if the existing saga with this id differs from the requested one.
-
-    `foreign_reason` is not empty if the existing saga belongs to another service.
-    """
-    existing = read_start_record(recorded_start)
-    requested = codec.decode_start(start.body, run=start.run)
-    if foreign_reason and existing.service and requested.service:
-        raise TransactionError(
-            f"saga {start.saga} already exists, started by {existing.service.display_name}, and "
-            f"this is {requested.service.display_name} ({foreign_reason}): give each service a "
-            "name with Sagas(coordinator, service=...), which gives it its own ids; if they are "
-            f"one service, use Sagas(coordinator, formerly=[{existing.service.short_name!r}])"
-        )
-    if is_encoded(recorded_start.body):
-        raise PayloadCodecError(
-            f"saga {start.saga} exists already, and its arguments cannot be compared; it "
-            f"{NOT_DECODED}, or give a new saga a new id"
-        )
-    kind, fix = TransactionError, "give a new saga a new id"
-    if existing.parent and existing.parent == requested.parent:
-        # Parks the parent, since a deploy that edits the step must not undo a healthy child.
-        kind = ConfigurationError
-        fix = "an earlier attempt of this step started it, so pass the same values in every attempt"
-    digest = existing.digest or requested.digest
-    undigested = [stored.secrets_and_extras(body.arguments) for body in (existing, requested)]
-    differs = stored.is_exact(existing.arguments) and undigested[0] != undigested[1]
-    differs = differs or stored.differs_beyond_digest(existing.arguments, requested.arguments)
-    if differs or (recorded_start.definition, digest) != (start.definition, requested.digest):
-        arguments = stored.to_text(existing.arguments) or "other arguments, which have been purged"
-        raise kind(
-            f"saga {start.saga} already exists as {recorded_start.definition} with "
-            f"{arguments:.200}, "
-            f"and was to be started as {start.definition} with "
-            f"{stored.to_text(requested.arguments):.200}: {fix}"
-        )
-    if variable := find_conflict(existing.context, requested.context):
-        raise kind(
-            f"saga {start.saga} already exists with another value of the context variable "
-            f"{variable!r}: {fix}, or declare the variable with compare=False"
-        )

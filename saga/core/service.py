@@ -223,10 +223,10 @@ class ServiceResolver:
         self, name: str | None, formerly: Collection[str], participants: Callable[[], list[str]]
     ) -> None:
         """Raise `ConfigurationError` for an invalid name."""
-        self.name = "" if name is None else _validate_name("service", name)
+        self.name = "" if name is None else validate_name("service", name)
         if isinstance(formerly, str):
             raise ConfigurationError(f"formerly is {formerly!r}: give a list of names")
-        self._formerly = tuple(_validate_name("formerly", previous) for previous in formerly)
+        self._formerly = tuple(validate_name("formerly", previous) for previous in formerly)
         self._participants = participants
         # Weak, because a nested function is redefined whenever its enclosing function runs.
         self._identities: WeakKeyDictionary[SagaFunction[..., Any, Any], ServiceIdentity] = (
@@ -290,7 +290,8 @@ class ServiceResolver:
         return source
 
 
-def _validate_name(parameter: str, name: object) -> str:
+def validate_name(parameter: str, name: object) -> str:
+    """Return a service's name, or raise `ConfigurationError`."""
     if not isinstance(name, str) or not name.strip() or not name.isprintable():
         raise ConfigurationError(f"{parameter} is {name!r:.80}: give the service a name")
     if parameter == "service" and len(name) > MAX_NAME_CHARACTERS:

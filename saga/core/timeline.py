@@ -344,7 +344,7 @@ class _TimelineBuilder:
                 self._events.setdefault(event.id, line)
             case EventAwaited(_, name, schema):
                 self._schemas.setdefault(name, set()).add(schema)
-            case EventValidated(sent, value) if SECRET.encode() in value:
+            case EventValidated(sent, value) if SECRET.encode() in value and sent in self._events:
                 # Only this form marks the secrets.
                 self._events[sent].value = _decode_for_display(value)
             case EventReceived(_, sent):

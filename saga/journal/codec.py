@@ -48,11 +48,25 @@ DELIVERY_FUNCTION = "syncpoint:send"
 FORMAT_VERSION = 1
 EXTENDED_START_VERSION = 2
 """The format of a start record with fields that must not be ignored; 0.2.0 refuses it."""
+QUEUED_START_VERSION = 3
+"""The format of a start record with a start time or unvalidated arguments; 0.3.0 refuses it."""
 EXACT_VALUES_VERSION = 2
 """The format of an entry with a value that 0.2.0 would misread; it refuses the entry."""
 
 _T = TypeVar("_T")
 _CHECKSUM_BYTES = 4
+
+
+class Enqueued(msgspec.Struct, array_like=True, frozen=True):
+    """The request that a worker start a saga.
+
+    Attributes:
+        at_ms: The earliest start, or 0.
+        is_input: The arguments are JSON from a caller that lacks the function's annotations.
+    """
+
+    at_ms: int = 0
+    is_input: bool = False
 
 
 class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
@@ -73,6 +87,17 @@ class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
     context: dict[str, ContextValue] = {}
     parent: ParentLink | None = None
     """The step that started this saga, if it is a child."""
+    enqueued: Enqueued | None = None
+
+    @property
+    def at_ms(self) -> int:
+        """The earliest start, or 0."""
+        return self.enqueued.at_ms if self.enqueued else 0
+
+    @property
+    def is_input(self) -> bool:
+        """True if the arguments have yet to be validated."""
+        return self.enqueued is not None and self.enqueued.is_input
 
 
 class _StoredEntry(msgspec.Struct, array_like=True, frozen=True):
@@ -155,12 +180,14 @@ def encode_start(body: SagaStartRecord, *, run: str) -> bytes:
     """Encode the body of a run's start record. Raises `ValueError` if it is too large."""
     is_extended = body.context or body.arguments.startswith(EXACT)
     version = EXTENDED_START_VERSION if is_extended else FORMAT_VERSION
+    if body.at_ms or (body.is_input and body.arguments):
+        version = QUEUED_START_VERSION
     return frame(body, f"the start of saga run {run}", version)
 
 
 def decode_start(data: bytes, *, run: str) -> SagaStartRecord:
     """Decode the body of a run's start record. Raises `ValueError` if it is damaged or too new."""
-    return unframe(data, _start_decoder, f"the start of saga run {run}", EXTENDED_START_VERSION)
+    return unframe(data, _start_decoder, f"the start of saga run {run}", QUEUED_START_VERSION)
 
 
 def is_lra(start: SagaStart) -> bool:

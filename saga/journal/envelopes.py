@@ -195,7 +195,8 @@ def purge_start(start: SagaStart, state: str) -> bytes:
 def _purged_body(body: codec.SagaStartRecord, state: str) -> codec.SagaStartRecord:
     service = body.service and replace(body.service, participants=())
     context = without_values(body.context)
-    return codec.SagaStartRecord(b"", body.digest, service, state, context, body.parent)
+    enqueued = codec.Enqueued(is_input=True) if body.is_input else None  # names the kind of digest
+    return codec.SagaStartRecord(b"", body.digest, service, state, context, body.parent, enqueued)
 
 
 def with_payload_codec(journal: Journal, payloads: Payloads) -> Journal:

@@ -353,7 +353,7 @@ class RecordedValueCodec:
             raise TransactionError(
                 f"{self._subject}, {description}, cannot be recorded as it is annotated: {error}"
             ) from error
-        return _check_size(data, self._subject)
+        return check_size(data, self._subject)
 
     def decode(self, data: bytes, *, ignore_unknown: bool = False) -> Any:
         """Decode a recorded value.
@@ -379,7 +379,7 @@ class RecordedValueCodec:
             CodecError: It does not fit the annotation.
             TransactionError: It is too large.
         """
-        stored = _check_size(self._codec.encode(self._codec.validate(data)).data, self._subject)
+        stored = check_size(self._codec.encode(self._codec.validate(data)).data, self._subject)
         self._codec.decode(stored)
         return stored
 
@@ -390,6 +390,10 @@ class RecordedValueCodec:
         except UnknownToThisCode as error:
             return str(RecordedByNewerCode(self._subject, error))
         return ""
+
+
+class InputArguments(bytes):
+    """A JSON object of arguments from outside the program, which have not been validated."""
 
 
 class ArgumentsCodec:
@@ -456,11 +460,28 @@ class ArgumentsCodec:
 
     def decode(self, data: bytes) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and keyword arguments. Raises `TransactionError` on a mismatch."""
+        if isinstance(data, InputArguments):
+            data = self.encode_input(data)
         record = _decode(self._codec, data, self._subject)
         return (
             [getattr(record, name) for name in self._positional],
             {name: getattr(record, name) for name in self._by_keyword},
         )
+
+    def encode_input(self, data: bytes) -> bytes:
+        """Validate `InputArguments`, and return their stored form. Raises `TransactionError`."""
+        invalid, arguments = f"{self.name} was enqueued with invalid arguments", {}
+        for name, raw in msgspec.json.decode(data, type=dict[str, msgspec.Raw]).items():
+            if name not in self._codecs:
+                raise TransactionError(f"{invalid}: it has no parameter {name!r:.80}")
+            try:
+                arguments[name] = self._codecs[name].validate(bytes(raw))
+            except Exception as error:  # the application's validators may raise anything
+                raise TransactionError(f"{invalid}: {name!r}: {error}") from error
+        for parameter in self.parameters:
+            if parameter.default is parameter.empty and parameter.name not in arguments:
+                raise TransactionError(f"{invalid}: {parameter.name!r} is missing")
+        return self.encode((), arguments)[0]
 
     def explain_newer_call(self, data: bytes, recorded_digest: str | None) -> str:
         """Return why a recorded call depends on a field that is not defined here, if so.
@@ -509,7 +530,7 @@ class ArgumentsCodec:
             return data
         name = max(self._codecs, key=lambda n: len(self._codecs[n].encode(getattr(record, n)).data))
         subject = f"the input of {self.name}, most of it argument {name!r},"
-        return _check_size(data, subject)
+        return check_size(data, subject)
 
 
 def make_codec(kind: Any, subject: str) -> ValueCodec:
@@ -538,7 +559,8 @@ def _decode(codec: ValueCodec, data: bytes, subject: str, ignore_unknown: bool =
         raise _incompatible_error(subject, error) from error
 
 
-def _check_size(data: bytes, subject: str) -> bytes:
+def check_size(data: bytes, subject: str) -> bytes:
+    """Return `data`, or raise `TransactionError` if a saga cannot record that much."""
     if len(data) > MAX_VALUE_BYTES:
         raise TransactionError(
             f"{subject} has {len(data)} bytes, and a saga records at most "
