@@ -52,6 +52,7 @@ from ...admin.sagas import (
     SagaView,
     describe_saga,
     find_last_failure,
+    iter_operations,
     iter_selected_sagas,
     name_operation,
 )
@@ -171,7 +172,8 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
         "locks": ", ".join(detail.locks),
         "waiting for": _describe_missing_service(detail),
         "now": ", ".join(timeline.doing())
-        if timeline.awaits or timeline.until_ms or timeline.encoded or timeline.awaited_children
+        if (timeline.awaits or timeline.until_ms or timeline.encoded or timeline.awaited_children)
+        or any(work.awaited_limit for _, work in iter_operations(timeline))
         else "",
         "progress": "" if timeline.progress is None else format_progress(timeline.progress),
         "parked": one_line(timeline.parked),

@@ -18,6 +18,7 @@ from syncpoint.coordinator.time_format import DAY_MS, format_moment, format_span
 from syncpoint.saga.core.model import (
     AttemptFailed,
     EventAwaited,
+    LimitAwaited,
     OperationKind,
     OwnerChanged,
     SagaIdle,
@@ -192,6 +193,24 @@ async def test_next_retry_follows_takeover_and_operator(viewer, event, expected_
     assert saga["line"]["steps"][0]["next_retry_ms"] == began + expected_ms
     assert saga["summary"]["next"].startswith("No process is running it")
     assert ("By ann: it is fixed" in text(await viewer.page("s"))) is isinstance(event, SagaResumed)
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_wait_for_limit_is_on_page_and_in_show(tmp_path, capsys, failures):
+    async def fetch():
+        async with Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop") as coordinator:
+            viewer, owner = Viewer(tmp_path, coordinator), OwnerChanged(coordinator.engine().member)
+            events = [owner, CHARGE, *[failed()] * failures, LimitAwaited(CHARGE.step, "payments")]
+            await write_journal(viewer.log, "s", now_ms() - 1_000, [(0, events)])
+            return text(await viewer.page("s"))
+
+    page = asyncio.run(fetch())
+    assert "waits for limit payments" in page
+    assert ("Step charge waits for the limit payments." in page) is not bool(failures)
+    config = tmp_path / "syncpoint.toml"
+    config.write_text('cluster = "shop"\nlog = "sqlite:///log.db"\n')
+    assert main(["sagas", "show", "s", "--config", str(config)]) == 0
+    assert "charge waits for limit payments" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("steps", [999, pytest.param(9_999, marks=pytest.mark.long)])
