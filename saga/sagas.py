@@ -60,7 +60,9 @@ from .journal.starts import validate_saga_id as _validate_saga_id
 from .journal.store import find_run
 from .replay.context_variables import ContextVariables
 from .replay.loop import verify_asyncio
+from .serialization.exceptions import DeclaredErrorCodec
 from .worker import evictable_function, locks, outbox, step_context
+from .worker.child_calls import ChildCall
 from .worker.clock import WorkerClock
 from .worker.driver import SagaDriver
 from .worker.engine import SagaEngine
@@ -257,10 +259,7 @@ class Sagas:
                 step_options,
                 self._instances,
                 name,
-                lambda: (
-                    {key: step.errors for key, step in self.steps.items()}
-                    | {f"saga {key}": saga.errors for key, saga in self.functions.items()}
-                ),
+                self._get_error_codecs,
             )
             return self._add(self.steps, definition)
 
@@ -307,8 +306,8 @@ class Sagas:
         """Register a function as a saga: a call either completes, or all its steps are undone.
 
         After a crash the function is replayed with the recorded outcomes of its steps. It may
-        therefore only call steps, wait (`asyncio.sleep`, `gather` and similar) and compute. A
-        synchronous function runs one step at a time.
+        therefore only call steps and other sagas, wait (`asyncio.sleep`, `gather` and similar) and
+        compute. A synchronous function runs one step at a time.
 
         To remove a saga function whose sagas cannot finish, keep a function of that name that
         raises, and undo them with `syncpoint sagas compensate`.
@@ -351,7 +350,9 @@ class Sagas:
             definition._schedule = create_schedule(
                 definition.display_name, cron, timezone=timezone, catch_up=catch_up, overlap=overlap
             )
-            return self._add(self.functions, definition)
+            self._add(self.functions, definition)
+            definition._child_call = self._add(self.steps, ChildCall(definition, target, self))
+            return definition
 
         return decorate if function is None else decorate(function)
 
@@ -380,6 +381,10 @@ class Sagas:
             ConfigurationError: An argument is invalid.
         """
         return Limit(name, concurrency, per_second)
+
+    def _get_error_codecs(self) -> dict[str, DeclaredErrorCodec]:
+        steps = {key: step.errors for key, step in self.steps.items()}
+        return steps | {f"saga {key}": saga.errors for key, saga in self.functions.items()}
 
     def _add(self, defined: dict[str, F], definition: F) -> F:
         other = defined.get(definition.name)

@@ -31,6 +31,9 @@ WriterToken = NewType("WriterToken", str)
 LOCK_STEP = "sagas.lock"
 """The name of the built-in step that acquires locks."""
 
+CHILD_STEP_PREFIX = "child:"
+"""Precedes a saga function's name in the name of the built-in step that runs it as a child."""
+
 MARKED_AS_FAILED = "MarkedAsFailed"
 """The `StepFailed.error` of a step that an operator marked as failed."""
 

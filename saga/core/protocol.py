@@ -265,10 +265,10 @@ class SagaStateMachine:
 
     @property
     def idle_until_ms(self) -> float:
-        """The time before which only another writer's entry gives it work; 0 if it has work."""
+        """The time before which only an entry or a child's end gives it work; 0 if it has work."""
         state = self.journal_state
         if self.phase is SagaPhase.FORWARD:
-            is_idle = self._outcome is None and not state.open
+            is_idle = self._outcome is None and all(s.is_calling_child for s in state.open.values())
         else:
             is_idle = not state.children.attached and state.state is SagaState.FAILED_TO_COMPENSATE
         if is_idle and self._is_owner and self.is_written:

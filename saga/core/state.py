@@ -15,8 +15,9 @@ import msgspec
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import TransactionId
 
-from .events import SagaAction
+from .events import CallStep, SagaAction
 from .model import (
+    CHILD_STEP_PREFIX,
     AttemptFailed,
     AttemptRetried,
     CancellationRaised,
@@ -278,6 +279,12 @@ class StepState:
     def current(self) -> StepOperation:
         """The compensation once it has started, otherwise the forward action."""
         return self.compensation or self.forward
+
+    @property
+    def is_calling_child(self) -> bool:
+        """True if it is a saga function's call of a child saga, and that call is running."""
+        is_running = isinstance(self.forward.in_flight, CallStep)
+        return is_running and self.started.name.startswith(CHILD_STEP_PREFIX)
 
     @property
     def keeps_mark(self) -> bool:

@@ -30,6 +30,7 @@ from .signature import InstanceRegistry, RecordedFunction
 if TYPE_CHECKING:
     from ..journal.schedules import Schedule
     from ..sagas import Sagas
+    from .step import StepFunction
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -37,7 +38,9 @@ R = TypeVar("R", covariant=True)
 """The return type of a call: the result, or a coroutine of it for an async function."""
 H = TypeVar("H", covariant=True)
 """The return type of `start`: a handle, or a coroutine of it for an async function."""
+S = TypeVar("S")
 T = TypeVar("T")
+U = TypeVar("U")
 
 
 class SagaInvocation(Generic[P, R, H]):
@@ -67,6 +70,9 @@ class SagaInvocation(Generic[P, R, H]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the saga and wait for its result; see `Handle.result` for the exceptions."""
+        runner = asyncio_compat.running_loop()
+        if isinstance(runner, FunctionRunner) and self._id is None and not self._detached:
+            return self._saga._child_call(*args, **kwargs)  # type: ignore[no-any-return]
         start = self._bind_start(args, kwargs)
 
         async def result() -> Any:
@@ -98,9 +104,9 @@ class SagaInvocation(Generic[P, R, H]):
         """Encode the arguments and return a function that starts the saga."""
         if isinstance(asyncio_compat.running_loop(), FunctionRunner):
             raise ConfigurationError(
-                f"{self._saga.display_name} was called by another saga function: start it "
-                "in a step, with "
-                f"an id: {self._saga.name}.with_id(sagas.idempotency_key())"
+                f"{self._saga.display_name} was started by another saga function, which can only "
+                f"call it plainly, as in `await {self._saga.name}(...)`. For anything else, start "
+                f"it in a step, with an id: {self._saga.name}.with_id(sagas.idempotency_key())"
             )
         self._saga.check_not_replaced()
         arguments = self._saga.parameters.encode(args, kwargs)
@@ -111,6 +117,9 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
     """A saga function. It runs on a deterministic event loop; the engine runs its steps."""
 
     KIND = "saga"
+
+    _child_call: StepFunction[..., Any, Any]
+    """The step through which another saga function calls this one."""
     _schedule: Schedule | None = None
 
     def __init__(
@@ -141,7 +150,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         self._sagas = sagas
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run the saga under a generated id and wait for its result."""
+        """Run the saga under a generated id, as a child if a saga function calls it, and wait."""
         return SagaInvocation(self, None, self._sagas)(*args, **kwargs)
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
@@ -189,6 +198,43 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
             The saga function, to call, `start()` or give an id with `with_id()`.
         """
         return SagaInvocation(self, None, self._sagas, detached=True)
+
+    @overload
+    def compensation(
+        self: SagaFunction[P, Any, Coroutine[None, None, Handle[T]]]
+        | SagaFunction[P, Any, BlockingHandle[T]],
+        function: Callable[Concatenate[T, P], U],
+        /,
+    ) -> Callable[Concatenate[T, P], U]: ...
+
+    @overload
+    def compensation(
+        self: SagaFunction[Concatenate[S, Q], Any, Coroutine[None, None, Handle[T]]]
+        | SagaFunction[Concatenate[S, Q], Any, BlockingHandle[T]],
+        function: Callable[Concatenate[S, T, Q], U],
+        /,
+    ) -> Callable[Concatenate[S, T, Q], U]: ...
+
+    def compensation(self, function: Any, /) -> Any:
+        """Register the function that undoes this saga after it has completed as a child.
+
+        It runs if the saga function that called this one is compensated, or cancels the call too
+        late to stop it. Like a step's compensation, it may do I/O and is retried until it returns.
+
+        Args:
+            function: Takes the saga's result, followed by the saga's arguments.
+
+        Returns:
+            The function, unchanged.
+
+        Raises:
+            ConfigurationError: The parameters do not match, or the saga has a compensation.
+        """
+        return self._child_call.compensation(function)
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        super().__set_name__(owner, name)
+        self._child_call.__set_name__(owner, name)
 
     @overload
     def __get__(self, instance: None, owner: Any = None) -> Self: ...

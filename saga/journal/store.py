@@ -29,7 +29,15 @@ from syncpoint.coordinator.runtime.scheduling import now_ms
 from ..core import interventions
 from ..core.failing import FailingOperation
 from ..core.interventions import InterventionResult
-from ..core.model import EventSent, JournalEntry, JournalEvent, SagaFinished, SagaState, WriterToken
+from ..core.model import (
+    CHILD_STEP_PREFIX,
+    EventSent,
+    JournalEntry,
+    JournalEvent,
+    SagaFinished,
+    SagaState,
+    WriterToken,
+)
 from ..core.service import ServiceIdentity
 from ..core.state import SagaJournalState
 from ..core.timeline import Timeline, read_timeline
@@ -226,9 +234,44 @@ async def intervene(
         if result.event is None:
             return result
         # The entry's number is taken if the journal has changed since the validation.
-        if await append_events(journal, run.start.run, state.entries, result.events, clock):
+        if await append_intervention(journal, run, state.entries, result, clock):
             return result
     return None
+
+
+async def append_intervention(
+    journal: Journal,
+    run: SagaRun,
+    number: int,
+    result: InterventionResult,
+    clock: Callable[[], int] = now_ms,
+) -> bool:
+    """Like `append_events`, and wake the parent of a child that the intervention ends."""
+    is_written = await append_events(journal, run.start.run, number, result.events, clock)
+    if is_written and isinstance(result.event, SagaFinished):
+        with suppress(LogUnavailable, ValueError):  # the parent also has a due time
+            await wake_parent(journal, run.start)
+    return is_written
+
+
+def is_called_child(saga: str) -> bool:
+    """Return whether a saga id has the form that a saga function gives to a child that it calls."""
+    return f"/{CHILD_STEP_PREFIX}" in saga
+
+
+async def wake_parent(journal: Journal, child: SagaStart) -> str:
+    """Let scans list the unloaded saga that called a child; return its id, or an empty string.
+
+    Raises:
+        LogUnavailable: Calling again is safe.
+    """
+    link = envelopes.outline_start(child).parent if is_called_child(child.saga) else None
+    parent = None if link is None else await journal.find_saga(link.saga)
+    if parent is None or parent.ended_ms is not None:
+        return ""
+    if parent.due_ms:
+        await journal.mark_waiting(parent.start.run, parent.entries, 0)
+    return parent.start.saga
 
 
 # Timelines, as far as they are readable without the payload codec.

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import secrets
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator, Sequence
 from contextvars import Context
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
@@ -89,7 +89,7 @@ from ..core.model import (
 from ..core.protocol import SagaPhase, SagaStateMachine
 from ..definition.saga import SagaFunction
 from ..journal import codec
-from ..journal.store import read_entries
+from ..journal.store import read_entries, wake_parent
 from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
 from ..replay.runner import to_step_failure
@@ -173,10 +173,20 @@ class SagaDriver:
 
     def is_busy(self, paused: Container[asyncio.Task[None]]) -> bool:
         """Return whether the saga does more than wait for a timer, an event or a `paused` call."""
-        calls = [task for _, task in self._calls.values() if task not in paused]
+        calls = [task for task in self._iter_working_calls() if task not in paused]
         is_stopping = self._children is not None and self._children.is_stopping
         has_work = calls or self._tasks or self._events or is_stopping
         return bool(has_work) or ACTIVATION_RETRY in self._timers
+
+    def list_awaited_children(self) -> list[SagaRun]:
+        """Return the called children for which a call does nothing but wait."""
+        children = (self._host.child_waits.get_awaited(self.run, step) for step in self._calls)
+        return [child for child in children if child is not None]
+
+    def _iter_working_calls(self) -> Iterator[asyncio.Task[None]]:
+        for step, (_, task) in self._calls.items():
+            if task.cancelling() or self._host.child_waits.get_awaited(self.run, step) is None:
+                yield task
 
     @property
     def expects_entries(self) -> bool:
@@ -224,7 +234,7 @@ class SagaDriver:
         self._is_draining = True
         self._host.executor.limiter.stop()
         # Checked again after each wake-up: a call's carried entry is posted before its end.
-        while not self.is_stopped and (self._tasks or self._calls):
+        while not self.is_stopped and (self._tasks or any(self._iter_working_calls())):
             self._idle.clear()
             await self._idle.wait()
 
@@ -362,7 +372,7 @@ class SagaDriver:
         finally:
             self._is_posting = False
         self._notify_observers()
-        self._update_idle()
+        self.update_idle()
 
     def _notify_observers(self) -> None:
         """Wake the steps and child sagas that wait for a change of the saga's state."""
@@ -375,7 +385,7 @@ class SagaDriver:
             case StartFunction() | ResumeFunction():
                 self._activate(action)
             case AppendEntry():
-                if not self._append_nowait(action):
+                if self._must_wake_parent(action) or not self._append_nowait(action):
                     self._spawn(self._append(action))
             case CallStep() if not self._is_draining:
                 self._calls[action.started.step] = action, self._create_task(self._call(action))
@@ -398,6 +408,7 @@ class SagaDriver:
                 self.children.stop(link)
             case ReportOutcome(done):
                 self._host.on_saga_finished(self.run, done)
+                self._host.child_waits.on_ended(self._start)
                 self.drop()
             case ReleaseSaga(parked):
                 self.drop(PARKED_REASON if parked else "")
@@ -473,10 +484,11 @@ class SagaDriver:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._handle_error(error)
-        self._update_idle()
+        self.update_idle()
 
-    def _update_idle(self) -> None:
-        if self._is_draining and not self._tasks and not self._calls:
+    def update_idle(self) -> None:
+        """End a drain if no work remains. A call that waits for a child saga has none."""
+        if self._is_draining and not self._tasks and not any(self._iter_working_calls()):
             self._idle.set()
 
     def _handle_error(self, error: BaseException) -> None:
@@ -491,6 +503,10 @@ class SagaDriver:
             self.drop(f"{kind} was raised")
 
     # Asynchronous actions.
+
+    def _must_wake_parent(self, action: AppendEntry) -> bool:
+        is_last = isinstance(action.events[-1], SagaFinished) and action.number > 0
+        return is_last and self._host.child_waits.has_absent_parent(self.saga_id)
 
     def _append_nowait(self, action: AppendEntry) -> bool:
         """Start an append without a wrapper task; return False if the local clock is far behind."""
@@ -567,6 +583,8 @@ class SagaDriver:
 
         async def append() -> tuple[tuple[JournalEntry, bytes], bytes | SagaRun | None]:
             nonlocal proposed
+            if self._must_wake_parent(action):
+                await wake_parent(self._host.journal, self._start)
             proposed = proposed or self._build_entry(action)
             if self._started is not None and self._started.done() and not action.number:
                 return proposed, None  # the caller has stopped waiting for the start

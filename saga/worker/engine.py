@@ -70,6 +70,7 @@ from ..journal.store import (
 )
 from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
+from .child_calls import ChildWaits
 from .clock import WorkerClock
 from .driver import PARKED_REASON, SagaDriver
 from .executor import StepExecutor, logger
@@ -181,6 +182,7 @@ class SagaEngine:
         self.clock = clock
         self.drivers: dict[RunId, SagaDriver] = {}
         self.scheduler = Scheduler(self, sagas, coordinator.payloads)
+        self.child_waits = ChildWaits(self, next_poll_delay)
         self._coordinator = coordinator
         self._sagas = sagas
         self._services = sagas.services
@@ -427,11 +429,12 @@ class SagaEngine:
         due_ms = int(min(driver.machine.idle_until_ms, DUE_AT_EVENT))
         if driver.machine.journal_state.cause is not None:
             due_ms = DUE_AT_INTERVENTION
+        children = driver.list_awaited_children()
         self._taking.add(run)
         try:
             if await append_events(self.journal, run, number, (UNLOADED,), self.clock.now_ms):
                 driver.drop()
-                await self.journal.mark_waiting(run, number + 1, due_ms)
+                await self.child_waits.mark_unloaded(run, number + 1, due_ms, children)
         finally:
             self._taking.discard(run)
 

@@ -52,7 +52,14 @@ from syncpoint.coordinator.transaction.scope import (
 )
 
 from ..core.events import CallCompleted, CallDeferred, CallStep, CheckMark, FenceStep
-from ..core.model import DeclaredError, MarkValidated, OperationKind, StepMode, StepResult
+from ..core.model import (
+    CHILD_STEP_PREFIX,
+    DeclaredError,
+    MarkValidated,
+    OperationKind,
+    StepMode,
+    StepResult,
+)
 from ..definition.options import NETWORK_ATTEMPTS
 from ..definition.signature import UserFunction
 from ..definition.step import StepFunction
@@ -505,6 +512,8 @@ class StepExecutor:
 
     def _get_timeout(self, call: CallStep, step: StepFunction[..., Any, Any]) -> float | None:
         """Return the timeout of an attempt. Only a plain step can be without one."""
+        if call.operation is OperationKind.STEP and step.name.startswith(CHILD_STEP_PREFIX):
+            return None
         if step.options.timeout is None and call.started.kind.mode is not StepMode.PLAIN:
             return self._coordinator.settings.timeout
         return step.options.timeout
@@ -702,6 +711,8 @@ class _BoundFunction:
         result = self._context.result
         if result is None:
             return NULL_RESULT
+        if isinstance(value, StepResult):  # a child saga's, which newer code may have recorded
+            return value.value
         try:
             return result.encode(value)
         except TransactionError as error:

@@ -116,3 +116,42 @@ def test_0_3_0_leaves_a_parent_with_a_recorded_decimal_context(third, present, t
     assert "cannot continue in this process" in refusal
     result = run(present, "-c", ROUNDING, "finish", "ROUND_HALF_EVEN", cwd=tmp_path)
     assert result == "0.13 ValueError: no carrier\n"
+
+
+CALLING = """
+import asyncio, logging, os, sys
+from syncpoint import Coordinator, Sagas
+from syncpoint.testing import QUICK
+
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=QUICK)
+sagas = Sagas(coordinator, service="shop")
+
+@sagas.step(harmless=True)
+async def pack() -> str:
+    if sys.argv[1] == "crash":
+        os._exit(0)
+    return "parcel"
+
+@sagas.saga
+async def shipping() -> str:
+    return await pack()
+
+@sagas.saga
+async def order() -> str:
+    return await shipping()
+
+async def main():
+    async with coordinator:
+        try:
+            print(await order.with_id("order")())
+        except Exception as error:
+            print(error)
+
+asyncio.run(main())
+"""
+
+
+def test_0_3_0_leaves_a_parent_that_called_a_child(third, present, tmp_path):
+    run(present, "-c", CALLING, "crash", cwd=tmp_path)
+    assert "has no step child:shipping" in run(third, "-c", CALLING, "finish", cwd=tmp_path)
+    assert run(present, "-c", CALLING, "finish", cwd=tmp_path) == "parcel\n"

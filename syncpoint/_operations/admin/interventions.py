@@ -149,7 +149,7 @@ async def apply_intervention(
         # Daemons read LRAs without the codec, and a codec that cannot decode may have a wrong key.
         target = without_payload_codec(journal) if is_action or state is None else journal
         number = run.entries if state is None else state.entries
-        if await store.append_events(target, run.start.run, number, result.events):
+        if await store.append_intervention(target, run, number, result):
             return result
     return None
 

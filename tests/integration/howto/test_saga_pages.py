@@ -58,6 +58,14 @@ async def test_barrier_example_takes_stock_and_puts_it_back(database: str) -> No
     assert query(database, "SELECT pieces FROM stock") == [(9,)]
 
 
+async def test_child_example_ships_each_item() -> None:
+    coordinator = Coordinator("memory:", cluster="page")
+    names: dict[str, Any] = {"sagas": Sagas(coordinator), "asyncio": asyncio}
+    run_example("guides/sagas.md", "@shipping.compensation", names)
+    async with coordinator:
+        assert await names["ship_all"](["cup", "pot"]) == ["parcel with cup", "parcel with pot"]
+
+
 async def test_lra_example_keeps_only_the_order_in_stock(database: str, tmp_path: Path) -> None:
     query(database, "DROP TABLE IF EXISTS orders, syncpoint_lra")
     query(database, "CREATE TABLE orders (action text, sku text)")

@@ -50,6 +50,14 @@ def services() -> None:
     def plain(order: Order) -> str:
         return reserve(order)  # wrong: a coroutine function's step is awaited
 
+    @place.compensation  # wrong: it gets the saga's result
+    async def withdraw(result: int, order: Order) -> None: ...
+
+    @plain.compensation  # wrong: it gets the saga's arguments too
+    def withdraw_plain(result: str) -> None: ...
+
+    print(withdraw, withdraw_plain)
+
     async def callers(order: Order) -> None:
         await place("1")  # wrong: an argument's type
         await place.start()  # wrong: an argument is missing

@@ -115,6 +115,33 @@ def events() -> None:
     print(wait, wait_here, send)
 
 
+def children() -> None:
+    @sagas.saga
+    async def shipping(order: Order, *, by: str = "") -> int:
+        return 1
+
+    @shipping.compensation
+    async def recall(parcel: int, order: Order, *, by: str = "") -> None: ...
+
+    @sagas.saga
+    def billing(order: Order) -> str:
+        return "invoice"
+
+    @billing.compensation
+    def void(invoice: str, order: Order) -> None: ...
+
+    @sagas.saga
+    async def parent(order: Order) -> None:
+        assert_type(await shipping(order, by="air"), int)
+        assert_type(await asyncio.gather(shipping(order), shipping(order)), tuple[int, int])
+
+    @sagas.saga
+    def plain_parent(order: Order) -> None:
+        assert_type(billing(order), str)
+
+    print(recall, void, parent, plain_parent)
+
+
 class Service:
     @sagas.step
     async def reserve(self, order: Order) -> int:
@@ -126,6 +153,9 @@ class Service:
     @sagas.saga
     async def place(self, order: Order) -> int:
         return await self.reserve(order)
+
+    @place.compensation
+    async def withdraw(self, result: int, order: Order) -> None: ...
 
 
 async def methods(service: Service, order: Order) -> None:

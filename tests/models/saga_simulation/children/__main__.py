@@ -19,31 +19,34 @@ def main() -> int:
     parser.add_argument("--start", type=int, default=0, help="the first seed")
     parser.add_argument("--seed", type=int, help="replay this one world with its trace")
     parser.add_argument("--bug", choices=sorted(BY_NAME), help="plant this bug")
+    parser.add_argument("--calls", action="store_true", help="saga functions call their children")
     arguments = parser.parse_args()
     with planted(BY_NAME.get(arguments.bug)):
         if arguments.seed is not None:
-            return replay(arguments.seed)
-        return run_many(range(arguments.start, arguments.start + arguments.seeds), arguments.bug)
+            return replay(arguments.seed, arguments.calls)
+        seeds = range(arguments.start, arguments.start + arguments.seeds)
+        return run_many(seeds, arguments.bug, arguments.calls)
 
 
-def replay(seed: int) -> int:
+def replay(seed: int, has_calls: bool) -> int:
     """Print one world's history up to its first violation; return 1 if it has one."""
     trace: list[str] = []
-    violation = World(seed, trace).run().violation
+    violation = World(seed, trace, has_calls=has_calls).run().violation
     print(*trace, "", violation or "no invariant broke", sep="\n")
     return int(violation is not None)
 
 
-def run_many(seeds: range, bug: str | None) -> int:
+def run_many(seeds: range, bug: str | None, has_calls: bool) -> int:
     """Print the violations and the coverage of many worlds; return 1 if there is a violation."""
     seen, failures = Counter[str](), 0
     for seed in seeds:
-        checker = World(seed).run()
+        checker = World(seed, has_calls=has_calls).run()
         seen += checker.seen
         if checker.violation is not None:
             failures += 1
             print(f"seed {seed}: {checker.violation}")
-            print(f"replay: {COMMAND} --seed {seed}" + (f" --bug {bug}" if bug else ""))
+            options = " --calls" * has_calls + (f" --bug {bug}" if bug else "")
+            print(f"replay: {COMMAND} --seed {seed}{options}")
     for name, count in sorted(seen.items()):
         print(f"{count:8}  {name}")
     print(f"{len(seeds)} worlds, {failures} with a violation")

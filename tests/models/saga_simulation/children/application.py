@@ -52,6 +52,18 @@ class Process:
             await child_steps.run(saga, world.plans.by_saga[saga])
 
         self.order, self.child = order, child
+        if world.has_calls:
+
+            @for_children.saga
+            async def called(name: str) -> None:
+                await child.function(name)
+
+            @called.compensation
+            async def take_back(_: None, name: str) -> None:
+                self.begin_call(f"the compensation of {name}")
+                world.checker.take_back(name)
+
+            self.called = called
 
     def begin_call(self, text: str, is_late: bool = False) -> None:
         """Note the start of a step or a compensation. A killed process has no further effects."""
@@ -171,6 +183,9 @@ class Steps:
                             await self.run(saga, action.body, inner)
                 case "gather":
                     await asyncio.gather(*(self.run(saga, (each,)) for each in action.body))
+                case "await" if self._process.world.has_calls:
+                    with suppress(*[SagaCompensated, StepFailed] * action.is_optional):
+                        await self._process.called(action.name)
                 case _:
                     with suppress(*[SagaCompensated, StepFailed] * action.is_optional):
                         await self.delegate(saga, action.name, action.kind, is_late)

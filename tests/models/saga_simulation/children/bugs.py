@@ -10,7 +10,7 @@ from syncpoint.saga.core import protocol
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.core.protocol import SagaStateMachine
 from syncpoint.saga.core.state import ChildSagaState
-from syncpoint.saga.worker import children, handle
+from syncpoint.saga.worker import child_calls, children, handle
 from tests.models.saga_simulation.planting import Bug
 
 _abandon, _apply, _link = SagaStateMachine._abandon, ChildSagaState.apply, sagas.link_to_parent
@@ -38,7 +38,21 @@ def _link_as_attached(*args: Any, detached: bool) -> Any:
     return _link(*args, detached=False)
 
 
+async def _find_no_result(self: Any, child: str) -> None:
+    return None
+
+
+CALL_BUGS = {
+    Bug(
+        "late-completion-is-kept",
+        "a called child that completes although its call was cancelled is undone",
+        ((child_calls.ChildCall, "_find_result", _find_no_result),),
+    ): "effects",
+}
+"""The bugs that need a world in which saga functions call their children."""
+
 BUGS = {
+    **CALL_BUGS,
     Bug(
         "cancellation-is-lost",
         "a cancellation during a retriable step is raised at the task's next wait",

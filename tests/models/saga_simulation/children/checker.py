@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from syncpoint.coordinator.values.stored import to_plain
-from syncpoint.saga.core.model import ChildLinked, JournalEntry, SagaState, StepResult
+from syncpoint.saga.core.model import UNLOADED, ChildLinked, JournalEntry, SagaState, StepResult
 from syncpoint.saga.core.state import SagaJournalState, StepState
 
 INVARIANTS = {
@@ -52,6 +52,7 @@ class Checker:
         self.stopped: set[str] = set()
         self.overruled: set[str] = set()
         self.purged: set[str] = set()
+        self._taken_back: set[str] = set()
         self.timeouts: dict[str, list[asyncio.Timeout]] = defaultdict(list)
         self._detached = detached
         self._parents: dict[str, tuple[str, ChildLinked]] = {}
@@ -80,6 +81,14 @@ class Checker:
     def undo_effect(self, saga: str, name: str) -> None:
         self.effects[saga].discard(name)
 
+    def take_back(self, child: str) -> None:
+        """Check the compensation of a called child."""
+        self._taken_back.add(child)
+        self.seen["a completed child was taken back"] += 1
+        self.check_compensation_order(self._parents[child][0], child)
+        if self.states[child].state is not SagaState.COMPLETED:
+            self.report("effects", f"{child} is taken back, but is {self.states[child].state}")
+
     def check_compensation_order(self, saga: str, name: str) -> None:
         """Check that the compensation of the action `name` may start."""
         if saga in self.stopped | self.overruled and self.states[saga].done is not None:
@@ -101,6 +110,8 @@ class Checker:
         state.apply_entries([entry])
         for link in state.children.links.values():
             self._parents.setdefault(link.saga, (saga, link))
+        if UNLOADED in entry.events and state.open:
+            self.seen["a parent was unloaded while it waited"] += 1
         if state.state is SagaState.FAILED_TO_COMPENSATE:
             self._failed.add(saga)
         if state.parked and not was_parked and saga in self.list_awaited_children():
@@ -183,6 +194,12 @@ class Checker:
                 self.report("order", f"{saga} is {outcome} while {child} runs")
             elif done is not None and done.state is SagaState.FAILED_TO_COMPENSATE:
                 self.report("disclosure", f"{saga} is {outcome}, but {child} is {done.state}")
+        for link in self._list_attached(saga):
+            is_completed = self.states[link.saga].state is SagaState.COMPLETED
+            if link.function == "called" and is_completed and saga not in self.overruled:
+                is_kept = link.saga not in self._taken_back
+                if is_kept == state.steps[link.step].undone:
+                    self.report("effects", f"{saga} is {outcome}; {link.saga} is kept: {is_kept}")
         expected = {
             get_action_name(step)
             for step in state.steps.values()

@@ -50,7 +50,8 @@ class OnCall:
 
     async def _apply(self, action: str, saga: str) -> None:
         with suppress(LogUnavailable):
-            result = await intervene(self.log, saga, partial(self._validate, action, saga))
+            saga_id = self.world.ids.get(saga, saga)
+            result = await intervene(self.log, saga_id, partial(self._validate, action, saga))
             if result is not None and result.event is not None:
                 self.world.count(f"an operator used {action}")
 

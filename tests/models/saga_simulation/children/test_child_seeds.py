@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from tests.models.saga_simulation.children.__main__ import COMMAND
-from tests.models.saga_simulation.children.bugs import BUGS, BY_NAME
+from tests.models.saga_simulation.children.bugs import BUGS, BY_NAME, CALL_BUGS
 from tests.models.saga_simulation.children.world import World
 from tests.models.saga_simulation.planting import planted
 from tests.support.marks import long, long_except
@@ -54,6 +54,23 @@ def test_child_invariants_hold_and_every_scenario_is_reached(min_seeds: int) -> 
     assert not missing
 
 
+@pytest.mark.parametrize("min_seeds", [5, long(250)])
+def test_call_invariants_hold_and_every_scenario_is_reached(min_seeds: int) -> None:
+    missing = {
+        "a completed child was taken back",
+        "a parent was unloaded while it waited",
+        "a process was killed while a parent waited",
+    }
+    for seed in range(MAX_SEEDS):
+        checker = World(seed, has_calls=True).run()
+        replay = f"{COMMAND} --calls --seed {seed}"
+        assert checker.violation is None, f"{checker.violation}; replay: {replay}"
+        missing -= checker.seen.keys()
+        if seed >= min_seeds and not missing:
+            break
+    assert not missing
+
+
 @pytest.mark.parametrize(
     "name",
     long_except(BY_NAME, "cancellation-is-lost", "shutdown-fails-step", "child-skip-is-hidden"),
@@ -62,7 +79,7 @@ def test_planted_child_bug_is_detected(name: str) -> None:
     bug = BY_NAME[name]
     with planted(bug):
         seeds = range(bug.first_seed, bug.first_seed + MAX_SEEDS)
-        violations = (World(seed).run().violation for seed in seeds)
+        violations = (World(seed, has_calls=bug in CALL_BUGS).run().violation for seed in seeds)
         is_detected = any(found and found.name == BUGS[bug] for found in violations)
     assert is_detected, f"{name} is not found in {MAX_SEEDS} seeds: {bug.rule}"
 

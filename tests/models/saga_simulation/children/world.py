@@ -11,13 +11,16 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from syncpoint import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
-from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.core.model import ChildRecord, SagaState
 from syncpoint.saga.journal import codec
+from syncpoint.saga.journal.store import is_called_child
 from tests.models.saga_simulation.children.application import Process, Release
-from tests.models.saga_simulation.children.checker import Checker
+from tests.models.saga_simulation.children.checker import Checker, get_action_name
 from tests.models.saga_simulation.children.on_call import OnCall
 from tests.models.saga_simulation.children.plans import Plans
 from tests.support.virtual_time import VirtualClockLoop
@@ -61,15 +64,23 @@ class SlowLog(MemoryLog):
 
 
 class World:
-    """Runs random sagas under a random subset of `FAULTS`, and then lets them finish."""
+    """Runs random sagas under a random subset of `FAULTS`, and then lets them finish.
 
-    def __init__(self, seed: int, trace: list[str] | None = None) -> None:
+    With `has_calls`, saga functions call the children that they await, and are soon unloaded.
+    """
+
+    def __init__(
+        self, seed: int, trace: list[str] | None = None, *, has_calls: bool = False
+    ) -> None:
+        self.has_calls = has_calls
+        self.ids: dict[str, str] = {}
+        """The derived id of each called child, by its name in the plans."""
         self.seed, self._trace = seed, trace
         self.draw = draw = Random(seed)
         self.plans = Plans(draw)
         self.checker = Checker(self.plans.detached)
         self.faults = [fault for fault in FAULTS if draw.random() < 0.45]
-        self.sagas_objects = draw.randint(1, 2)
+        self.sagas_objects = 1 if has_calls else draw.randint(1, 2)
         self.drain_timeout = draw.choice([0.05, 1.0])
         self.retention = 0.5 if "purge" in self.faults else 86_400.0
         self.is_healed = False
@@ -111,7 +122,7 @@ class World:
         """Pass new journal entries and purges to the checker."""
         journals, checker = self.log_state.sagas, self.checker
         for saga in self.plans.by_saga:
-            state, found = checker.states.get(saga), journals.find(saga)
+            state, found = checker.states.get(saga), journals.find(self.ids.get(saga, saga))
             if found is None or found.is_forgotten:
                 if state is not None:
                     checker.purged.add(saga)
@@ -122,7 +133,16 @@ class World:
                 entry = codec.decode_entry(data, run=run, number=number)
                 if self._trace is not None:
                     self.note(f"{saga} #{number}: {', '.join(map(_describe, entry.events))}")
-                checker.observe(saga, entry)
+                events = tuple(self._name_child(saga, event) for event in entry.events)
+                checker.observe(saga, replace(entry, events=events))
+
+    def _name_child(self, parent: str, event: Any) -> Any:
+        """Replace the derived id in a record about a called child with its name in the plans."""
+        if not (isinstance(event, ChildRecord) and is_called_child(event.saga)):
+            return event
+        name = get_action_name(self.checker.states[parent].steps[event.step])
+        self.ids[name] = event.saga
+        return replace(event, saga=name)
 
     @contextmanager
     def _isolate(self) -> Iterator[None]:
@@ -138,6 +158,9 @@ class World:
             "syncpoint.saga.worker.engine.PURGE_INTERVAL": 1.0 if "purge" in self.faults else 60.0,
             "syncpoint.saga.worker.engine.SagaEngine._scan_order": _compute_scan_order,
         }
+        if self.has_calls:
+            replacements["syncpoint.saga.worker.engine.UNLOAD_AFTER"] = 0.5
+            replacements["syncpoint.saga.worker.engine.UNLOAD_AFTER_PER_ENTRY"] = 0.0
         with ExitStack() as stack:
             for target, replacement in replacements.items():
                 stack.enter_context(patch(target, replacement))
