@@ -164,6 +164,7 @@ async def test_next_attempt_waits(coordinator, sagas, when, seconds, is_transact
             assert (attempts, sum_counter(coordinator, "postponements")) == ([1, 2], 1)
 
 
+@pytest.mark.long
 async def test_transactional_step_commits_after_wait_beyond_retention(coordinator, sagas, stock):
     attempts = []
 
