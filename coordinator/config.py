@@ -37,6 +37,7 @@ _DETECTION_SETTINGS = ("detect_missing_await", "detect_saga_io")
 _COUNT_SETTINGS = {
     "max_concurrency": "transactions",
     "saga_threads": "threads",
+    "saga_concurrency": "sagas",
     "failing_attempts": "attempts",
 }
 _LRA_PATH = "/lra-coordinator"
@@ -132,6 +133,12 @@ class Settings(
     """How many synchronous saga steps run concurrently, each in a thread.
 
     As many synchronous saga functions keep a thread.
+    """
+    saga_concurrency: int = 1000
+    """A process takes no enqueued, woken or abandoned saga while it runs this many.
+
+    A saga does not count while it waits for a timer, an event, a retry, a lock or another saga.
+    Sagas that are started directly, or that wake in memory, count but are not held back.
     """
     failing_attempts: int = 10
     """After how many failed attempts a saga step or an LRA callback needs attention."""

@@ -17,7 +17,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.model import MemberId, SagaStart, TransactionId, id_time_ms
+from syncpoint.coordinator.model import MemberId, SagaStart
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from .core.events import (
@@ -38,6 +38,7 @@ from .core.state import SagaJournalState
 from .core.timers import TimerTracker, to_timeout_ms
 from .journal import codec, envelopes
 from .journal.export import StoredJournal, read_export, read_log
+from .journal.starts import get_arguments, get_started_ms
 from .replay.context_variables import SagaContext
 from .replay.loop import verify_asyncio
 from .sagas import Sagas
@@ -207,7 +208,7 @@ def _replay(
     state: SagaJournalState,
 ) -> tuple[ProblemKind, str] | None:
     saga = sagas.functions[journal.function]
-    started_ms = id_time_ms(TransactionId(journal.run))
+    started_ms = get_started_ms(journal.run, body)
     read_ms = now_ms() if journal.exported_ms is None else journal.exported_ms
     time_ms = max([read_ms, *(entry.clock_ms for entry in entries)])
     machine = SagaStateMachine(WriterToken("0" * 16), MemberId("replay-check"), started_ms)
@@ -216,7 +217,9 @@ def _replay(
         context.check(step.started for step in state.steps_to_undo())
     except TransactionError as error:
         return "unclaimed", str(error)
-    function = EvictableFunction(saga, body.arguments, journal.run, SagaThreadPool(1), context)
+    function = EvictableFunction(
+        saga, get_arguments(body, entries), journal.run, SagaThreadPool(1), context
+    )
     events: deque[SagaInput] = deque([JournalLoaded(entries)])
     parked, received_new_event = "", False
     try:

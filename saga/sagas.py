@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections.abc import Callable, Collection, Coroutine, Iterable
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from contextvars import ContextVar
+from datetime import datetime, timedelta
 from typing import Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 import msgspec
@@ -51,12 +52,10 @@ from .definition.step import (
     Unknown,
 )
 from .handles import BlockingHandle, Handle
-from .journal import codec, envelopes
+from .journal import codec, envelopes, starts
 from .journal.listing import ListedSaga, TimeBound, list_summaries, parse_cursor, select_sagas
 from .journal.retention import read_start_record
 from .journal.schedules import Overlap, create_schedule
-from .journal.starts import check_same_saga
-from .journal.starts import validate_saga_id as _validate_saga_id
 from .journal.store import find_run
 from .replay.context_variables import ContextVariables
 from .replay.loop import verify_asyncio
@@ -97,6 +96,7 @@ class Sagas:
         timeout: The default timeout of a step; see `step`.
         compensation_attempts: The default number of attempts of a compensation; see `step`.
         undeclared_errors: The default response to a bug in a saga function; see `saga`.
+        run: False makes this process a client. It runs no saga, and enqueues those that it starts.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -127,7 +127,9 @@ class Sagas:
         timeout: float | None = None,
         compensation_attempts: int | None = None,
         undeclared_errors: UndeclaredErrors = "compensate",
+        run: bool = True,
     ) -> None:
+        self._runs = run
         defaults = StepOptions(
             attempts=attempts,
             backoff=backoff,
@@ -589,7 +591,7 @@ class Sagas:
             evictable_function.close_abandoned()
             self._system_clock.source = coordinator_engine.clock.now_ms
             self._engine = SagaEngine(self._coordinator, self, self._clock)
-        if self.functions:  # without saga functions this process only queries sagas
+        if self.functions and self._runs:  # without saga functions this process only queries sagas
             self._engine.start()
         return self._engine
 
@@ -667,7 +669,7 @@ class Sagas:
         Raises:
             ConfigurationError: The id is invalid.
         """
-        return LookupHandle(self, _validate_saga_id(saga_id))
+        return LookupHandle(self, starts.validate_saga_id(saga_id))
 
     async def send(
         self, saga_id: str, event: str, value: object = None, *, key: str | None = None
@@ -693,7 +695,38 @@ class Sagas:
             ConfigurationError: The transaction was begun by another service or coordinator.
             LogUnavailable: The event may have been sent. Send it again with the same key.
         """
-        await outbox.send(self, _validate_saga_id(saga_id), event, value, key)
+        await outbox.send(self, starts.validate_saga_id(saga_id), event, value, key)
+
+    async def enqueue(
+        self,
+        name: str,
+        arguments: Mapping[str, object] | None = None,
+        *,
+        id: str | None = None,
+        service: str | None = None,
+        at: datetime | timedelta | None = None,
+    ) -> Handle[Any]:
+        """Enqueue a saga by name, without its code. In a transaction, only if that commits.
+
+        Args:
+            name: The name of the saga function.
+            arguments: JSON values by parameter name. Invalid ones park the saga.
+            id: The saga's id; see `SagaFunction.with_id`.
+            service: The service that runs it. Default: this one, or if that has no name, any.
+            at: The earliest start, as a `datetime` with a time zone or as a delay.
+
+        Returns:
+            The saga's handle.
+
+        Raises:
+            TransactionError: An argument is invalid, or the id belongs to a different saga.
+            LogUnavailable: The saga may be enqueued. Enqueue it again with the same id.
+        """
+        is_own = service is None or self._services.has_name(service)
+        service = self._services.name if service is None else service
+        at_ms = starts.to_start_ms(at, self.engine().clock.now_ms())
+        body = starts.build_input_record(name, arguments, service, at_ms)
+        return await self._submit(name, self.functions.get(name) if is_own else None, id, body)
 
     # Starting sagas, for `SagaInvocation`.
 
@@ -705,6 +738,7 @@ class Sagas:
         digest: str,
         *,
         detached: bool = False,
+        at: datetime | timedelta | None = None,
     ) -> Handle[Any]:
         """Start a saga, or find the existing one with this id. Called by saga functions' wrappers.
 
@@ -714,6 +748,7 @@ class Sagas:
             arguments: The encoded arguments.
             digest: The digest of the arguments.
             detached: If called in a step, start a child that its parent never cancels or waits for.
+            at: Enqueue the saga for this time, instead of running it here.
 
         Returns:
             The saga's handle.
@@ -723,66 +758,57 @@ class Sagas:
                 service.
             LogUnavailable: The saga may have started. Start it again with the same id.
         """
-        ensure_no_snapshot(f"saga {saga.name} was started")
-        transaction = active_transaction()
-        if saga_id is None and transaction is None:
-            step_context.reject_unnamed_saga_in_step(saga.name)
-        engine = self.engine()
-        if transaction is None:
-            engine.engine.drain_state.ensure_not_drained(f"saga {saga.name}")
-        requested_id = None if saga_id is None else _validate_saga_id(saga_id)
+        identity, enqueued = self._services.identity_for(saga), None
+        if at is not None or not self._runs:
+            enqueued = codec.Enqueued(starts.to_start_ms(at, self.engine().clock.now_ms()))
         variables = self.context_variables.record(saga.name)
-        body = codec.SagaStartRecord(
-            arguments, digest, self._services.identity_for(saga), context=variables
-        )
-        start, recorded_start = await self._begin(
-            engine, saga, requested_id, body, transaction, detached=detached
-        )
-        if self._services.name and self._explain_foreign(saga, start, recorded_start):
-            # Ids are scoped by service. The plain id is tried first, because other processes of the
-            # service may run an older release or have no name yet.
-            scoped_id = f"{requested_id}@{self._services.name}"
-            start, recorded_start = await self._begin(
-                engine, saga, scoped_id, body, transaction, detached=detached
-            )
-        if recorded_start.run != start.run:
-            check_same_saga(
-                recorded_start, start, self._explain_foreign(saga, start, recorded_start)
-            )
-        return RunHandle(self, saga, requested_id, start.saga, recorded_start.run, transaction)
+        body = codec.SagaStartRecord(arguments, digest, identity, "", variables, None, enqueued)
+        return await self._submit(saga.name, saga, saga_id, body, detached=detached)
 
-    async def _begin(
+    async def _submit(
         self,
-        engine: SagaEngine,
-        saga: SagaFunction[..., Any, Any],
+        name: str,
+        saga: SagaFunction[..., Any, Any] | None,
         saga_id: str | None,
         body: codec.SagaStartRecord,
-        transaction: GlobalTransaction | None,
         *,
-        detached: bool,
-    ) -> tuple[SagaStart, SagaStart]:
-        """Propose a start record; return it with the record that is stored under its id."""
-        run = engine.clock.dated(RunId(engine.engine.generate_id()))
-        # The link comes first, so that no child can exist that its parent's journal does not name.
-        parent = await link_to_parent(
-            self._coordinator, saga_id or run, run, saga.name, detached=detached
-        )
-        recorded = codec.encode_start(msgspec.structs.replace(body, parent=parent), run=run)
-        start = SagaStart(saga_id or run, run, saga.name, recorded)
-        if transaction is None:
-            return start, await engine.begin(saga, start, body)
-        existing = None if saga_id is None else await find_run(engine.journal, start.saga)
-        if existing is not None:
-            return start, existing.start
-        return start, self._begin_on_commit(transaction, start)
-
-    def _explain_foreign(
-        self, saga: SagaFunction[..., Any, Any], start: SagaStart, recorded_start: SagaStart
-    ) -> str:
-        """Return why the stored saga belongs to another service, or an empty string."""
-        if recorded_start.run == start.run:
-            return ""
-        return self._services.explain_foreign(read_start_record(recorded_start).service, saga)
+        detached: bool = False,
+    ) -> Handle[Any]:
+        ensure_no_snapshot(f"saga {name} was started")
+        transaction = active_transaction()
+        if saga_id is None and transaction is None:
+            step_context.reject_unnamed_saga_in_step(name)
+        engine, service = self.engine(), body.service.name if body.service else ""
+        if transaction is None and body.enqueued is None:
+            engine.engine.drain_state.ensure_not_drained(f"saga {name}")
+        requested_id = None if saga_id is None else starts.validate_saga_id(saga_id)
+        # Ids are scoped by service. The plain id is tried first, because other processes of the
+        # service may run an older release or have no name yet.
+        for candidate in (requested_id, f"{requested_id}@{service}"):
+            run = engine.clock.dated(RunId(engine.engine.generate_id()))
+            # The link comes first, so that no child can exist that its parent's journal omits.
+            parent = await link_to_parent(
+                self._coordinator, candidate or run, run, name, detached=detached
+            )
+            linked = msgspec.structs.replace(body, parent=parent)
+            start = starts.build_start(name, candidate, run, linked)
+            if transaction is not None:
+                existing = None if candidate is None else await find_run(engine.journal, start.saga)
+                recorded = existing.start if existing else self._begin_on_commit(transaction, start)
+            elif saga is not None and body.enqueued is None:
+                recorded = await engine.begin(saga, start, body)
+            else:
+                recorded = await engine.enqueue(start)
+            if recorded.run == run:
+                break
+            if saga is None:
+                foreign = starts.explain_other_service(recorded, service)
+            else:
+                foreign = self._services.explain_foreign(read_start_record(recorded).service, saga)
+            if not (foreign and service and candidate == requested_id):
+                starts.check_same_saga(recorded, start, foreign)
+                break
+        return RunHandle(self, saga, requested_id, start.saga, recorded.run, transaction)
 
     def _begin_on_commit(self, transaction: GlobalTransaction, start: SagaStart) -> SagaStart:
         """Attach the start to a transaction: the saga starts if and only if that commits."""
@@ -794,7 +820,11 @@ class Sagas:
         loop = transaction.loop
 
         def begin(outcome: Outcome) -> None:
-            if outcome is Outcome.COMMITTED and self._engine is not None:
+            if outcome is not Outcome.COMMITTED or self._engine is None:
+                return
+            if start.due_ms:
+                loop.call_soon_threadsafe(self._engine.queue.on_committed, start)
+            else:
                 loop.call_soon_threadsafe(self._engine.drive_when_started, start.saga)
 
         transaction.after_end(begin)
@@ -855,6 +885,33 @@ class BlockingSagas:
             TransactionError: The same errors as for `Sagas.send`.
         """
         self._wait(self._sagas.send(saga_id, event, value, key=key))
+
+    def enqueue(
+        self,
+        name: str,
+        arguments: Mapping[str, object] | None = None,
+        *,
+        id: str | None = None,
+        service: str | None = None,
+        at: datetime | timedelta | None = None,
+    ) -> BlockingHandle[Any]:
+        """Enqueue a saga by name, without its code; see `Sagas.enqueue`.
+
+        Args:
+            name: The name of the saga function.
+            arguments: JSON values by parameter name. Invalid ones park the saga.
+            id: The saga's id; see `SagaFunction.with_id`.
+            service: The service that runs it. Default: this one, or if that has no name, any.
+            at: The earliest start, as a `datetime` with a time zone or as a delay.
+
+        Returns:
+            The saga's handle.
+
+        Raises:
+            TransactionError: An argument is invalid, or the id belongs to a different saga.
+            LogUnavailable: The saga may be enqueued. Enqueue it again with the same id.
+        """
+        return self(self._wait(self._sagas.enqueue(name, arguments, id=id, service=service, at=at)))
 
     def handle(self, saga_id: str) -> BlockingHandle[Any]:
         """Get a blocking handle for a saga by id; see `Sagas.handle`.

@@ -687,6 +687,7 @@ class TransactionEngine:
         while True:
             assignment = await self.members.next_assignment()
             self.duties.assign(assignment.ranks)
+            self.duties.calls = assignment.calls
             if assignment.is_watcher:
                 with suppress(*LOG_ACCESS_ERRORS):  # the heartbeats report an outage
                     await self.live_member_ids()

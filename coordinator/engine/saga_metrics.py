@@ -133,6 +133,20 @@ SAGA_METRICS = (
         _per_function(lambda counts: _by_activity(counts.oldest_seconds)),
     ),
     SagaMetric(
+        "counter",
+        "sagas_enqueued",
+        "Sagas that this process has enqueued",
+        ("function",),
+        lambda stats: {(n,): f.enqueued for n, f in stats.functions.copy().items()},
+    ),
+    SagaMetric(
+        "histogram",
+        "saga_queue_seconds",
+        "How long enqueued sagas were due before this process claimed them",
+        ("function",),
+        lambda stats: {(n,): f.queued for n, f in stats.functions.copy().items()},
+    ),
+    SagaMetric(
         "gauge",
         "sagas_failing",
         "Sagas with a step or compensation that keeps failing, except parked ones",

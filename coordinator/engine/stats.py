@@ -173,10 +173,11 @@ class LimitStats:
 class FunctionStats:
     """The counters of one saga function. `finished` is by ending."""
 
-    __slots__ = ("durations", "finished", "started")
+    __slots__ = ("durations", "enqueued", "finished", "queued", "started")
 
     def __init__(self) -> None:
-        self.started = 0
+        self.started = self.enqueued = 0
+        self.queued = Histogram(DURATION_BOUNDS)
         self.finished = dict.fromkeys(ENDINGS, 0)
         self.durations = Histogram(DURATION_BOUNDS)
 

@@ -259,6 +259,12 @@ class Journal(Protocol):
         Returns False, and changes nothing, unless the run is in progress with that many entries.
         """
 
+    async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
+        """Remove the marks of the runs that are unchanged since they were read, and return those.
+
+        Of concurrent callers, at most one gets a run. This may take several transactions.
+        """
+
     async def runnable_sagas(
         self,
         now_ms: int,

@@ -205,6 +205,9 @@ class MemoryLog:
     async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
         return self._require_open().sagas.mark_waiting(run, entries, due_ms)
 
+    async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
+        return [*filter(self._require_open().sagas.claim, runs)]
+
     async def runnable_sagas(
         self,
         now_ms: int,

@@ -157,6 +157,8 @@ class Assignment(msgspec.Struct, frozen=True):
     ranks: Mapping[str, int] = {}
     is_watcher: bool = True
     member_count: int = 0
+    calls: tuple[str, ...] | None = None
+    """The `calls` of the roster, if there is one."""
 
 
 class Membership(Protocol):

@@ -21,6 +21,8 @@ HOLDERS = 2
 """The second holder of a duty recovers the work of the first without waiting for an election."""
 WATCH = "watch"
 """The duty that every member offers. Its first holder writes the `Roster`."""
+CALL = "call/"
+"""The prefix of an offer that the roster passes on to all members, to ask for their help."""
 
 Election = Mapping[str, Sequence[MemberId]]
 """The holders of each duty, in order of rank."""
@@ -47,19 +49,23 @@ class Roster(msgspec.Struct, frozen=True):
         member_count: The number of live members.
         digest: The `digest_members` of the live members.
         successors: The oldest members, which are the first to react if the roster gets stale.
+        calls: The offers that begin with `CALL`.
     """
 
     watchers: frozenset[MemberId] = frozenset()
     member_count: int = 0
     digest: int = 0
     successors: tuple[MemberId, ...] = ()
+    calls: tuple[str, ...] = ()
 
 
 def build_roster(alive: Mapping[MemberId, Heartbeat], election: Election) -> Roster:
     """Return the roster that calls on the holders of duties and the recipients of orders."""
     watchers = {member for holders in election.values() for member in holders}
     watchers.update(member for heartbeat in alive.values() for member in heartbeat.orders)
-    return Roster(frozenset(watchers), len(alive), digest_members(alive), (*alive,)[: 3 * HOLDERS])
+    calls = tuple(sorted(duty for duty in election if duty.startswith(CALL)))
+    successors = (*alive,)[: 3 * HOLDERS]
+    return Roster(frozenset(watchers), len(alive), digest_members(alive), successors, calls)
 
 
 def digest_members(members: Iterable[MemberId]) -> int:
@@ -77,6 +83,7 @@ class Duties:
     def __init__(self) -> None:
         self.changes = 0
         self.offered: set[str] = set()
+        self.calls: Sequence[str] | None = None
         self._ranks: Mapping[str, int] = {}
         self._changed = asyncio.Event()
 
@@ -84,7 +91,8 @@ class Duties:
         """Stand for a duty. It is held from now until the election gives it to others."""
         if name not in self.offered:
             self.offered.add(name)
-            self.notify()
+            if not name.startswith(CALL):
+                self.notify()
 
     def withdraw(self, name: str) -> None:
         """Stop standing for a duty."""
@@ -97,6 +105,10 @@ class Duties:
     def leads(self, name: str) -> bool:
         """Return whether this member is the first of the duty's holders."""
         return name in self.offered and self._ranks.get(name, 0) == 0
+
+    def is_called(self, name: str) -> bool:
+        """Return whether a member offers this `CALL`. Without elections, that is assumed."""
+        return self.calls is None or name in self.calls
 
     def assign(self, ranks: Mapping[str, int]) -> None:
         """Apply the `ranks` of an `Assignment`."""

@@ -658,7 +658,7 @@ class KVMembership:
         self._assign(Assignment(ranks if self._detector.is_settled else {}, True, len(alive)))
 
     def _assign(self, assignment: Assignment) -> None:
-        self._assignment = assignment
+        self._assignment = replace(assignment, calls=self._roster.calls)
         self._is_assigned.set()
 
     def _key(self, member: MemberId) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from datetime import datetime, timedelta
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -53,20 +54,31 @@ class SagaInvocation(Generic[P, R, H]):
         sagas: Sagas,
         *,
         detached: bool = False,
+        at: datetime | timedelta | None = None,
     ) -> None:
         self._saga = saga
         self._id = saga_id
         self._sagas = sagas
         self._detached = detached
+        self._at = at
 
     def detached(self) -> SagaInvocation[P, R, H]:
         """Return the same call as a detached child; see `SagaFunction.detached`."""
-        return SagaInvocation(self._saga, self._id, self._sagas, detached=True)
+        return SagaInvocation(self._saga, self._id, self._sagas, detached=True, at=self._at)
 
     def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
         """Return the same call under this id; see `SagaFunction.with_id`."""
         invocation = self._saga.with_id(saga_id)
-        return invocation.detached() if self._detached else invocation
+        invocation._detached, invocation._at = self._detached, self._at
+        return invocation
+
+    def at(self, time: datetime | timedelta) -> SagaInvocation[P, R, H]:
+        """Return the same call with a start time; see `SagaFunction.at`."""
+        return SagaInvocation(self._saga, self._id, self._sagas, detached=self._detached, at=time)
+
+    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> H:
+        """Leave the saga to a worker, and return its handle; see `SagaFunction.enqueue`."""
+        return self.at(timedelta() if self._at is None else self._at).start(*args, **kwargs)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the saga and wait for its result; see `Handle.result` for the exceptions."""
@@ -110,7 +122,14 @@ class SagaInvocation(Generic[P, R, H]):
             )
         self._saga.check_not_replaced()
         arguments = self._saga.parameters.encode(args, kwargs)
-        return partial(self._sagas.start, self._saga, self._id, *arguments, detached=self._detached)
+        return partial(
+            self._sagas.start,
+            self._saga,
+            self._id,
+            *arguments,
+            detached=self._detached,
+            at=self._at,
+        )
 
 
 class SagaFunction(RecordedFunction, Generic[P, R, H]):
@@ -164,6 +183,32 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
             The saga's handle.
         """
         return SagaInvocation(self, None, self._sagas).start(*args, **kwargs)
+
+    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> H:
+        """Record the saga for any process of the service to run, when that has room for it.
+
+        In a transaction, the saga is enqueued if that commits. The saga's timeout and its clock
+        begin when it is due, so they include its time in the queue.
+
+        Args:
+            *args: The saga function's positional arguments.
+            **kwargs: The saga function's keyword arguments.
+
+        Returns:
+            The saga's handle.
+        """
+        return SagaInvocation(self, None, self._sagas).enqueue(*args, **kwargs)
+
+    def at(self, time: datetime | timedelta) -> SagaInvocation[P, R, H]:
+        """Bind the saga function to a start time. A repeat under the same id keeps the first time.
+
+        Args:
+            time: A `datetime` with a time zone, or a delay.
+
+        Returns:
+            The bound function, to `enqueue()`. Calling or starting it enqueues it too.
+        """
+        return SagaInvocation(self, None, self._sagas, at=time)
 
     def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
         """Bind the saga function to an id, under which the saga runs only once.

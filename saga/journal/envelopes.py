@@ -261,6 +261,9 @@ class EncodedJournal:
     async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
         return await self._journal.mark_waiting(run, entries, due_ms)
 
+    async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
+        return await self._journal.claim_runs(runs)
+
     async def runnable_sagas(
         self,
         now_ms: int,

@@ -57,14 +57,19 @@ compensation.
 
 
 async def iter_due_pages(
-    journal: Journal, first_ms: int, last_ms: int, functions: Collection[str] | None = None
+    journal: Journal,
+    first_ms: int,
+    last_ms: int,
+    functions: Collection[str] | None = None,
+    size: int = 0,
 ) -> AsyncIterator[Sequence[SagaRun]]:
     """Yield the unfinished runs with a due time in this range. An unmarked run has the time 0."""
+    size = size or PAGE_SIZE
     after = SagaRun(SagaStart("", RunId(id_floor(0)), ""), due_ms=first_ms) if first_ms else None
     while True:
-        page = await journal.runnable_sagas(last_ms, after, PAGE_SIZE, definitions=functions)
+        page = await journal.runnable_sagas(last_ms, after, size, definitions=functions)
         yield page
-        if len(page) < PAGE_SIZE:
+        if len(page) < size:
             return
         after = page[-1]
 

@@ -75,6 +75,7 @@ from ..core.events import (
     TimerDue,
 )
 from ..core.model import (
+    LOCK_STEP,
     CancellationRaised,
     JournalEntry,
     LimitAwaited,
@@ -126,11 +127,12 @@ class SagaDriver:
         start: SagaStart,
         saga: SagaFunction[..., Any, Any],
         context: SagaContext,
+        at_ms: int = 0,
     ) -> None:
         self.run = run = start.run
         self.saga_id = start.saga
         self.token = WriterToken(secrets.token_hex(8))
-        started_ms = id_time_ms(TransactionId(run))
+        started_ms = max(id_time_ms(TransactionId(run)), at_ms)
         self.machine = SagaStateMachine(self.token, host.engine.member, started_ms, saga.timeout)
         self.is_stopped = False
         self._trace = tracing.SagaSpan("saga", saga=saga.name, run=run)
@@ -187,6 +189,15 @@ class SagaDriver:
         for step, (_, task) in self._calls.items():
             if task.cancelling() or self._host.child_waits.get_awaited(self.run, step) is None:
                 yield task
+
+    def is_working(self, paused: Container[asyncio.Task[None]]) -> bool:
+        """Like `is_busy`, but without waits for locks and children, which need other sagas."""
+        return bool(self._tasks) or any(
+            task not in paused
+            and call.started.name != LOCK_STEP
+            and self._host.child_waits.get_awaited(self.run, step) is None
+            for step, (call, task) in self._calls.items()
+        )
 
     @property
     def expects_entries(self) -> bool:

@@ -59,6 +59,7 @@ from ..definition.signature import RecordedFunction
 from ..journal import codec
 from ..journal.envelopes import with_payload_codec
 from ..journal.retention import build_tombstone, purge_sagas, read_start_record
+from ..journal.starts import get_arguments, write_start
 from ..journal.store import (
     DUE_AT_DEPLOY,
     DUE_AT_EVENT,
@@ -77,6 +78,7 @@ from .executor import StepExecutor, logger
 from .locks import release_ended_saga_locks
 from .outbox import deliver
 from .ownership import REQUEST_TIMEOUT, Crashes, Ownership, find_crashes, find_owner, is_waiting
+from .queue import PASSED_ON, WorkQueue
 from .scheduler import Scheduler
 from .stats import run_census
 from .thread_pool import SagaThreadPool
@@ -135,8 +137,8 @@ UNLOAD_AFTER = 5.0
 UNLOAD_AFTER_PER_ENTRY = 0.1
 MIN_UNLOADED_MS = 60_000
 """A saga that is due sooner stays in memory. That includes every backoff."""
-LOAD_AHEAD_MS = 2_000
-"""How long before its due time a saga is loaded, so that its timer fires on time."""
+OVERDUE_MS = 10_000
+"""How long a saga is in the queue before scans look for a reason to warn."""
 UNLIST_PARKED_AFTER = 60.0
 """Seconds for which scans still list a parked saga, so that a process with other code sees it."""
 
@@ -183,6 +185,7 @@ class SagaEngine:
         self.drivers: dict[RunId, SagaDriver] = {}
         self.scheduler = Scheduler(self, sagas, coordinator.payloads)
         self.child_waits = ChildWaits(self, next_poll_delay)
+        self.queue = WorkQueue(self, sagas)
         self._coordinator = coordinator
         self._sagas = sagas
         self._services = sagas.services
@@ -225,6 +228,7 @@ class SagaEngine:
         loop = asyncio.get_running_loop()
         self._background = [
             loop.create_task(self._scan_loop()),
+            loop.create_task(self.queue.run()),
             loop.create_task(self._event_poll_loop()),
             loop.create_task(self._unload_loop()),
             loop.create_task(self._retry_parked()),
@@ -306,6 +310,15 @@ class SagaEngine:
             self._start_timed_out, self._start_confirmed_at = False, clock()
             return stored
 
+    async def enqueue(self, start: SagaStart) -> SagaStart:
+        """Enqueue a saga unless its id is in use, and return the start record under that id."""
+        async with self._start_slots:
+            self.raise_if_stopped()
+            stored = await write_start(self.journal, start, self.engine.settings.timeout)
+        if stored.run == start.run:
+            self.queue.on_enqueued(start)
+        return stored
+
     def drive(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
         """Continue a saga in this process, given its complete journal."""
         run = saga_run.start.run
@@ -319,12 +332,15 @@ class SagaEngine:
         except TransactionError as error:  # left to a process that can restore the variables
             self._mark_blocked(saga_run.start.saga, run, len(entries), str(error))
             return
+        if valid := body.is_input and self.queue.validate(saga_run, entries):
+            self._spawn(self.queue.record_validation(saga_run, entries, valid))
+            return
         context.warn_if_incomplete()
-        driver = self.drivers[run] = SagaDriver(self, saga_run.start, saga, context)
+        driver = self.drivers[run] = SagaDriver(self, saga_run.start, saga, context, body.at_ms)
         self._inactivity.pop(run, None)
         self._undecoded.discard(run)
         self._blocked.pop(run, None)
-        driver.open(body.arguments, entries)
+        driver.open(get_arguments(body, entries), entries)
 
     def drive_when_started(self, saga: str) -> None:
         """Drive, without waiting for a scan, a saga that a local commit may have started."""
@@ -351,6 +367,7 @@ class SagaEngine:
     def on_driver_stopped(self, driver: SagaDriver, reason: str) -> None:
         """Remove a stopped driver. `reason` is set if the saga cannot continue here."""
         self.drivers.pop(driver.run, None)
+        self.queue.on_room()
         self._inactivity.pop(driver.run, None)
         if reason:
             self._mark_blocked(driver.saga_id, driver.run, driver.machine.next_entry, reason)
@@ -448,7 +465,7 @@ class SagaEngine:
     async def load(self, saga: str) -> None:
         """Continue a saga here if it has no owner and this process can."""
         with suppress(LogUnavailable):  # the next scan finds it
-            if (saga_run := await self.journal.find_saga(saga)) is not None:
+            if self._sagas._runs and (saga_run := await self.journal.find_saga(saga)) is not None:
                 await self._load(saga_run)
 
     async def _load(self, saga_run: SagaRun) -> None:
@@ -467,6 +484,17 @@ class SagaEngine:
             needs_scan = find_crashes(entries, ()).total and not state.parked  # knows who is alive
             if is_free and not (is_taken or is_stopping or needs_scan):
                 self._take_over(saga_run, entries, state)
+
+    async def continue_claimed(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
+        """Continue a saga from the queue. One that has seen crashes is left to a scan."""
+        run, state = saga_run.start.run, SagaJournalState.from_entries(entries)
+        crashes = find_crashes(entries, ())
+        if crashes.total or run in self._taking or self._is_blocked(saga_run, entries, state):
+            return
+        if crashes.needs_note(state, self.engine.member, self.clock.now_ms()):
+            await self._note_and_drive(saga_run, entries, "started")
+        else:
+            self.drive(saga_run, entries)
 
     async def _retry_parked(self) -> None:
         """Replay the parked sagas that scans do not list, since this process may have the fix."""
@@ -546,6 +574,10 @@ class SagaEngine:
 
     def is_elected(self, job: str) -> bool:
         """Stand for a job among the processes that run the same sagas, and return the result."""
+        return self.engine.duties.holds(self.duty(job))
+
+    def duty(self, job: str) -> str:
+        """Stand for a job, and return the name of its duty."""
         duties, sagas = self.engine.duties, self._sagas
         definitions = [*sagas.functions.values(), *sagas.steps.values()]
         if definitions != self._definitions:
@@ -555,7 +587,7 @@ class SagaEngine:
             duties.withdraw(self._duties[job])
             self._duties[job] = duty
         duties.offer(duty)
-        return duties.holds(duty)
+        return duty
 
     @property
     def _needs_scan(self) -> bool:
@@ -594,8 +626,7 @@ class SagaEngine:
         driven, to_retake = list(self.drivers.values()), set(self._to_retake)
         seen: set[RunId] = set()
         self._reconcile_if_due()
-        until_ms = self.clock.now_ms() + LOAD_AHEAD_MS if self.clock.source else DUE_AT_EVENT - 1
-        async for page in iter_due_pages(self.journal, 0, until_ms):
+        async for page in iter_due_pages(self.journal, 0, self.clock.now_ms() - OVERDUE_MS):
             alive = self.engine.known_members
             if any(saga_run.start.run not in self.drivers for saga_run in page):
                 # After the read, so that a new member is not presumed dead.
@@ -611,6 +642,8 @@ class SagaEngine:
                 self._check_saga, alive=alive, member_died=member_died, idle_sagas=idle_sagas
             )
             await _run_in_batches(check, runs)
+            if page and page[-1].due_ms:
+                break  # the rest of the queue may be long
         await _run_in_batches(self._take_over_if_unchanged, idle_sagas)
         for driver in driven:
             if driver.run not in seen and not driver.is_stopped:
@@ -650,7 +683,9 @@ class SagaEngine:
             if saga_run.entries > driver.machine.next_entry:
                 await driver.poll_journal()
             return
-        if run in self._taking or run in self._suspects:
+        if run in self._taking or run in self._suspects or self.queue.is_starting(run):
+            return
+        if saga_run.due_ms and self.queue.can_run(saga_run):
             return
         if run in self._handed_over:
             with suppress(ValueError):  # an unreadable journal is reported below
@@ -679,7 +714,7 @@ class SagaEngine:
                 if is_waiting(state, self.engine.clock.now_ms()):
                     idle_sagas.append(saga_run)
                 else:
-                    self._take_over(saga_run, entries, state)
+                    self._take_over(saga_run, entries, state, may_share=True)
         except ValueError as error:  # damaged or too new; continue with the other sagas
             self._mark_blocked(saga_run.start.saga, run, saga_run.entries, str(error))
             if isinstance(error, PayloadCodecError) and self.engine.payloads.codec is not None:
@@ -717,12 +752,36 @@ class SagaEngine:
     async def _take_over_if_unchanged(self, saga_run: SagaRun) -> None:
         entries = await read_entries(self.journal, saga_run.start.run)
         if len(entries) == saga_run.entries:
-            self._take_over(saga_run, entries, SagaJournalState.from_entries(entries))
+            self._take_over(
+                saga_run, entries, SagaJournalState.from_entries(entries), may_share=True
+            )
 
     def _take_over(
-        self, saga_run: SagaRun, entries: list[JournalEntry], state: SagaJournalState
+        self,
+        saga_run: SagaRun,
+        entries: list[JournalEntry],
+        state: SagaJournalState,
+        *,
+        may_share: bool = False,
     ) -> None:
-        """Drive a saga, unless it needs a step or a value that this process does not define."""
+        """Drive a saga, or put it into the queue if it is early or another process comes first."""
+        run, owner = saga_run.start.run, find_owner(entries).owner
+        if self._is_blocked(saga_run, entries, state):
+            return
+        due_ms = self.queue.find_due_ms(saga_run, entries)
+        is_free = not (owner in self._alive or state.parked or find_crashes(entries, ()).total)
+        if is_free and not due_ms and run not in self._to_retake:
+            is_full = self.queue.count_room() <= len(self._taking)
+            due_ms = PASSED_ON if is_full or (may_share and self.queue.is_for_others(run)) else 0
+        if due_ms:
+            self._spawn(self.queue.put(saga_run, due_ms))
+        else:
+            self._resume(saga_run, entries, state)
+
+    def _is_blocked(
+        self, saga_run: SagaRun, entries: list[JournalEntry], state: SagaJournalState
+    ) -> bool:
+        """Note and return whether a saga needs a step or a value that this process lacks."""
         steps = {step.started.name for step in state.steps_to_undo()}
         missing = steps - self._sagas.steps.keys()
         last = entries[-1].events[-1:] if entries else ()
@@ -736,7 +795,8 @@ class SagaEngine:
         elif reason := explain_newer_step(state, self._sagas.steps):
             self._mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
         else:
-            self._resume(saga_run, entries, state)
+            return False
+        return True
 
     def _resume(self, saga: SagaRun, entries: list[JournalEntry], state: SagaJournalState) -> None:
         """Drive a saga now, try it later or park it, depending on the crashes that it has seen."""

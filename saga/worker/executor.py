@@ -294,7 +294,7 @@ class StepExecutor:
         self.clock = clock
         self.limiter = StepLimiter(coordinator.engine(), lambda: self.clock)
         self._in_threads: set[asyncio.Task[Any] | None] = set()
-        self._backoffs: dict[asyncio.Task[Any], asyncio.Timeout] = {}
+        self.backoffs: dict[asyncio.Task[Any], asyncio.Timeout] = {}
         self._urgent: WeakSet[asyncio.Task[Any]] = WeakSet()
 
     def call(
@@ -358,14 +358,14 @@ class StepExecutor:
             return
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(None) as self._backoffs[task]:
+                async with asyncio.timeout(None) as self.backoffs[task]:
                     while seconds > RENEWAL_INTERVAL:
                         await self.clock.pause(RENEWAL_INTERVAL)
                         self.renew(run, call)
                         seconds -= RENEWAL_INTERVAL
                     await self.clock.pause(seconds)
         finally:
-            self._backoffs.pop(task, None)
+            self.backoffs.pop(task, None)
 
     def renew(self, run: RunId, call: CallStep) -> None:
         """Pass a heartbeat of `call` to its saga's driver, if that still runs here."""
@@ -376,7 +376,7 @@ class StepExecutor:
     def end_backoff(self, task: asyncio.Task[None]) -> None:
         """Let the task of a call start its attempt now, if it has not yet done so."""
         self._urgent.add(task)
-        if (backoff := self._backoffs.pop(task, None)) is not None:
+        if (backoff := self.backoffs.pop(task, None)) is not None:
             backoff.reschedule(0)
 
     def is_coroutine(self, call: CallStep) -> bool:

@@ -10,6 +10,7 @@ process, raises an error too, except in a step: that would compensate the step's
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from syncpoint.coordinator.errors import (
@@ -88,10 +89,14 @@ class RunHandle:
     async def result(self) -> Any:
         self._check_outside_start_transaction()
         step = current_step()
-        if step is None or step.worker is None:
+        if step is None:
             return await self._wait_for_result()
-        async with step.worker.without_slot():
-            return await self._wait_for_result()
+        with ExitStack() as stack:
+            for sagas in step.coordinator.companions:  # the parent may belong to any of them
+                if (engine := getattr(sagas, "running", None)) is not None:
+                    stack.enter_context(engine.queue.waiting(step.run))
+            async with nullcontext() if step.worker is None else step.worker.without_slot():
+                return await self._wait_for_result()
 
     async def _wait_for_result(self) -> Any:
         backoff = Backoff(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL)
@@ -124,7 +129,8 @@ class RunHandle:
             if driver is None and state.parked:  # the code of this process may continue it
                 await engine.load(self._id)
             reason = engine.explain_blocked(self._run, state.entries) if driver is None else ""
-            is_blocked = reason or (driver is None and self._saga is None and state.parked)
+            is_remote = self._saga is None or not self._sagas._runs
+            is_blocked = reason or (driver is None and is_remote and state.parked)
             if is_blocked and ((step := current_step()) is None or step.has_returned):
                 raise self._blocked_error(
                     f"it is parked, {state.parked}" if state.parked else reason

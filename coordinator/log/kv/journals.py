@@ -381,6 +381,22 @@ async def mark_waiting(store: LogStore, run: RunId, entries: int, due_ms: int) -
             return False
 
 
+async def claim(store: LogStore, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
+    layout, marked, steps = store.layout, [run for run in runs if run.due_ms], []
+    for run in marked:
+        id, mark = pack_id(run.start.run), encode_mark(run.due_ms, run.entries)
+        going = layout.active_runs.key(id)
+        changes = (
+            Put(going, b""),
+            Put(due_key(id, 0, layout), run.start.definition.encode()),
+            Delete(due_key(id, run.due_ms, layout)),
+        )
+        is_marked = Compare(going, CompareTarget.VALUE, CompareOperator.EQUAL, mark)
+        steps.append(KVTransaction((is_marked,), changes))
+    outcomes = await store.write_all(steps)
+    return [run for run, outcome in zip(marked, outcomes, strict=True) if outcome.succeeded]
+
+
 def _build_move(
     going: KeyValue, record: KeyValue, due_ms: int, entries: int, layout: Keyspace
 ) -> KVTransaction:

@@ -482,6 +482,9 @@ class KeyValueLog(ABC):
             journals.mark_waiting(self._require_open(), run, entries, due_ms)
         )
 
+    async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
+        return await self._run_write(journals.claim(self._require_open(), runs))
+
     async def runnable_sagas(
         self,
         now_ms: int,

@@ -204,6 +204,11 @@ class SQLiteJournals:
         self._connection.execute(_MARK, (run, entries, clamp_due(due_ms)))
         return self._connection.changes() == 1
 
+    def claim(self, run: SagaRun) -> bool:
+        values = pack_run(run.start.run), run.entries, 0, run.due_ms
+        self._connection.execute(f"{_MARK} AND due_ms = ?4 AND due_ms > 0", values)
+        return self._connection.changes() == 1
+
     def runnable(
         self, now_ms: int, after: SagaRun | None, limit: int, definitions: Collection[str] | None
     ) -> tuple[SagaRun, ...]:

@@ -435,6 +435,9 @@ class SQLiteLog:
         key = pack_id(run)
         return await self._write(lambda store: store.journals.mark_waiting(key, entries, due_ms))
 
+    async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
+        return await self._write(lambda store: [*filter(store.journals.claim, runs)])
+
     async def runnable_sagas(
         self,
         now_ms: int,

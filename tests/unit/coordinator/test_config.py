@@ -190,7 +190,7 @@ def test_out_of_range_duration_is_rejected(value: float) -> None:
         name = standard_names.get(field, field)
         expected = (
             "whole number"
-            if name in ("max_concurrency", "saga_threads", "failing_attempts")
+            if name in ("max_concurrency", "saga_threads", "saga_concurrency", "failing_attempts")
             else fix
         )
         with pytest.raises(ConfigurationError) as raised:

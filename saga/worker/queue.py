@@ -1,0 +1,329 @@
+"""Claim the sagas that are due, up to a bound, so that they spread over a service's processes.
+
+The queue is the log's index of due times. It holds enqueued sagas, unloaded ones whose timer is
+due, and those that a scan found without an owner and passed on. A worker claims a batch by removing
+the marks, which only one can do. If it dies before it writes an entry, a scan finds the sagas.
+
+The processes that have the same code rank themselves for each run by a hash. The first claims it at
+once, and the others only if it stays in the queue. While the queue is empty, only the elected
+processes poll it. They call on the others through the roster, which those read anyway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from hashlib import blake2b
+from math import inf, log2
+from typing import TYPE_CHECKING
+
+from syncpoint.coordinator.errors import LogUnavailable, TransactionError
+from syncpoint.coordinator.log.base import PAGE_SIZE
+from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.members.duties import CALL
+from syncpoint.coordinator.model import MemberId, RunId, SagaStart
+from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event, retry_level
+from syncpoint.coordinator.values import stored
+
+from ..core.model import (
+    CancelRequested,
+    EventValidated,
+    JournalEntry,
+    OwnerChanged,
+    SagaCompensating,
+    WriterToken,
+)
+from ..journal import codec
+from ..journal.starts import ARGUMENTS, get_arguments, get_started_ms
+from ..journal.store import DUE_AT_EVENT, append_events, iter_due_pages, read_entries
+from ..serialization.values import InputArguments
+from .executor import logger
+
+if TYPE_CHECKING:
+    from ..sagas import Sagas
+    from .engine import SagaEngine
+
+PASSED_ON = 1
+"""The due time of a saga that a scan has passed on. It precedes all new work."""
+
+LOAD_AHEAD_MS = 2_000
+"""How long before its due time a saga is loaded, so that its timer fires on time."""
+
+MAX_BATCH = 200
+MIN_POLL_INTERVAL = 0.01
+FULL_POLL_INTERVAL = 0.05
+"""Seconds between checks, without I/O, whether a saga has begun to wait and so made room."""
+CALL_SWEEPS = 10
+"""Sweep intervals after the last work for which all processes keep polling."""
+UNSHARED_SAGAS = 4
+"""The sagas that the first elected process runs regardless of rank, while no other one polls."""
+
+
+def rank(run: RunId, member: MemberId, peers: Sequence[MemberId]) -> int:
+    """Return how many of the peers precede the member for this run. All compute the same order."""
+
+    def weigh(candidate: MemberId) -> bytes:
+        return blake2b(f"{run}{candidate}".encode(), digest_size=8).digest()
+
+    own = weigh(member)
+    return sum(weigh(peer) < own for peer in peers)
+
+
+def may_wait(entries: Sequence[JournalEntry]) -> bool:
+    """Return whether a saga has neither begun nor been cancelled."""
+    kinds = {type(event) for entry in entries for event in entry.events}
+    return kinds.isdisjoint((OwnerChanged, CancelRequested, SagaCompensating))
+
+
+class WorkQueue:
+    """Claims due sagas for one engine, and decides whether it has room for more."""
+
+    def __init__(self, host: SagaEngine, sagas: Sagas) -> None:
+        self._host, self._sagas, self._engine = host, sagas, host.engine
+        self._wake = asyncio.Event()
+        self._starting: set[RunId] = set()
+        """Claimed sagas that have no driver yet."""
+        self._waiting = Counter[RunId]()
+        """Sagas with a step that waits for another saga."""
+        self._seen_at: dict[RunId, float] = {}
+        """When each listed saga was first left to another process."""
+        self._timed: set[RunId] = set()
+        self._call = ""
+        self._worked_at = self._members_read_at = -inf
+        self._is_full = False
+
+    def count_room(self) -> int:
+        """Return how many more sagas may run here, up to a batch. One that waits takes no room."""
+        host, room = self._host, self._engine.settings.saga_concurrency - len(self._starting)
+        if room - len(host.drivers) < MAX_BATCH:
+            paused = host.executor.backoffs
+            room -= sum(
+                run not in self._waiting and driver.is_working(paused)
+                for run, driver in host.drivers.items()
+            )
+        return min(room, MAX_BATCH)
+
+    @contextmanager
+    def waiting(self, run: RunId) -> Iterator[None]:
+        """Do not count a saga in this block, since the one that it waits for may be queued."""
+        self._waiting[run] += 1
+        try:
+            yield
+        finally:
+            self._waiting[run] -= 1
+            if not self._waiting[run]:
+                del self._waiting[run]
+
+    def is_starting(self, run: RunId) -> bool:
+        """Return whether this process has claimed the saga and is about to drive it."""
+        return run in self._starting
+
+    def on_room(self) -> None:
+        """Claim more at once if the bound has held sagas back."""
+        if self._is_full:
+            self._wake.set()
+
+    def on_enqueued(self, start: SagaStart) -> None:
+        """Look at the queue without waiting for the next poll."""
+        stats = self._engine.stats.sagas
+        stats.functions[stats.labels.function(start.definition)].enqueued += 1
+        self._worked_at = self._engine.loop.time()
+        self._wake.set()
+        if self._host.clock.source is None:  # a test may advance its clock before the next poll
+            self._is_ready(SagaRun(start))
+
+    def on_committed(self, start: SagaStart) -> None:
+        """Queue a saga that a transaction has enqueued. A delegated decision stores no mark."""
+
+        async def mark() -> None:
+            with suppress(LogUnavailable):  # a scan passes it on
+                found = await self._host.journal.find_saga(start.saga)
+                if found is not None and not (found.due_ms or found.entries):
+                    await self._host.journal.mark_waiting(start.run, 0, start.due_ms)
+            self.on_enqueued(start)
+
+        self._engine.run_until_closed(mark())
+
+    def can_run(self, saga_run: SagaRun) -> bool:
+        """Return whether this process has the saga's code and key, and has not failed at it."""
+        start = saga_run.start
+        saga = self._sagas.functions.get(start.definition)
+        if saga is None or self._host.explain_blocked(start.run, saga_run.entries):
+            return False
+        try:
+            service = codec.decode_start(start.body, run=start.run).service
+        except ValueError:  # scans report it
+            return False
+        return not (service and self._sagas.services.explain_foreign(service, saga))
+
+    def find_due_ms(self, saga_run: SagaRun, entries: Sequence[JournalEntry]) -> int:
+        """Return the start time of a saga that lost its mark too early, as to an event, or 0."""
+        at_ms = codec.decode_start(saga_run.start.body, run=saga_run.start.run).at_ms
+        return at_ms if at_ms > self._host.clock.now_ms() and may_wait(entries) else 0
+
+    def is_for_others(self, run: RunId) -> bool:
+        """Return whether another process comes first for a saga without an owner."""
+        return rank(run, self._engine.member, self._list_peers()) > 0
+
+    async def put(self, saga_run: SagaRun, due_ms: int) -> None:
+        """Put a saga without an owner into the queue."""
+        with suppress(LogUnavailable):  # the next scan retries
+            await self._host.journal.mark_waiting(saga_run.start.run, saga_run.entries, due_ms)
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Poll the queue until cancelled, less often the longer it has been empty."""
+        clock, duties, failures = self._engine.loop.time, self._engine.duties, 0
+        interval = self._engine.settings.sweep_interval
+        try:
+            while True:
+                self._wake.clear()
+                began = clock()
+                is_active = began - self._worked_at < CALL_SWEEPS * interval
+                duty = self._host.duty("sagas")
+                if self._call != CALL + duty or not is_active:
+                    duties.withdraw(self._call)
+                self._call = CALL + duty
+                if is_active and duties.holds(duty):
+                    duties.offer(self._call)
+                is_needed = is_active or duties.holds(duty) or duties.is_called(self._call)
+                try:
+                    has_more = is_needed and await self._poll()
+                    failures = 0
+                except Exception as error:
+                    has_more, failures, kind = False, failures + 1, describe_error_type(error)
+                    if not isinstance(error, LogUnavailable):  # scans report an outage
+                        level, message = retry_level(failures), "cannot claim sagas now: %s"
+                        log_event(logger, level, "not-looked", message, kind, error=kind)
+                longest = interval / 2 if duties.leads(duty) or is_active else interval
+                delay = min(max((clock() - self._worked_at) / 8, MIN_POLL_INTERVAL), longest)
+                delay = FULL_POLL_INTERVAL if self._is_full else max(delay, clock() - began)
+                # The pause lets a batch collect, and keeps a stream of wake-ups from spinning.
+                await asyncio.sleep(0 if has_more else MIN_POLL_INTERVAL)
+                if not has_more:
+                    await self._pause(delay - MIN_POLL_INTERVAL)
+        finally:
+            duties.withdraw(self._call)
+
+    async def _pause(self, seconds: float) -> None:
+        timer = self._engine.loop.call_later(seconds, self._wake.set)
+        try:
+            await self._wake.wait()
+        finally:
+            timer.cancel()
+
+    async def _poll(self) -> bool:
+        """Claim and start a batch, and return whether it was as large as allowed."""
+        room = 0 if self._engine.drain_state.current_order.drains else self.count_room()
+        self._is_full = room <= 0
+        if self._is_full:
+            if self._host.drivers:  # keeps the other processes polling
+                self._worked_at = self._engine.loop.time()
+            return False
+        chosen = await self._choose(room)
+        chosen = chosen[: max(self.count_room(), 0)]  # a scan may have taken room meanwhile
+        if not chosen:
+            return False
+        self._starting.update(saga_run.start.run for saga_run in chosen)
+        try:
+            claimed = await self._host.journal.claim_runs(chosen)
+            errors = await asyncio.gather(*map(self._start, claimed), return_exceptions=True)
+        finally:
+            self._starting.clear()
+        for error in filter(None, errors):
+            raise error
+        return len(chosen) == room
+
+    async def _choose(self, room: int) -> list[SagaRun]:
+        """Return the first due sagas for which it is this process's turn."""
+        host, engine, chosen = self._host, self._engine, list[SagaRun]()
+        until_ms = host.clock.now_ms() + LOAD_AHEAD_MS if host.clock.source else DUE_AT_EVENT - 1
+        interval, peers = engine.settings.sweep_interval, self._list_peers()
+        seen_at: dict[RunId, float] = {}
+        size = min(max(room * (len(peers) + 1), 16), PAGE_SIZE)
+        functions = self._sagas.functions.keys()
+        async for page in iter_due_pages(host.journal, PASSED_ON, until_ms, functions, size):
+            ready, now = [*filter(self._is_ready, page)], engine.loop.time()
+            if ready and now - self._members_read_at > interval:
+                await engine.read_members(promptly=True)
+                self._members_read_at, peers = now, self._list_peers()
+            is_alone = engine.duties.leads(self._call.removeprefix(CALL))
+            is_alone = is_alone and not engine.duties.is_called(self._call)
+            unshared = UNSHARED_SAGAS - len(host.drivers) if is_alone else 0
+            for saga_run in ready:
+                run = saga_run.start.run
+                seen_at[run] = self._seen_at.get(run, now)
+                turn = interval * log2(1 + rank(run, engine.member, peers))
+                if now - seen_at[run] >= turn or len(chosen) < unshared:
+                    chosen.append(saga_run)
+            if chosen or len(seen_at) >= size:
+                break
+        self._seen_at = seen_at
+        return chosen[:room]
+
+    def _is_ready(self, saga_run: SagaRun) -> bool:
+        host, run = self._host, saga_run.start.run
+        if run in host.drivers or not self.can_run(saga_run):
+            return False
+        self._worked_at = self._engine.loop.time()
+        at_ms = codec.decode_start(saga_run.start.body, run=run).at_ms
+        if at_ms <= host.clock.now_ms():
+            return True
+        if host.clock.source is None and self._sagas._runs and run not in self._timed:
+            self._timed.add(run)  # a test's clock skips only to timers in memory
+            host.clock.call_at(at_ms, partial(host.drive, saga_run, []))
+        return False
+
+    def _list_peers(self) -> list[MemberId]:
+        duty = self._call.removeprefix(CALL)
+        return [
+            member
+            for member, beat in self._engine.known_members.items()
+            if duty in beat.offers and member != self._engine.member and not beat.obeys.drains
+        ]
+
+    async def _start(self, saga_run: SagaRun) -> None:
+        host, start = self._host, saga_run.start
+        body = codec.decode_start(start.body, run=start.run)
+        entries = await read_entries(host.journal, start.run) if saga_run.entries else []
+        if len(entries) != saga_run.entries:
+            return
+        if body.enqueued and may_wait(entries):
+            stats = self._engine.stats.sagas
+            waited_ms = max(host.clock.now_ms() - get_started_ms(start.run, body), 0)
+            stats.functions[stats.labels.function(start.definition)].queued.add(waited_ms / 1000)
+        # After a first claim that came to nothing, a takeover note guards against a crash loop.
+        if entries or saga_run.due_ms == PASSED_ON:
+            await host.continue_claimed(saga_run, entries)
+        elif valid := self.validate(saga_run, entries):
+            await self.record_validation(saga_run, entries, valid)
+        else:
+            host.drive(saga_run, entries)
+        self._starting.discard(start.run)
+
+    # Arguments of sagas that were enqueued by name.
+
+    def validate(self, saga_run: SagaRun, entries: Sequence[JournalEntry]) -> bytes:
+        """Return the validated arguments if they differ from the input and are not recorded."""
+        start = saga_run.start
+        given = get_arguments(codec.decode_start(start.body, run=start.run), entries)
+        if isinstance(given, InputArguments):
+            with suppress(TransactionError):  # the driver parks the saga with the reason
+                valid = self._sagas.functions[start.definition].parameters.encode_input(given)
+                if stored.to_plain(valid, reveal_secrets=True) != stored.parse(given):
+                    return valid
+        return b""
+
+    async def record_validation(
+        self, saga_run: SagaRun, entries: list[JournalEntry], valid: bytes
+    ) -> None:
+        """Record the arguments and drive the saga. A replay must not run default factories again."""
+        host, run = self._host, saga_run.start.run
+        events = (EventValidated(ARGUMENTS, valid),)
+        with suppress(LogUnavailable):  # a scan finds it
+            if await append_events(host.journal, run, len(entries), events, host.clock.now_ms):
+                return host.drive(saga_run, [*entries, JournalEntry(WriterToken(""), 0, events)])
+        return host.schedule_retake(run)
