@@ -298,7 +298,7 @@ class WorkQueue:
         # After a first claim that came to nothing, a takeover note guards against a crash loop.
         if entries or saga_run.due_ms == PASSED_ON:
             await host.continue_claimed(saga_run, entries)
-        elif valid := self.validate(saga_run, entries):
+        elif valid := body.is_input and self.validate(saga_run, entries):
             await self.record_validation(saga_run, entries, valid)
         else:
             host.drive(saga_run, entries)
@@ -320,7 +320,7 @@ class WorkQueue:
     async def record_validation(
         self, saga_run: SagaRun, entries: list[JournalEntry], valid: bytes
     ) -> None:
-        """Record the arguments and drive the saga. A replay must not run default factories again."""
+        """Record the arguments and drive the saga. A replay must not run default factories."""
         host, run = self._host, saga_run.start.run
         events = (EventValidated(ARGUMENTS, valid),)
         with suppress(LogUnavailable):  # a scan finds it

@@ -5,8 +5,22 @@ from __future__ import annotations
 import asyncio
 from contextlib import AsyncExitStack
 
+import pytest
+
 from syncpoint import Coordinator, Sagas
 from syncpoint.testing import FAST_SETTINGS
+from tests.support.marks import long_except
+from tests.support.servers import postgres
+from tests.support.servers.etcd import new_prefix
+
+
+@pytest.fixture(params=long_except(["sqlite", "postgresql", "etcd"], "sqlite"))
+def log_url(request, tmp_path):
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/log.db"
+    if request.param == "postgresql":
+        return postgres.new_log(request.getfixturevalue("postgres_server"))
+    return request.getfixturevalue(request.param).url(new_prefix())
 
 
 def create_worker(log_url, calls):
