@@ -235,7 +235,7 @@ class WorkQueue:
             self._starting.clear()
         for error in filter(None, errors):
             raise error
-        return len(chosen) == room
+        return len(claimed) == room
 
     async def _choose(self, room: int) -> list[SagaRun]:
         """Return the first due sagas for which it is this process's turn."""
@@ -270,7 +270,7 @@ class WorkQueue:
             return False
         self._worked_at = self._engine.loop.time()
         at_ms = codec.decode_start(saga_run.start.body, run=run).at_ms
-        if at_ms <= host.clock.now_ms():
+        if at_ms <= host.clock.now_ms() or saga_run.due_ms == PASSED_ON:  # or cancelled
             return True
         if host.clock.source is None and self._sagas._runs and run not in self._timed:
             self._timed.add(run)  # a test's clock skips only to timers in memory

@@ -112,3 +112,8 @@ async def test_curl_example_tries_and_confirms(tmp_path: Path) -> None:
         )
         await until(lambda: len(stock.calls) == 2)
     assert stock.call_names == ["stock try", "stock confirm"]
+
+
+def test_enqueue_example_prints_its_result(capsys: pytest.CaptureFixture[str]) -> None:
+    run_example("guides/saga-workers.md", "sagas.enqueue(", {})
+    assert capsys.readouterr().out == "ordered chair\n"
