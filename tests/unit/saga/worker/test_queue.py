@@ -29,7 +29,9 @@ class Ticket:
 
 class Process:
     def __init__(self, calls, *, run=True, bound=3):
-        self.coordinator = Coordinator("memory:", settings=Settings(saga_concurrency=bound))
+        self.coordinator = Coordinator(
+            "memory:", cluster="shop", settings=Settings(saga_concurrency=bound)
+        )
         self.sagas = sagas = Sagas(self.coordinator, service="shop", run=run)
         self.running = self.peak = 0
 
