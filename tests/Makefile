@@ -2,7 +2,8 @@
 
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
-	sleeping-sagas torture-sagas torture-lras tck powercuts leaks docs-serve
+	sleeping-sagas queue-speed torture-sagas torture-workers torture-schedules torture-lras \
+	tck powercuts leaks docs-serve
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -49,6 +50,9 @@ cluster-scale: setup  ## PROCESSES=200: measure the load of many processes on a 
 sleeping-sagas: setup  ## SAGAS=200000 LOG=postgresql: measure a worker's memory and a takeover beside sleeping sagas
 	@$(BIN)/python -m benchmarks.sleeping_sagas --sagas $(or $(SAGAS),200000) $(if $(LOG),--log $(LOG))
 
+queue-speed: setup  ## SAGAS=1000: compare the throughput and latency of enqueued sagas with DBOS's queues
+	@$(BIN)/python -m benchmarks.queue_speed --sagas $(or $(SAGAS),1000)
+
 exhaustive: setup  ## model-check the protocol core with larger bounds
 	@$(BIN)/python -m tests.models.exhaustive
 
@@ -75,6 +79,14 @@ partitions: setup  ## LOG=paxos MINUTES=2 PLANTED=1: drop packets between networ
 
 torture-sagas: setup  ## SAGAS=10000 KILLS=200: check that sagas and their children finish under random kills, and count their effects
 	@$(BIN)/python -m tests.faults.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200)
+
+torture-workers: setup  ## SAGAS=10000 KILLS=30 LOG=etcd PLANTED=1: check enqueued sagas and a concurrency limit while workers are killed
+	@$(BIN)/python -m tests.faults.torture.workers --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),30) \
+	    $(if $(LOG),--log $(LOG)) $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
+
+torture-schedules: setup  ## MINUTES=10 LOG=etcd PLANTED=1: check that each occurrence of a schedule starts once while workers are killed
+	@$(BIN)/python -m tests.faults.torture.schedules --minutes $(or $(MINUTES),10) \
+	    $(if $(LOG),--log $(LOG)) $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
 
 torture-lras: setup  ## ACTIONS=1000 KILLS=30: check that LRAs close or cancel consistently under random kills
 	@$(BIN)/python -m tests.faults.torture.lras --actions $(or $(ACTIONS),1000) --kills $(or $(KILLS),30)

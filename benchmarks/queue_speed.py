@@ -1,0 +1,234 @@
+"""Compare enqueued sagas with DBOS's queues, from the enqueue call to the recorded end.
+
+    python -m benchmarks.queue_speed --sagas 1000
+
+Each case has a new database on one PostgreSQL server with fsync on, one worker process, and a
+client in this process that enqueues by name. A saga has three steps that do nothing. Throughput is
+that of a burst from 16 concurrent callers. Latency is that of ten sagas a second, at random times.
+Both end at the time that the system records with its last write, so polling does not count.
+
+DBOS runs with its defaults, and with a short polling interval and a bound on the worker's
+concurrency, for synchronous and asynchronous workflows. Syncpoint runs with its defaults. The exit
+status is 1 unless its throughput is three times that of DBOS's best case.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import math
+import random
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+
+from syncpoint import Coordinator, Sagas, SagaState
+from syncpoint.participants.postgres.embedded import EmbeddedServer
+
+NAME = "bench"
+STEPS = 3
+CALLERS = 16
+LATENCY_RATE = 10
+TARGET_RATIO = 3.0
+PATIENCE = 300.0
+
+SYNCPOINT = "syncpoint"
+TUNED_QUEUE = {"polling_interval_sec": 0.01, "worker_concurrency": 32}
+DBOS_QUEUES = {"dbos-default": {}, "dbos-tuned": TUNED_QUEUE, "dbos-tuned-async": TUNED_QUEUE}
+
+
+def wait_for_end_of_input() -> None:
+    print("ready", flush=True)
+    sys.stdin.read()
+
+
+async def run_syncpoint_worker(url: str) -> None:
+    coordinator = Coordinator(url, cluster=NAME)
+    sagas = Sagas(coordinator, service=NAME)
+
+    @sagas.step
+    async def step(number: int) -> None:
+        pass
+
+    @step.compensation
+    async def undo(result: object, number: int) -> None:
+        pass
+
+    @sagas.saga
+    async def order(number: int) -> None:
+        for _ in range(STEPS):
+            await step(number)
+
+    async with coordinator:
+        await asyncio.to_thread(wait_for_end_of_input)
+
+
+def run_dbos_worker(url: str, case: str) -> None:
+    from dbos import DBOS
+
+    DBOS(config={"name": NAME, "system_database_url": url, "log_level": "ERROR"})
+
+    @DBOS.step()
+    def step(number: int) -> None:
+        pass
+
+    @DBOS.step()
+    async def async_step(number: int) -> None:
+        pass
+
+    def order(number: int) -> None:
+        for _ in range(STEPS):
+            step(number)
+
+    async def async_order(number: int) -> None:
+        for _ in range(STEPS):
+            await async_step(number)
+
+    DBOS.workflow(name="order")(async_order if case.endswith("async") else order)
+    DBOS.launch()
+    DBOS.register_queue(NAME, **DBOS_QUEUES[case])
+    wait_for_end_of_input()
+    DBOS.destroy()
+
+
+class SyncpointClient:
+    """Enqueues sagas and reads when they ended."""
+
+    def __init__(self, url: str) -> None:
+        self.coordinator = Coordinator(url, cluster=NAME)
+        self._sagas = Sagas(self.coordinator, run=False)
+
+    async def enqueue(self, saga_id: str) -> None:
+        await self._sagas.enqueue("order", {"number": 1}, id=saga_id, service=NAME)
+
+    async def is_busy(self) -> bool:
+        return bool(await self._sagas.list(include_ended=False, limit=1))
+
+    async def read_end_times(self, prefix: str, count: int) -> dict[str, float]:
+        ended = await self._sagas.list(prefix=prefix, state=SagaState.COMPLETED, limit=count)
+        return {saga.id: saga.ended_at.timestamp() for saga in ended}
+
+
+class DBOSQueueClient:
+    """Enqueues workflows and reads when they ended."""
+
+    def __init__(self, url: str) -> None:
+        from dbos import DBOSClient
+
+        self.dbos = DBOSClient(
+            system_database_url=url, system_database_pool_size=CALLERS, application_name=NAME
+        )
+
+    async def enqueue(self, saga_id: str) -> None:
+        options = {"queue_name": NAME, "workflow_name": "order", "workflow_id": saga_id}
+        await self.dbos.enqueue_async(options, 1)
+
+    async def is_busy(self) -> bool:
+        return bool(await self._list(status=["ENQUEUED", "PENDING"], limit=1))
+
+    async def read_end_times(self, prefix: str, count: int) -> dict[str, float]:
+        ended = await self._list(workflow_id_prefix=prefix, status="SUCCESS", limit=count)
+        return {workflow.workflow_id: workflow.completed_at / 1000 for workflow in ended}
+
+    async def _list(self, **filters):
+        return await self.dbos.list_workflows_async(load_input=False, load_output=False, **filters)
+
+
+Client = SyncpointClient | DBOSQueueClient
+
+
+@asynccontextmanager
+async def connect(case: str, url: str) -> AsyncIterator[Client]:
+    if case == SYNCPOINT:
+        client = SyncpointClient(url)
+        async with client.coordinator:
+            yield client
+        return
+    # DBOS's client enqueues in the default executor, which may have fewer threads than callers.
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(CALLERS))
+    client = await asyncio.to_thread(DBOSQueueClient, url)
+    try:
+        yield client
+    finally:
+        client.dbos.destroy()
+
+
+async def run_sagas(
+    client: Client, prefix: str, delays: Sequence[float]
+) -> list[tuple[float, float]]:
+    """Enqueue a saga after each delay, and return the times of their enqueue calls and ends."""
+    began: dict[str, float] = {}
+    callers = asyncio.Semaphore(CALLERS)
+
+    async def enqueue(saga_id: str, delay: float) -> None:
+        await asyncio.sleep(delay)
+        async with callers:
+            began[saga_id] = time.time()
+            await client.enqueue(saga_id)
+
+    async with asyncio.timeout(PATIENCE):
+        await asyncio.gather(*(enqueue(f"{prefix}-{n}", delay) for n, delay in enumerate(delays)))
+        while await client.is_busy():
+            await asyncio.sleep(0.25)
+    ended = await client.read_end_times(prefix, len(delays))
+    assert ended.keys() == began.keys(), f"only {len(ended)} of {len(began)} sagas completed"
+    return [(began[saga_id], ended[saga_id]) for saga_id in began]
+
+
+async def measure(case: str, url: str, sagas: int, samples: int) -> float:
+    """Print the case's row, and return its throughput."""
+    chance = random.Random(1)
+    delays = [chance.uniform(0, samples / LATENCY_RATE) for _ in range(samples)]
+    async with connect(case, url) as client:
+        await run_sagas(client, "warm", [0] * 2 * CALLERS)
+        latencies = sorted(end - start for start, end in await run_sagas(client, "idle", delays))
+        starts, ends = zip(*await run_sagas(client, "burst", [0] * sagas), strict=True)
+    throughput = sagas / (max(ends) - min(starts))
+    p50, p95 = (1000 * latencies[math.ceil(samples * share) - 1] for share in (0.5, 0.95))
+    print(f"| {case} | {throughput:,.0f} | {p50:,.0f} | {p95:,.0f} |", flush=True)
+    return throughput
+
+
+def run_case(server: EmbeddedServer, case: str, sagas: int, samples: int) -> float:
+    database = case.replace("-", "_")
+    server.create_database(database)
+    url, pipe = server.url(database), subprocess.PIPE
+    command = [sys.executable, "-m", "benchmarks.queue_speed", "--cases", case, "--worker", url]
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as worker:
+        try:
+            assert worker.stdout.readline() == "ready\n", f"the worker of {case} did not start"
+            return asyncio.run(measure(case, url, sagas, samples))
+        finally:
+            worker.kill()
+
+
+def main() -> int | None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--sagas", type=int, default=1000, help="in the burst")
+    parser.add_argument("--samples", type=int, default=40, help="of the latency")
+    parser.add_argument("--cases", default=",".join((SYNCPOINT, *DBOS_QUEUES)))
+    parser.add_argument("--worker", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.worker and options.cases == SYNCPOINT:
+        return asyncio.run(run_syncpoint_worker(options.worker))
+    if options.worker:
+        return run_dbos_worker(options.worker, options.cases)
+    print("| case | sagas a second | latency p50, ms | p95, ms |\n" + "|---" * 4 + "|")
+    with EmbeddedServer() as server:
+        rates = {
+            case: run_case(server, case, options.sagas, options.samples)
+            for case in options.cases.split(",")
+        }
+    ours = rates.pop(SYNCPOINT, None)
+    if not (ours and rates):
+        return 0
+    ratio = ours / max(rates.values())
+    print(f"Syncpoint has {ratio:.1f} times DBOS's best throughput; the target is {TARGET_RATIO:g}")
+    return int(ratio < TARGET_RATIO)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
