@@ -15,7 +15,7 @@ UNOWNED_AFTER_MS = 60_000
 
 
 class SagaActivity(StrEnum):
-    """The activity of an unfinished saga. A waiting one sleeps, or awaits an event or a child."""
+    """The activity of an unfinished saga. A waiting one is enqueued, sleeps or awaits something."""
 
     RUNNING = "running"
     WAITING = "waiting"
@@ -39,6 +39,8 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
             continue it.
         operations: The operations in progress, except for steps that wait for a child saga.
         retrying: The operations that have failed and have not ended.
+        service: The name of its service, if that has one.
+        is_queued: It is enqueued, and no worker has picked it up.
     """
 
     saga: str
@@ -46,6 +48,8 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
     function: str
     began_ms: int
     is_lra: bool = False
+    service: str = ""
+    is_queued: bool = False
     activity: SagaActivity = SagaActivity.RUNNING
     owner: str = ""
     parked: str = ""
@@ -67,6 +71,8 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
         due_ms: int | None = max(self.began_ms, _last_change_ms(timeline))
         if timeline.parked:
             activity, due_ms, operations = SagaActivity.PARKED, None, []
+        elif timeline.queued_ms is not None:
+            activity, due_ms = SagaActivity.WAITING, timeline.queued_ms
         elif is_compensating:
             activity = SagaActivity.COMPENSATING
         elif is_waiting and not timeline.retrying:
@@ -76,6 +82,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(
             self,
             activity=activity,
+            is_queued=timeline.queued_ms is not None,
             owner=timeline.owner,
             parked=timeline.parked,
             is_compensating=is_compensating,

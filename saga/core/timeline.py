@@ -202,9 +202,13 @@ class Timeline(msgspec.Struct):
     """The traceback of the exception with which the saga function was parked or compensated."""
     unloaded: bool = False
     """True if its owner gave it up because it only waits, and nothing has happened since."""
+    queued_ms: int | None = None
+    """If it is enqueued and no worker has picked it up, the time from which one may."""
 
     def needs_owner(self, now_ms: int) -> bool:
-        """Return False if it is unloaded and not yet due."""
+        """Return False if it is enqueued, or unloaded and not yet due."""
+        if self.queued_ms is not None:
+            return False
         return not self.unloaded or (self.until_ms is not None and self.until_ms <= now_ms)
 
     @property
@@ -239,7 +243,9 @@ class Timeline(msgspec.Struct):
                     activities.append(f"{label}, failed {failures} times" if failures else label)
         activities += [f"waits for child saga {saga}" for saga in self.awaited_children]
         until = "" if self.until_ms is None else f" until {_format_time(self.until_ms)}"
-        if self.awaits:
+        if self.queued_ms is not None:
+            activities.append(f"waits for its start time{until}" if until else "waits for a worker")
+        elif self.awaits:
             activities.append(f"waits for event {' or '.join(self.awaits)}{until}")
         elif until:
             activities.append(f"sleeps{until}")

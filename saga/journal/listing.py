@@ -88,15 +88,21 @@ def _latest(value: datetime) -> datetime:
     return datetime(9000, 1, 1, tzinfo=value.tzinfo)
 
 
+def parse_duration_ms(text: str) -> float | None:
+    """Return a duration such as `1h 30m` in milliseconds, or None if the text is not one."""
+    amounts = _AMOUNT.findall(text)
+    if amounts and not _AMOUNT.sub("", text) and all(unit in _UNIT_MS for _, unit in amounts):
+        return sum(float(number) * _UNIT_MS[unit] for number, unit in amounts)
+    return None
+
+
 def _parse_text(text: str, now_ms: int) -> float | None:
     midnight_ms = now_ms - now_ms % _DAY_MS
     named = {"now": now_ms, "today": midnight_ms, "yesterday": midnight_ms - _DAY_MS}
     if text in named:
         return named[text]
-    age = text.removesuffix(" ago").removeprefix("-")
-    amounts = _AMOUNT.findall(age)
-    if amounts and not _AMOUNT.sub("", age) and all(unit in _UNIT_MS for _, unit in amounts):
-        return now_ms - sum(float(number) * _UNIT_MS[unit] for number, unit in amounts)
+    if (age_ms := parse_duration_ms(text.removesuffix(" ago").removeprefix("-"))) is not None:
+        return now_ms - age_ms
     try:
         moment = datetime.fromisoformat(text.removesuffix(" utc").upper())
     except ValueError:

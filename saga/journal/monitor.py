@@ -16,6 +16,7 @@ from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
 from ..core.failing import FailingOperation, FailureThreshold
 from ..core.status import SagaActivity, SagaStatus
 from ..core.timeline import Timeline
+from .store import get_service, note_enqueued
 
 RUN_PAGE_SIZE = 500
 MAX_CONCURRENT_READS = 20
@@ -46,7 +47,9 @@ async def read_status(
     status = SagaStatus(
         saga=start.saga, run=start.run, function=start.definition, began_ms=began_ms, is_lra=is_lra
     )
-    return status.with_timeline(timeline)
+    if service := get_service(run):
+        status = msgspec.structs.replace(status, service=service.name)
+    return status.with_timeline(note_enqueued(timeline, run))
 
 
 class SagaMonitor:
@@ -98,13 +101,28 @@ async def _iter_unfinished(journal: Journal) -> AsyncIterator[Sequence[SagaRun]]
 
 
 def find_stuck(
-    statuses: Iterable[SagaStatus], threshold: FailureThreshold, alive: Container[str], now_ms: int
+    statuses: Sequence[SagaStatus], threshold: FailureThreshold, alive: Container[str], now_ms: int
 ) -> list[StuckSaga]:
-    """Return the sagas that will not end without an operator's help."""
-    stuck = []
+    """Return the sagas that will not end without an operator's help.
+
+    Workers take enqueued sagas in order. So one is merely in a backlog while a process that may be
+    its worker makes progress with a saga that is no younger.
+    """
+    stuck, busy_since = [], dict[str, int]()
+    for status in statuses:
+        is_active = status.activity in (SagaActivity.RUNNING, SagaActivity.COMPENSATING)
+        if is_active and status.owner in alive and not (status.retrying or status.is_lra):
+            busy_since[status.service] = min(
+                busy_since.get(status.service, now_ms), status.began_ms
+            )
     for status in statuses:
         failing = threshold.select(status.retrying, now_ms) if status.retrying else []
         is_unowned = status.owner not in alive and status.is_overdue(now_ms)
+        if is_unowned and status.is_queued:
+            is_unowned = not any(
+                since_ms <= (status.due_ms or 0) and status.service in ("", service)
+                for service, since_ms in busy_since.items()
+            )
         if status.parked or failing or is_unowned:
             stuck.append(StuckSaga(status, failing, is_unowned))
     return stuck

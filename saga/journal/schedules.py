@@ -225,5 +225,5 @@ async def trigger_schedule(log: Log, journal: Journal, name: str, now_ms: int) -
     """Start a schedule's saga for the time `now_ms`, even if it is paused; return the saga id."""
     run = RunId(str(uuid7()))
     record = await _update(log, name, lambda record: replace(record, triggered=run))
-    await journal.start_saga(record.build_start(run, run, now_ms))
+    await journal.start_saga(replace(record.build_start(run, run, now_ms), due_ms=now_ms))
     return run

@@ -22,7 +22,14 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import INDEFINITELY, Journal, SagaRun, get_run
-from syncpoint.coordinator.model import RunId, SagaStart, id_floor, parse_transaction_id
+from syncpoint.coordinator.model import (
+    RunId,
+    SagaStart,
+    TransactionId,
+    id_floor,
+    id_time_ms,
+    parse_transaction_id,
+)
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
@@ -288,6 +295,22 @@ async def read_summary(journal: Journal, run: SagaRun) -> Timeline:
         if not is_encoded(run.start.body):
             return read_timeline(await read_entries(journal, run.start.run))
     return outline_timeline(await read_outline(journal, run.start.run), "parked")
+
+
+def note_enqueued(timeline: Timeline, run: SagaRun) -> Timeline:
+    """Set `queued_ms` in the timeline of an enqueued saga that no worker has picked up."""
+    was_owned = timeline.owner or timeline.owners or timeline.unloaded
+    if was_owned or timeline.ended_ms or timeline.parked or (timeline.encoded and run.entries):
+        return timeline
+    if run.due_ms and not run.entries:
+        timeline.queued_ms = run.due_ms
+    else:  # an event or a cancellation has removed its mark
+        with suppress(ValueError):
+            if (body := envelopes.outline_start(run.start)).enqueued is not None:
+                timeline.queued_ms = max(body.at_ms, id_time_ms(TransactionId(run.start.run)))
+    if (timeline.queued_ms or 0) > now_ms():
+        timeline.until_ms = timeline.queued_ms
+    return timeline
 
 
 def outline_timeline(outline: JournalOutline, parked_notice: str) -> Timeline:

@@ -146,6 +146,8 @@ def _list_paths(orphan: str, slow: dict, aborted: dict) -> dict[str, str]:
         "saga-parked": f"/sagas/{shop.PARKED}",
         "saga-waiting": f"/sagas/{shop.WAITING}",
         "saga-completed": f"/sagas/{shop.LONG_ID}",
+        "schedules": "/schedules",
+        "schedule": "/schedules/close_leap_day",
         "search": "/search?q=order-103",
         "participants": "/participants",
         "members": "/members",

@@ -72,6 +72,18 @@ def parse_step_result(text: str) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.format(text.encode(), indent=-1))
 
 
+def parse_arguments(text: str) -> dict[str, msgspec.Raw]:
+    """Return the members of a JSON object, or raise `ConfigurationError` without quoting them."""
+    try:
+        return msgspec.json.decode(parse_step_result(text or "{}"), type=dict[str, msgspec.Raw])
+    except (InvalidResult, msgspec.ValidationError) as error:
+        problem = error.problem if isinstance(error, InvalidResult) else error
+        raise ConfigurationError(
+            f"the arguments are not a JSON object ({problem}): give them by parameter name, as in "
+            """'{"sku": "chair"}'"""
+        ) from error
+
+
 def _reject_duplicates(pairs: list[tuple[str, Any]]) -> None:
     if len(dict(pairs)) < len(pairs):
         raise InvalidResult("an object has the same key twice", "keep one of them")

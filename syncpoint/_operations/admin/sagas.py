@@ -31,7 +31,7 @@ from syncpoint.saga.core.failing import FailingOperation, FailureThreshold
 from syncpoint.saga.core.model import LOCK_STEP, JournalEntry, SagaState
 from syncpoint.saga.core.service import ServiceIdentity
 from syncpoint.saga.core.state import SagaJournalState
-from syncpoint.saga.core.status import SagaStatus
+from syncpoint.saga.core.status import UNOWNED_AFTER_MS, SagaStatus
 from syncpoint.saga.core.timeline import (
     ENCODED_NOTICE,
     StepLine,
@@ -132,6 +132,8 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
             return self._explain_end(line.ended_ms)
         if line.parked:
             return self._explain_parked()
+        if line.queued_ms is not None:
+            return self._explain_queued(line.queued_ms)
         if line.encoded:
             return SagaSummary(
                 f"It is {line.state.lower()}. Its payloads are encoded, so its steps are unknown.",
@@ -169,6 +171,18 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
         ]
         effects = f"The effects of {_join(names)}" if names else "Some of its effects"
         return SagaSummary(f"It ended {when}. {effects} may remain.", severity="warning")
+
+    def _explain_queued(self, due_ms: int) -> SagaSummary:
+        if due_ms > self.now_ms:
+            return SagaSummary("It is enqueued.", f"A worker starts it at {self._at(due_ms)}.")
+        status = f"It has been waiting for a worker since {self._at(due_ms)}."
+        if self.now_ms - due_ms <= UNOWNED_AFTER_MS:
+            return SagaSummary(status, "It starts when a worker that has its function is free.")
+        next_step = (
+            "Either all workers are busy, or none has its function and service: check both names, "
+            "and start a worker with `syncpoint worker`."
+        )
+        return SagaSummary(status, next_step, "warning")
 
     def _explain_parked(self) -> SagaSummary:
         line = self.line
@@ -324,7 +338,7 @@ class SagaReader(msgspec.Struct, frozen=True):
             return read_timeline([last]), [last]
         if timeline.encoded and (last := await store.read_termination(self.journal, run)):
             timeline.terminated, timeline.said = True, read_timeline([last]).said
-        return timeline, entries
+        return store.note_enqueued(timeline, run), entries
 
     async def _read_whole(self, run: SagaRun) -> tuple[Timeline, list[JournalEntry]]:
         if is_lra(run.start):
@@ -367,6 +381,8 @@ class SagaView(msgspec.Struct, frozen=True):
     ended_ms: int | None = None
     terminated: bool = False
     unloaded: bool = False
+    queued_ms: int | None = None
+    """If it is enqueued and no worker has picked it up, the time from which one may."""
 
 
 class UnreadableSaga(TransactionError):
@@ -459,6 +475,7 @@ async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
         terminated=timeline.terminated,
         failing=reader.threshold.select(timeline.retrying, now_ms()),
         unloaded=timeline.unloaded,
+        queued_ms=timeline.queued_ms,
     )
 
 
@@ -547,7 +564,7 @@ def classify_stuck(saga: StuckSaga) -> str:
     if saga.status.parked:
         return "failed compensation" if saga.status.is_compensating else "parked saga"
     if saga.is_unowned:
-        return "no worker"
+        return "not picked up" if saga.status.is_queued else "no worker"
     return "failing callback" if saga.status.is_lra else f"failing {saga.failing[0].operation}"
 
 
@@ -555,6 +572,9 @@ def explain_stuck(saga: StuckSaga) -> str:
     """Return why a saga is stuck. An exception's message follows the first colon, if any."""
     if saga.status.parked:
         return saga.status.parked
+    if saga.is_unowned and saga.status.is_queued:
+        service = f" of service {saga.status.service}" if saga.status.service else ""
+        return f"it is enqueued, and no worker{service} takes function {saga.status.function}"
     if saga.is_unowned:
         return "work is due, and no live process runs it"
     first = saga.failing[0]

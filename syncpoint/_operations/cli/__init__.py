@@ -39,6 +39,7 @@ from .log import backup_app, log_app
 from .options import Application, ConfigFile, Json, Reason, add_logging_options, requires_extra
 from .outbox import outbox_app
 from .sagas import sagas_app
+from .schedules import schedules_app
 from .schema import barrier_app, schema
 
 PROGRAM = "syncpoint"
@@ -65,6 +66,7 @@ app.add_typer(outbox_app)
 app.add_typer(barrier_app)
 app.add_typer(locks_app)
 app.add_typer(sagas_app)
+app.add_typer(schedules_app)
 app.add_typer(token_app)
 app.add_typer(audit_app)
 
@@ -531,7 +533,7 @@ def bench(
 
 
 _groups = (app, log_app, outbox_app, barrier_app, locks_app, sagas_app, token_app, audit_app)
-for _group in (*_groups, backup_app):
+for _group in (*_groups, backup_app, schedules_app):
     for _command in _group.registered_commands:
         if _command.callback is not None:
             _usual: LogLevel = "info" if _command.callback is serve else "warning"

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 sagas_app = typer.Typer(
     name="sagas",
-    help="Inspect sagas, send them events, retry, cancel or terminate them, or check a deploy.",
+    help="Start, inspect, retry, cancel or terminate sagas, send them events, or check a deploy.",
     rich_markup_mode="markdown",
 )
 
@@ -354,6 +354,47 @@ def show(
 
 for _command in (retry, succeed, fail, terminate, cancel, compensate, resume, skip):
     sagas_app.command()(_command)
+
+
+@sagas_app.command()
+@audited("start-saga", Role.APP, target=("function", "saga"))
+def start(
+    function: Annotated[str, typer.Argument(metavar="FUNCTION", help="The saga function's name.")],
+    arguments: Annotated[
+        str, typer.Argument(metavar="[ARGUMENTS]", help="A JSON object, by parameter name.")
+    ] = "{}",
+    saga: Annotated[
+        str | None, _text_option("--id", "ID", "The saga's id, which makes repeating this safe.")
+    ] = None,
+    service: Annotated[str, _text_option("--service", "NAME", "Only this service runs it.")] = "",
+    at: Annotated[
+        str, _text_option("--at", "TIME", "A delay such as 2h, or a UTC time: 2027-03-01T14:30.")
+    ] = "",
+    dry_run: DryRun = False,
+    config: ConfigFile = None,
+    application: Application = None,
+    json: Json = False,
+) -> int:
+    """Enqueue a saga for a worker, without needing its code or waiting for its result.
+
+    The worker validates the arguments, and parks the saga if they are invalid.
+
+    Exits 0, 2 when the arguments are not a JSON object, 4 when the id belongs to a different saga.
+    """
+    from ..admin.saga_values import parse_arguments
+    from ..admin.starts import start_saga
+    from .commands.sagas import run_start
+    from .loader import load_with_existing_log
+
+    values = parse_arguments(arguments)
+    return run_start(
+        load_with_existing_log(config, application),
+        lambda journal: start_saga(
+            journal, function, values, saga=saga, service=service, at=at, dry_run=dry_run
+        ),
+        dry_run=dry_run,
+        as_json=json,
+    )
 
 
 @sagas_app.command()

@@ -29,7 +29,17 @@ __all__ = ["browser"]
 
 pytestmark = pytest.mark.timeout(400)  # browsers are slow on a busy machine
 
-PAGES = ("/", "/transactions", "/needs", "/sagas", "/participants", "/members", "/locks", "/audit")
+PAGES = (
+    "/",
+    "/transactions",
+    "/needs",
+    "/sagas",
+    "/schedules",
+    "/participants",
+    "/members",
+    "/locks",
+    "/audit",
+)
 
 
 @pytest.fixture

@@ -98,6 +98,10 @@ def define_booking(sagas):
     async def approve_refund(order: str, cents: int) -> str:
         return await sagas.event("approved", str)
 
+    @sagas.saga(cron="0 3 29 2 *", timezone="Europe/Berlin")
+    async def close_leap_day() -> None:
+        pass
+
     return book_delivery, approve_refund
 
 

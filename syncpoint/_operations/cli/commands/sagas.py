@@ -6,7 +6,7 @@ Only the log is opened, not the participants.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -28,9 +28,10 @@ from syncpoint._console import (
 )
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import PayloadCodecError, TransactionError, one_line
+from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import shell_quote
-from syncpoint.coordinator.time_format import format_age, format_clock
+from syncpoint.coordinator.time_format import format_age, format_clock, format_moment
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.core.interventions import InterventionResult
@@ -42,6 +43,7 @@ from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.export import open_journal, read_log, write_export
 from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, SagaSelection
 from syncpoint.saga.journal.relatives import Relative
+from syncpoint.saga.journal.schedules import NoSuchSchedule
 from syncpoint.saga.replay_check import check_unfinished
 
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention
@@ -56,7 +58,9 @@ from ...admin.sagas import (
     iter_selected_sagas,
     name_operation,
 )
+from ...admin.starts import SagaIdTaken, ScheduleView, Started, list_schedule_views
 from ...lra.journal import extract_lra_id, select_journal
+from ..auditing import set_outcome
 
 
 @asynccontextmanager
@@ -431,9 +435,66 @@ def _describe_activity(view: SagaView) -> list[str]:
 def _describe_owner(view: SagaView) -> list[str]:
     if view.state in FINAL_STATES and not view.parked:
         return []
-    if view.unloaded:
-        return ["unloaded"]
+    if view.unloaded or view.queued_ms:
+        return ["unloaded" if view.unloaded else "enqueued"]
     return [f"owner {'alive' if view.owner_alive else 'dead'}" if view.owner else "no owner yet"]
+
+
+# `syncpoint sagas start` and `syncpoint schedules`.
+
+
+def run_start(
+    coordinator: Coordinator,
+    action: Callable[[Journal], Awaitable[Started]],
+    *,
+    dry_run: bool,
+    as_json: bool,
+) -> int:
+    """Start a saga or act on a schedule, print the result, and return the exit code."""
+
+    async def run() -> Started:
+        async with open_journals(coordinator) as sagas:
+            return await action(sagas.journal)
+
+    try:
+        done, code = asyncio.run(run()), ExitCode.OK
+    except (NoSuchSchedule, SagaIdTaken) as error:
+        code = ExitCode.NEEDS_ATTENTION if isinstance(error, SagaIdTaken) else ExitCode.NOT_FOUND
+        done = Started(str(error), is_needless=True)
+    set_outcome(f"refused: {done.message}" if code else done.message)
+    if as_json:
+        fields = {"saga": done.saga, "recorded": not (dry_run or done.is_needless)}
+        print_json({**fields, "told": done.message, "dry_run": dry_run, "exit_code": code})
+    elif code:
+        notify(done.message)
+    else:
+        text = f"dry run, nothing was changed: {done.message}" if dry_run else done.message
+        print_line(f"{text[0].upper()}{text[1:]}.")
+    return code
+
+
+def print_schedules(coordinator: Coordinator, *, as_json: bool) -> int:
+    """Print every schedule and return the exit code, which is always 0."""
+
+    async def read() -> list[ScheduleView]:
+        async with open_journals(coordinator) as sagas:
+            return await list_schedule_views(sagas.journal)
+
+    views, console = asyncio.run(read()), stdout_console()
+    if as_json:
+        print_json({"schedules": msgspec.to_builtins(views)})
+        return ExitCode.OK
+    table = Table(box=box.SIMPLE, pad_edge=False, collapse_padding=True)
+    for title in ("schedule, service", "cron, time zone", "state", "last, next"):
+        table.add_column(title, overflow="fold")
+    for view in views:
+        times = (format_moment(at, now_ms()) if at else "-" for at in (view.last_ms, view.next_ms))
+        names, cron = Group(view.name, view.service), Group(view.cron, view.timezone)
+        table.add_row(names, cron, view.state, Group(*times), end_section=True)
+    console.print(table if views else "No worker has declared a schedule.")
+    if any(view.state == "overdue" for view in views):
+        console.print("No worker runs an overdue schedule: start one, or remove the schedule.")
+    return ExitCode.OK
 
 
 # `syncpoint sagas export` and `syncpoint sagas replay`. Both only read the log.

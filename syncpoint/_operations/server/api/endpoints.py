@@ -14,12 +14,13 @@ import msgspec
 from syncpoint.coordinator.coordinator import Coordinator
 
 from ...admin.find import SearchResult
+from ...admin.starts import SCHEDULE_ACTIONS, list_schedule_views
 from ..access.tokens import Role
 from ..audit import AuditLog, AuditPage
 from ..health import HealthMonitor
 from ..monitor.poller import ClusterPoller
 from ..shared_audit import DaemonAuditLog
-from . import schemas
+from . import schemas, starts
 from .bulk import BulkTarget
 from .members import list_members, send_drain_order, show_member
 from .overview import CheckCache, build_overview, list_attention_items
@@ -173,6 +174,17 @@ async def _saga_detail(
     return await show_saga(context.coordinator, target)
 
 
+async def _schedules(context: APIContext, target: str, request: EmptyQuery) -> starts.ScheduleList:
+    journal = (await get_saga_reader(context.coordinator)).journal
+    return starts.ScheduleList(await list_schedule_views(journal))
+
+
+async def _schedule(
+    context: APIContext, target: str, request: EmptyQuery
+) -> starts.ScheduleResponse:
+    return await starts.show_schedule((await get_saga_reader(context.coordinator)).journal, target)
+
+
 async def _search(context: APIContext, target: str, request: SearchQuery) -> SearchResult:
     return await search(context.coordinator, context.poller.latest, request)
 
@@ -225,6 +237,17 @@ QUERY_ENDPOINTS = (
         SagaPageQuery,
         schemas.SagaResponse,
         _saga_detail,
+    ),
+    QueryEndpoint(
+        "/schedules", "schedules", "Cron schedules", EmptyQuery, starts.ScheduleList, _schedules
+    ),
+    QueryEndpoint(
+        "/schedules/{target:path}",
+        "schedule",
+        "One schedule",
+        EmptyQuery,
+        starts.ScheduleResponse,
+        _schedule,
     ),
     QueryEndpoint(
         "/participants",
@@ -322,6 +345,24 @@ async def _send(
     context: APIContext, target: str, request: SendEventRequest, by: str
 ) -> schemas.ActionResult:
     return await send_event(context.coordinator, target, request, by)
+
+
+async def _start(
+    context: APIContext, target: str, request: starts.StartSagaRequest, by: str
+) -> starts.StartResult:
+    return await starts.start_saga((await get_saga_reader(context.coordinator)).journal, request)
+
+
+def _schedule_endpoint(verb: str) -> ActionEndpoint:
+    async def act(
+        context: APIContext, target: str, request: starts.ScheduleActionRequest, by: str
+    ) -> starts.StartResult:
+        journal = (await get_saga_reader(context.coordinator)).journal
+        return await starts.act_on_schedule(journal, target, verb, request)
+
+    path, name = f"/schedules/{{target:path}}/{verb}", f"{verb}-schedule"
+    summary, request_type = f"{verb.capitalize()} a schedule", starts.ScheduleActionRequest
+    return ActionEndpoint(path, name, summary, request_type, starts.StartResult, act, Role.OPERATOR)
 
 
 def _bulk_saga_endpoint(verb: str, summary: str, role: Role) -> ActionEndpoint:
@@ -425,6 +466,16 @@ ACTION_ENDPOINTS = (
         _send,
         Role.APP,
     ),
+    ActionEndpoint(
+        "/sagas",
+        "start-saga",
+        "Enqueue a saga for a worker",
+        starts.StartSagaRequest,
+        starts.StartResult,
+        _start,
+        Role.APP,
+    ),
+    *map(_schedule_endpoint, SCHEDULE_ACTIONS),
     ActionEndpoint(
         "/locks/{target:path}/free",
         "free-lock",

@@ -61,6 +61,10 @@ _SAGA_NEXT_STEPS = {
         "It is retried automatically. Repair the participant, or skip it if it is permanently gone."
     ),
     "no worker": "Start a process of its service, which continues it, or terminate the saga.",
+    "not picked up": (
+        "Start a worker that has this function, and check the function's and the service's name. "
+        "If one is running, read its warnings. Otherwise terminate the saga."
+    ),
 }
 
 

@@ -21,7 +21,7 @@ from tests.support.coordinator.server_app import ServerHarness
 UNKNOWN = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"
 READ_ONLY = {
     "list", "show", "find", "members", "check", "log backup", "outbox status", "locks list",
-    "sagas list", "sagas show", "sagas export", "sagas replay",
+    "sagas list", "sagas show", "sagas export", "sagas replay", "schedules list",
     "token list", "audit list", "audit verify", "backup dump", "backup restore-point",
 }  # fmt: skip
 SERVICES = {"serve", "worker", "outbox relay", "demo", "bench"}
@@ -35,6 +35,7 @@ ARGUMENTS = {
     "forget": [UNKNOWN, "--reason", "why"],
     "sagas skip": ["order-1", "charge", "--reason", "why"],
     "sagas send": ["order-1", "paid", "a secret payload"],
+    "sagas start": ["place_order", '{"card": "a secret payload"}'],
     "sagas succeed": ["order-1", "--result", '"a secret payload"', "--reason", "why"],
 }
 
@@ -112,13 +113,14 @@ def test_command_on_another_machine_appears_in_dashboard(
     entries, page = asyncio.run(read_daemon())
     outcome, announcement = (row for row in entries if row["action"] == COMMANDS[command].name)
     assert announcement["reason"] == (
-        "" if command in ("recover", "drain", "sagas send") else "why"
+        "" if command in ("recover", "drain", "sagas send", "sagas start") else "why"
     )
     assert (
         announcement["source"] == f"CLI of {announcement['by']}" and announcement["source"] in page
     )
     assert outcome["of"] == announcement["number"]
-    assert outcome["outcome"].startswith("refused" if code else "done")
+    done = "saga " if command == "sagas start" else "done"
+    assert outcome["outcome"].startswith("refused" if code else done)
     assert "secret payload" not in page
     assert not (laptop.config.parent / "state").exists()
 

@@ -1,0 +1,176 @@
+"""Operators' ways to start sagas: by name, and through schedules. Only the decision log is used."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import cast
+
+import msgspec
+
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    LogUnavailable,
+    PayloadCodecError,
+    TransactionError,
+)
+from syncpoint.coordinator.log.base import Log
+from syncpoint.coordinator.log.journal import Journal
+from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.time_format import format_moment
+from syncpoint.saga.journal import schedules, starts
+from syncpoint.saga.journal.envelopes import without_payload_codec
+from syncpoint.saga.journal.listing import parse_duration_ms, parse_time
+
+
+class SagaIdTaken(TransactionError):
+    """An id belongs to a different saga. The message holds none of that saga's arguments."""
+
+
+class Started(msgspec.Struct, frozen=True):
+    """The result of an action that may start a saga. `saga` is its id, if it has one yet."""
+
+    message: str
+    saga: str = ""
+    is_needless: bool = False
+
+
+def parse_start_time(text: str, at_ms: int) -> int:
+    """Return the time that a delay or a date names; 0 means now. Raises `ConfigurationError`."""
+    words = " ".join(text.lower().split())
+    if words in ("", "now"):
+        return 0
+    if (delay_ms := parse_duration_ms(words.removeprefix("in "))) is not None:
+        words, at_ms = "now", at_ms + round(delay_ms)
+    if words == "now" or (words[:4].isdigit() and not words.endswith("ago")):
+        with suppress(ConfigurationError):
+            return parse_time("at", words, at_ms)
+    raise ConfigurationError(
+        f"the start time is {text!r:.80}: give a delay such as 30m or 2h, or a time such as "
+        "2027-03-01T14:30 (UTC) or 2027-03-01T14:30+02:00"
+    )
+
+
+async def start_saga(
+    journal: Journal,
+    function: str,
+    arguments: Mapping[str, object],
+    *,
+    saga: str | None,
+    service: str,
+    at: str,
+    dry_run: bool,
+) -> Started:
+    """Enqueue a saga by name. A dry run validates the request, without looking up its id.
+
+    Raises:
+        ConfigurationError: The request is invalid.
+        SagaIdTaken: The id belongs to a different saga.
+    """
+    now = now_ms()
+    at_ms = parse_start_time(at, now)
+    at_ms, when = (at_ms, f" for {format_moment(at_ms, now)}") if at_ms > now else (0, "")
+    try:
+        starts.build_input_record(function, arguments, service, at_ms)
+    except TransactionError as error:
+        raise ConfigurationError(str(error)) from error
+    saga = None if saga is None else starts.validate_saga_id(saga)
+    if dry_run:
+        return Started(f"a saga of function {function} would be enqueued{when}", saga or "")
+    try:
+        start, is_new = await starts.enqueue_by_name(
+            journal, function, arguments, saga_id=saga, service=service, at_ms=at_ms
+        )
+    except (LogUnavailable, PayloadCodecError):
+        raise
+    except TransactionError as error:
+        raise SagaIdTaken(
+            f"saga {saga} exists with another function, service or arguments: give a new saga a "
+            "new id"
+        ) from error
+    outcome = f"is enqueued{when}" if is_new else "exists already, and is unchanged"
+    return Started(f"saga {start.saga} {outcome}", start.saga, not is_new)
+
+
+# Schedules.
+
+SCHEDULE_ACTIONS = {
+    "pause": "starts no further occurrences; sagas that have started continue",
+    "resume": "continues with the next occurrence; those during the pause are left out",
+    "trigger": "starts one extra saga now, even if the schedule is paused or its last saga runs",
+    "remove": "hides a schedule that no code declares; a worker that declares it brings it back",
+}
+
+
+class ScheduleView(msgspec.Struct, frozen=True, kw_only=True):
+    """A schedule. `state` is active, paused, or overdue if no worker started `next_ms` in time.
+
+    `last_saga` is the id of its latest occurrence, and `last_ms` the time of that occurrence.
+    """
+
+    name: str
+    function: str
+    service: str
+    cron: str
+    timezone: str
+    catch_up: int
+    overlap: str
+    state: str
+    next_ms: int | None
+    last_saga: str
+    last_ms: int | None
+
+
+async def list_schedule_views(journal: Journal) -> list[ScheduleView]:
+    """Return the schedules of all services, ordered by name."""
+    records = await schedules.list_schedules(cast(Log, without_payload_codec(journal)))
+    return [_build_view(name, records[name]) for name in sorted(records)]
+
+
+def _build_view(name: str, record: schedules.ScheduleRecord) -> ScheduleView:
+    next_ms, schedule = record.next_ms, record.schedule
+    is_overdue = next_ms is not None and now_ms() - next_ms > schedules.MISSED_AFTER_MS
+    return ScheduleView(
+        name=name,
+        function=record.function,
+        service=record.service.name or record.service.program,
+        cron=schedule.cron,
+        timezone=schedule.timezone,
+        catch_up=schedule.catch_up,
+        overlap=schedule.overlap,
+        state="paused" if record.paused else "overdue" if is_overdue else "active",
+        next_ms=next_ms,
+        last_saga=record.last_saga,
+        last_ms=record.last_ms or None,
+    )
+
+
+async def find_schedule(journal: Journal, name: str) -> ScheduleView:
+    """Return one schedule, or raise `NoSuchSchedule`."""
+    for view in await list_schedule_views(journal):
+        if view.name == name:
+            return view
+    raise schedules.NoSuchSchedule(
+        f"there is no schedule {name!r:.80}: check the list, or start a worker that declares it"
+    )
+
+
+async def act_on_schedule(journal: Journal, name: str, verb: str, *, dry_run: bool) -> Started:
+    """Run or preview one of `SCHEDULE_ACTIONS`. Raises `NoSuchSchedule`."""
+    log, participle = cast(Log, without_payload_codec(journal)), f"{verb.removesuffix('e')}ed"
+    is_paused = (await find_schedule(journal, name)).state == "paused"
+    if verb == ("pause" if is_paused else "resume"):
+        state = "paused already" if is_paused else "not paused"
+        return Started(f"schedule {name} is {state}", is_needless=True)
+    if dry_run:
+        return Started(f"schedule {name} would be {participle}, which {SCHEDULE_ACTIONS[verb]}")
+    if verb == "trigger":
+        saga = await schedules.trigger_schedule(log, journal, name, now_ms())
+        return Started(f"schedule {name} has enqueued saga {saga}", saga)
+    if verb == "resume":
+        await schedules.resume_schedule(log, name, now_ms())
+    else:
+        await (schedules.pause_schedule if verb == "pause" else schedules.remove_schedule)(
+            log, name
+        )
+    return Started(f"schedule {name} is {participle}")

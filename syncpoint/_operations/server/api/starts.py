@@ -1,0 +1,118 @@
+"""Start sagas and act on schedules, for the HTTP API and the dashboard."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Any, TypeVar
+
+import msgspec
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.log.journal import Journal
+from syncpoint.saga.journal.schedules import NoSuchSchedule
+
+from ...admin import starts
+from ...admin.starts import SCHEDULE_ACTIONS, SagaIdTaken, ScheduleView, Started
+from ..errors import HTTPProblem
+from .schemas import ActionResult, AvailableAction
+from .transactions import validate_reason
+
+_T = TypeVar("_T")
+
+
+class StartSagaRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Request to enqueue a saga of `function` for a worker, which validates `arguments`.
+
+    Repeating a request with the same `id` starts nothing. `at` is a delay such as `2h`, or an
+    ISO 8601 time, in UTC unless it has an offset. `service` restricts which workers may run it.
+    """
+
+    function: str
+    arguments: dict[str, Any] = {}
+    id: str | None = None
+    service: str = ""
+    at: str = ""
+    reason: str = ""
+    dry_run: bool = False
+
+    @property
+    def about(self) -> str:
+        """The function and the id for the audit log, which must not contain application data."""
+        return f"{self.function} {self.id or ''}".strip()
+
+
+class ScheduleActionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Request to act on a schedule. Nothing changes unless `dry_run` is false."""
+
+    reason: str
+    dry_run: bool = True
+
+    @property
+    def about(self) -> str:
+        """Text that the audit log records after the target."""
+        return ""
+
+
+class StartResult(ActionResult, frozen=True, kw_only=True):
+    """Result of an action, with the id of the `saga` that it enqueued or found, if any."""
+
+    saga: str = ""
+
+
+class ScheduleList(msgspec.Struct, frozen=True):
+    """The schedules of all services, ordered by name."""
+
+    schedules: list[ScheduleView]
+
+
+class ScheduleResponse(msgspec.Struct, frozen=True):
+    """One schedule, and the actions that are available for it."""
+
+    schedule: ScheduleView
+    options: list[AvailableAction]
+
+
+async def _or_problem(pending: Awaitable[_T]) -> _T:
+    try:
+        return await pending
+    except (ConfigurationError, NoSuchSchedule, SagaIdTaken) as error:
+        problem, _, fix = str(error).rpartition(": ")
+        status = {NoSuchSchedule: 404, SagaIdTaken: 409}.get(type(error), 400)
+        raise HTTPProblem(status, problem, fix) from error
+
+
+async def _respond(pending: Awaitable[Started], dry_run: bool) -> StartResult:
+    done = await _or_problem(pending)
+    return StartResult(
+        dry_run=dry_run, said=done.message, needless=done.is_needless, saga=done.saga
+    )
+
+
+async def start_saga(journal: Journal, request: StartSagaRequest) -> StartResult:
+    """Enqueue a saga by name."""
+    pending = starts.start_saga(
+        journal, request.function, request.arguments, saga=request.id, service=request.service,
+        at=request.at, dry_run=request.dry_run,
+    )  # fmt: skip
+    return await _respond(pending, request.dry_run)
+
+
+async def show_schedule(journal: Journal, name: str) -> ScheduleResponse:
+    """Return one schedule."""
+    view = await _or_problem(starts.find_schedule(journal, name))
+    needless = {"paused": ["pause"], "overdue": ["resume"]}.get(view.state, ["resume", "remove"])
+    options = [
+        AvailableAction(verb, verb.capitalize(), effect)
+        for verb, effect in SCHEDULE_ACTIONS.items()
+        if verb not in needless
+    ]
+    return ScheduleResponse(view, options)
+
+
+async def act_on_schedule(
+    journal: Journal, name: str, verb: str, request: ScheduleActionRequest
+) -> StartResult:
+    """Pause, resume, trigger or remove a schedule."""
+    validate_reason(request.reason)
+    pending = starts.act_on_schedule(journal, name, verb, dry_run=request.dry_run)
+    return await _respond(pending, request.dry_run)

@@ -1,0 +1,231 @@
+"""Operators enqueue sagas and control schedules: on the command line, in the API and a browser."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from playwright.sync_api import Browser, Page, expect
+
+from syncpoint._operations.admin.starts import parse_start_time
+from syncpoint._operations.server.access.tokens import Role
+from syncpoint.coordinator.cli import main
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.model import RunId, id_floor
+from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.saga.core.failing import FailureThreshold
+from syncpoint.saga.core.service import ServiceIdentity
+from syncpoint.saga.core.status import SagaStatus
+from syncpoint.saga.core.timeline import Timeline
+from syncpoint.saga.journal import starts
+from syncpoint.saga.journal.monitor import find_stuck
+from syncpoint.saga.journal.schedules import Schedule, ScheduleRecord, write_record
+from tests.support.browser import browser, log_in, open_page, switch_user
+from tests.support.coordinator.server_app import ServerHarness
+from tests.support.saga.journals import JournalFile
+from tests.support.servers.daemon import daemon
+
+__all__ = ["browser"]
+
+HOUR_MS = 3_600_000
+ORDER = {"function": "place_order", "arguments": {"card": "4242-private"}, "id": "order-1"}
+WORKER = """
+from datetime import datetime
+from syncpoint import Coordinator, Sagas
+
+coordinator = Coordinator.from_config("syncpoint.toml")
+sagas = Sagas(coordinator, service="shop")
+
+@sagas.saga(cron="0 3 29 2 *", timezone="Europe/Berlin")
+async def close_books(due: datetime) -> None:
+    pass
+
+@sagas.saga
+async def double(number: int) -> int:
+    return 2 * number
+"""
+
+
+@pytest.fixture
+async def house(tmp_path: Path) -> AsyncIterator[ServerHarness]:
+    coordinator = Coordinator.from_config(JournalFile(tmp_path).config)
+    await coordinator.open(sweep=False)
+    yield ServerHarness(tmp_path, coordinator, per_second=1e6)
+    await coordinator.close()
+
+
+@pytest.fixture
+def run(house: ServerHarness, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Any:
+    async def run(*arguments: str, code: int = 0) -> str:
+        command = [*arguments, "--config", str(tmp_path / "syncpoint.toml")]
+        assert await asyncio.to_thread(main, command) == code
+        return "".join(capsys.readouterr())
+
+    return run
+
+
+async def declare(house: ServerHarness, name: str, since_ms: int) -> None:
+    record = ScheduleRecord(name, ServiceIdentity("shop"), Schedule("0 * * * *"), "", 0, since_ms)
+    assert await write_record(house.coordinator.engine().log, name, record, None)
+
+
+def test_start_time_is_a_delay_or_a_date() -> None:
+    times = {"": 0, "now": 0, "2h": 5 + 2 * HOUR_MS, "in 1h 1s": 1005 + HOUR_MS}
+    times |= {"1970-01-01T03:00": 3 * HOUR_MS, "1970-01-01T03:00+02:00": HOUR_MS}
+    assert {text: parse_start_time(text, 5) for text in times} == times
+    for text in ("2h ago", "1000s ago", "-2h", "yesterday", "soon", "2027-13-01", "2027-01-01+02"):
+        with pytest.raises(ConfigurationError, match="give a delay"):
+            parse_start_time(text, 5)
+
+
+async def test_api_enqueues_once_and_reveals_no_arguments(house: ServerHarness) -> None:
+    app, reader = (house.visitor(house.token(role, role)) for role in (Role.APP, Role.READER))
+
+    async def start(**changes: object) -> Any:
+        return await app.post("/api/v1/sagas", json=ORDER | changes)
+
+    assert (await start(dry_run=True)).json()["dry_run"]
+    for invalid in ({"at": "soon"}, {"id": ""}, {"function": ""}, {"arguments": [1]}):
+        assert (await start(**invalid)).status_code == 400, invalid
+    assert (await reader.get("/api/v1/sagas")).json()["sagas"] == []
+
+    first, second = (await start()).json(), (await start()).json()
+    assert (first["saga"], first["needless"], second["needless"]) == ("order-1", False, True)
+    conflict = await start(arguments={"card": "other"})
+    audit = await reader.get("/api/v1/audit")
+    assert conflict.status_code == 409 and "place_order order-1" in audit.text
+    assert "4242-private" not in conflict.text + audit.text
+
+
+async def test_enqueued_sagas_wait_and_are_not_stuck(house: ServerHarness, run: Any) -> None:
+    await run("sagas", "start", "ship", '{"n": 1}', "--id", "now", "--service", "shop")
+    await run("sagas", "start", "ship", "--id", "later", "--at", "2999-01-01T10:00")
+    assert "new id" in await run("sagas", "start", "pack", "--id", "now", code=4)
+    for invalid in ("[1]", "{n: 1}"):
+        assert "not a JSON object" in await run("sagas", "start", "ship", invalid, code=2)
+
+    for _ in range(2):
+        listed = json.loads(await run("sagas", "list", "--json"))["sagas"]
+        assert {saga["saga"]: (saga["doing"], saga["waits_for"]) for saga in listed} == {
+            "now": (["waits for a worker"], ""),
+            "later": (["waits for its start time until 2999-01-01 10:00:00 UTC"], ""),
+        }
+        await run("sagas", "send", "later", "paid")  # an entry does not start it
+    assert "A worker starts it at 2999-01-01" in await run("sagas", "show", "later")
+    reader = house.visitor(house.token(Role.READER))
+    assert (await reader.get("/api/v1/needs")).json()["needs"] == []
+    assert "waiting for a worker since" in (await reader.get("/sagas/now")).text
+
+
+async def test_saga_that_no_worker_picks_up_is_diagnosed(house: ServerHarness) -> None:
+    body = starts.build_input_record("plaec_order", {}, "shop", 0)
+    start = starts.build_start("plaec_order", "typo", RunId(id_floor(now_ms() - HOUR_MS)), body)
+    await house.coordinator.engine().log.start_saga(start)
+    reader = house.visitor(house.token(Role.READER))
+    (need,) = (await reader.get("/api/v1/needs")).json()["needs"]
+    assert need["kind"] == "not picked up"
+    assert "no worker of service shop takes function plaec_order" in need["evidence"]
+    assert "check both names" in (await reader.get("/sagas/typo")).text
+
+
+def test_backlog_behind_busy_workers_is_not_stuck() -> None:
+    status = SagaStatus(saga="a", run="", function="ship", began_ms=10, service="shop")
+    queued, running = (
+        status.with_timeline(x) for x in (Timeline(queued_ms=10), Timeline(owner="w"))
+    )
+
+    def is_stuck(other: SagaStatus, alive: str = "w") -> bool:
+        stuck = find_stuck([other, queued], FailureThreshold(), [alive], HOUR_MS)
+        return queued in [saga.status for saga in stuck]
+
+    assert not is_stuck(running)
+    assert is_stuck(running, alive="another")
+    assert is_stuck(replace(running, began_ms=11))  # it was passed over
+    assert is_stuck(replace(running, service="billing"))
+
+
+async def test_schedule_commands(house: ServerHarness, run: Any) -> None:
+    async def states() -> dict[str, str]:
+        listed = json.loads(await run("schedules", "list", "--json"))["schedules"]
+        return {each["name"]: each["state"] for each in listed}
+
+    async def act(verb: str, name: str, *more: str, code: int = 0) -> Any:
+        command = "schedules", verb, name, "--reason", "why", "--json", *more
+        return json.loads(await run(*command, code=code))
+
+    await declare(house, "hourly", now_ms() + HOUR_MS)
+    await declare(house, "retired", now_ms() - 2 * HOUR_MS)
+    assert not (await act("pause", "hourly", "--dry-run"))["recorded"]
+    assert await states() == {"hourly": "active", "retired": "overdue"}
+    assert "No worker runs an overdue schedule" in await run("schedules", "list")
+    assert [(await act("pause", "hourly"))["recorded"] for _ in range(2)] == [True, False]
+    await act("remove", "retired")
+    await act("trigger", "retired", code=5)
+    assert await states() == {"hourly": "paused"}
+    saga = (await act("trigger", "hourly"))["saga"]
+    assert "waiting for a worker" in await run("sagas", "show", saga)
+    await act("resume", "hourly")
+    assert await states() == {"hourly": "active"}
+
+
+async def test_schedule_actions_need_a_reason_and_a_csrf_token(house: ServerHarness) -> None:
+    await declare(house, "hourly", now_ms() + HOUR_MS)
+    api, session = house.visitor(house.token(Role.OPERATOR)), await house.browser(Role.OPERATOR)
+    request, path = {"reason": "why", "dry_run": False}, "/schedules/hourly/pause"
+    assert (await session.post(path, data=request)).status_code == 403
+    assert (await api.post(f"/api/v1{path}", json=request | {"reason": " "})).status_code == 400
+    assert (await api.post("/api/v1/schedules/daily/pause", json=request)).status_code == 404
+    assert (await api.post(f"/api/v1{path}", json={"reason": "why"})).json()["dry_run"]
+    assert (await api.get("/api/v1/schedules/hourly")).json()["schedule"]["state"] == "active"
+
+
+def confirm(page: Page, verb: str) -> None:
+    page.get_by_label("Reason").fill("the ledger is being moved")
+    page.get_by_role("button", name=verb).click()
+    expect(page.locator(".lead")).to_contain_text("Preview")
+    page.get_by_role("button", name=f"{verb} a schedule").click()
+    expect(page.locator(".lead")).to_contain_text("Done")
+
+
+@pytest.mark.timeout(400)  # browsers are slow on a busy machine
+def test_operator_controls_a_workers_schedule(browser: Browser, tmp_path: Path) -> None:
+    config = JournalFile(tmp_path).config
+    (tmp_path / "books.py").write_text(WORKER)
+    command = [sys.executable, "-m", "syncpoint", "worker", "--app", "books:coordinator"]
+    with daemon(tmp_path) as running, open_page(browser, running.url) as page:
+        running.wait_until_ready()
+        start = ["sagas", "start", "double", '{"number": 21}', "--id", "sum", "--config", config]
+        subprocess.run([*command[:3], *start], check=True)
+        with subprocess.Popen(command, cwd=tmp_path) as worker:
+            try:
+                running.wait_for(
+                    lambda: running.get("/api/v1/schedules", running.reader).json()["schedules"]
+                )
+                log_in(page, running.token("ann", Role.OPERATOR))
+                page.get_by_role("link", name="Schedules").click()
+                page.get_by_role("link", name="close_books").click()
+                confirm(page, "Pause")
+                page.get_by_role("link", name="Back").click()
+                expect(page.locator(".lead")).to_contain_text("paused")
+                confirm(page, "Trigger")
+                page.get_by_role("link", name="Show the saga").click()
+                expect(page.locator("#summary")).to_contain_text("It completed")
+                page.goto("/schedules/close_books")
+                confirm(page, "Resume")
+                page.goto("/sagas/sum")
+                expect(page.locator("#summary")).to_contain_text("It completed")
+            finally:
+                worker.kill()
+        page.goto("/audit")
+        expect(page.locator("table")).to_contain_text("trigger-schedule close_books")
+        switch_user(page, running.reader)
+        page.goto("/schedules/close_books")
+        expect(page.locator("main")).to_contain_text("Pause needs the role operator")
