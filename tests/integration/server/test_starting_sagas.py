@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import subprocess
 import sys
@@ -16,7 +15,6 @@ from playwright.sync_api import Browser, Page, expect
 
 from syncpoint._operations.admin.starts import parse_start_time
 from syncpoint._operations.server.access.tokens import Role
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import RunId, id_floor
@@ -28,6 +26,7 @@ from syncpoint.saga.core.timeline import Timeline
 from syncpoint.saga.journal import starts
 from syncpoint.saga.journal.monitor import find_stuck
 from syncpoint.saga.journal.schedules import Schedule, ScheduleRecord, write_record
+from tests.integration.commands.running import run_in_thread
 from tests.support.browser import browser, log_in, open_page, switch_user
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.saga.journals import JournalFile
@@ -66,7 +65,7 @@ async def house(tmp_path: Path) -> AsyncIterator[ServerHarness]:
 def run(house: ServerHarness, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Any:
     async def run(*arguments: str, code: int = 0) -> str:
         command = [*arguments, "--config", str(tmp_path / "syncpoint.toml")]
-        assert await asyncio.to_thread(main, command) == code
+        assert await run_in_thread(*command) == code
         return "".join(capsys.readouterr())
 
     return run
@@ -121,6 +120,7 @@ async def test_enqueued_sagas_wait_and_are_not_stuck(house: ServerHarness, run: 
         await run("sagas", "send", "later", "paid")  # an entry does not start it
     assert "A worker starts it at 2999-01-01" in await run("sagas", "show", "later")
     reader = house.visitor(house.token(Role.READER))
+    house.desk.poller.latest = await house.desk.poller._poll()
     assert (await reader.get("/api/v1/needs")).json()["needs"] == []
     assert "waiting for a worker since" in (await reader.get("/sagas/now")).text
 
@@ -130,6 +130,7 @@ async def test_saga_that_no_worker_picks_up_is_diagnosed(house: ServerHarness) -
     start = starts.build_start("plaec_order", "typo", RunId(id_floor(now_ms() - HOUR_MS)), body)
     await house.coordinator.engine().log.start_saga(start)
     reader = house.visitor(house.token(Role.READER))
+    house.desk.poller.latest = await house.desk.poller._poll()
     (need,) = (await reader.get("/api/v1/needs")).json()["needs"]
     assert need["kind"] == "not picked up"
     assert "no worker of service shop takes function plaec_order" in need["evidence"]
@@ -195,6 +196,7 @@ def confirm(page: Page, verb: str) -> None:
     expect(page.locator(".lead")).to_contain_text("Done")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(400)  # browsers are slow on a busy machine
 def test_operator_controls_a_workers_schedule(browser: Browser, tmp_path: Path) -> None:
     config = JournalFile(tmp_path).config
