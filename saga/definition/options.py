@@ -91,7 +91,8 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
             reject("transactional commits with the step's record, so it needs no barrier")
         if self.barrier is not None and not isinstance(getattr(self.barrier, "name", None), str):
             reject(f"barrier is {self.barrier!r}: give the participant whose database it is")
-        if not isinstance(self.limit, Limit | None):
+        limit: object = self.limit
+        if not isinstance(limit, Limit | None):
             reject(f"limit is {self.limit!r}: give the result of sagas.limit(name, ...)")
         if self.limit_key is not None and not (self.limit and callable(self.limit_key)):
             reject(f"limit_key is {self.limit_key!r}: give a function, together with limit=")

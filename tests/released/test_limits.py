@@ -15,7 +15,7 @@ from saga import Sagas
 
 url, action = sys.argv[1:]
 coordinator = Coordinator(url, cluster="shop")
-sagas = Sagas(coordinator, service="shop")
+sagas = Sagas(coordinator)
 options = {"limit": sagas.limit("payments", concurrency=1)} if action == "wait" else {}
 
 @sagas.step(harmless=True, **options)

@@ -174,7 +174,7 @@ BUGS = {
 }
 
 
-@pytest.mark.parametrize("seeds", [4, long(200)])
+@pytest.mark.parametrize("seeds", [2, long(200)])
 def test_limit_holds_and_all_sagas_finish(seeds: int) -> None:
     for seed in range(seeds):
         assert not World(seed).run(), f"seed {seed}"

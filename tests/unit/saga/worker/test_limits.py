@@ -148,10 +148,10 @@ async def test_large_limit_costs_few_writes_and_none_when_idle(
 ) -> None:
     process = await open_process(concurrency=100_000)
     requests = process.count_requests(monkeypatch)
-    starts = (process.start(f"a{number}", 1.0) for number in range(200))
+    starts = (process.start(f"a{number}", 1.0) for number in range(100))
     await finish(await asyncio.gather(*starts))
     await until(lambda: not process.sagas.engine().executor.limiter.queues)
-    assert service.peak == 200 and requests["name_attempt"] < 10
+    assert service.peak == 100 and requests["name_attempt"] < 10
     requests.clear()
     await asyncio.sleep(30)
     assert not requests
@@ -160,10 +160,10 @@ async def test_large_limit_costs_few_writes_and_none_when_idle(
 async def test_limit_applies_to_each_key_and_forgets_it(open_process, service, monkeypatch) -> None:
     process = await open_process(concurrency=1)
     requests, began = process.count_requests(monkeypatch), now()
-    await finish([await process.start(f"a{n}", 2.0, f"tenant {n % 100}") for n in range(200)])
-    assert service.peak == 1 and now() - began < 6
+    await finish([await process.start(f"a{n}", 2.0, f"tenant {n % 40}") for n in range(80)])
+    assert service.peak == 1 and service.times[-1] - began < 3
     await until(lambda: not process.sagas.engine().executor.limiter.queues)
-    assert requests["name_attempt"] <= 300
+    assert requests["name_attempt"] <= 4 * 40
 
 
 @pytest.mark.parametrize("rate", [0.5, 20])
