@@ -1,20 +1,23 @@
-"""Tests of the saga, on the migrated database, without a payment provider."""
+"""Tests of the sagas, on the migrated database, without a payment provider."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from uuid import uuid4
 
 import pytest
 from orders import checkout as steps
 from orders.checkout import Declined, checkout
-from orders.database import coordinator, create_session, engine
-from orders.models import Customer, Order, Product
+from orders.database import create_session, engine
+from orders.models import Customer, Order, Product, StockLevel
 from orders.repository import create_order
 from orders.schemas import OrderView
+from orders.worker import coordinator
+from sqlalchemy import select
 
 from syncpoint import Coordinator, SagaCompensated
-from syncpoint.testing import mock_step
+from syncpoint.testing import mock_step, saga_clock
 
 pytest_plugins = ["syncpoint.testing.fixtures"]
 
@@ -62,3 +65,11 @@ async def test_missing_stock_is_not_charged(order: OrderView) -> None:
         await checkout(order.model_copy(update={"quantity": 6}), "visa")
     charge.assert_not_awaited()
     assert await read_status_and_stock(order) == ("cancelled", 5)
+
+
+async def test_stock_is_recorded_every_night(order: OrderView) -> None:
+    with saga_clock(coordinator) as clock:
+        await clock.advance(timedelta(hours=25))  # the longest day, when summer time ends
+    async with create_session() as session:
+        levels = await session.scalars(select(StockLevel.stock).filter_by(sku=order.sku))
+        assert set(levels) == {5}

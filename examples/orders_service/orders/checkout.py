@@ -17,6 +17,7 @@ from .schemas import OrderView
 from .settings import settings
 
 sagas = Sagas(coordinator)
+payments = sagas.limit("payments", concurrency=5)  # for all workers together
 
 
 class OutOfStock(Exception):
@@ -58,7 +59,7 @@ async def release(result: None, order: OrderView) -> None:
     product.stock += order.quantity
 
 
-@sagas.step(pivot=True, errors=(Declined,), timeout=30)
+@sagas.step(pivot=True, errors=(Declined,), timeout=30, limit=payments)
 async def charge(order: OrderView, payment_method: str) -> str:
     async with httpx.AsyncClient(base_url=str(settings.payments_url), timeout=20) as client:
         response = await client.post(
@@ -68,6 +69,7 @@ async def charge(order: OrderView, payment_method: str) -> str:
         )
     if response.status_code == httpx.codes.PAYMENT_REQUIRED:
         raise Declined(payment_method)
+    sagas.retry_after(response.headers.get("Retry-After"))
     return str(response.raise_for_status().json()["id"])
 
 

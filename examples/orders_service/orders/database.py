@@ -12,4 +12,6 @@ from .settings import settings
 engine = create_async_engine(str(settings.database_url))
 create_session = async_sessionmaker(engine)
 database = PostgreSQL("orders", engine)
-coordinator = Coordinator(settings.database_url, cluster="orders", participants=[database])
+coordinator = Coordinator(
+    settings.database_url, cluster="orders", service="orders", participants=[database]
+)

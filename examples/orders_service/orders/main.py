@@ -15,20 +15,22 @@ from syncpoint import (
     IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
+    Sagas,
     TransactionAborted,
     TransactionError,
 )
 
 from . import repository
-from .checkout import checkout
 from .database import coordinator, create_session, database, engine
 from .models import Customer, Order, Product
 from .schemas import OrderRequest, OrderView
 
+sagas = Sagas(coordinator, run=False)  # this process only enqueues, and imports no saga
+
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with coordinator:  # also continues the sagas of a process that has died
+    async with coordinator:
         yield
     await engine.dispose()
 
@@ -70,8 +72,9 @@ async def place_order(
         raise HTTPException(404, "no such product")
     row = await repository.create_order(session, customer, product, body.quantity)
     order = OrderView.model_validate(row)
-    # The saga starts if and only if the order commits.
-    await checkout.with_id(f"order-{order.id}").start(order, body.payment_method)
+    arguments = {"order": order.model_dump(mode="json"), "payment_method": body.payment_method}
+    # A worker runs the saga if and only if the order commits.
+    await sagas.enqueue("checkout", arguments, id=f"order-{order.id}")
     return order
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from sqlalchemy import CheckConstraint, ForeignKey
+from datetime import datetime
+
+from sqlalchemy import CheckConstraint, DateTime, ForeignKey
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 
@@ -36,3 +38,11 @@ class Order(Base):
     cents: Mapped[int]
     status: Mapped[str] = mapped_column(server_default="received")
     payment_id: Mapped[str | None]
+
+
+class StockLevel(Base):
+    __tablename__ = "stock_level"
+
+    due: Mapped[datetime] = mapped_column(DateTime(timezone=True), primary_key=True)
+    sku: Mapped[str] = mapped_column(ForeignKey("product.sku"), primary_key=True)
+    stock: Mapped[int]

@@ -49,13 +49,17 @@ class Payments:
         self.app, self.charges = module["app"], module["charges"]
         self.calls = 0
         self.hold = False
+        self.running = self.most_running = 0
 
     async def __call__(self, scope, receive, send):
         async def send_when_released(message):
             await until(lambda: not self.hold)
+            self.running -= message["type"] == "http.response.start"
             await send(message)
 
         self.calls += 1
+        self.running += 1
+        self.most_running = max(self.most_running, self.running)
         await self.app(scope, receive, send_when_released)
 
 
@@ -113,15 +117,21 @@ def run(service, command):
 
 
 @contextmanager
-def serve(service, *, graceful=True):
-    """Yield the uvicorn process and an authenticated client."""
+def work(service, *, graceful=True):
+    """Yield a worker's process."""
+    command = documented("syncpoint worker --app orders.worker:coordinator")
+    with running(service, command, folder=SERVICE, graceful=graceful) as (process, _):
+        yield process
+
+
+@contextmanager
+def serve(service):
+    """Yield an authenticated client of the API."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         descriptor = listener.fileno()
         command = [*documented("uvicorn orders.main:app"), f"--fd={descriptor}"]
         with (
-            running(
-                service, command, folder=SERVICE, descriptors=[descriptor], graceful=graceful
-            ) as (process, _),
+            running(service, command, folder=SERVICE, descriptors=[descriptor]),
             httpx.Client(
                 base_url=f"http://127.0.0.1:{listener.getsockname()[1]}",
                 headers={"Authorization": "Bearer demo-token"},
@@ -130,7 +140,7 @@ def serve(service, *, graceful=True):
             ) as client,
         ):
             listener.close()
-            yield process, client
+            yield client
 
 
 def place(client, key, quantity=1, payment_method="visa"):
@@ -146,7 +156,7 @@ def wait_for_status(client, response, status):
 
 @pytest.mark.long
 def test_orders_service_has_exactly_once_effects_across_kill(service, payments):
-    with serve(service, graceful=False) as (process, client):
+    with serve(service) as client, work(service, graceful=False) as process:
         with ThreadPoolExecutor(4) as threads:
             repeats = list(threads.map(lambda _: place(client, "first", 2), range(4)))
         assert len({response.text for response in repeats}) == 1
@@ -165,7 +175,7 @@ def test_orders_service_has_exactly_once_effects_across_kill(service, payments):
     assert dict(query(service.url, STATUSES)) == {"paid": 1, "cancelled": 2, "processing": 2}
 
     payments.hold = False
-    with serve(service) as (_, client):
+    with serve(service) as client, work(service):
         wait_for_status(client, interrupted[0], "paid")
         wait_for_status(client, interrupted[1], "cancelled")
         assert place(client, "killed", 3).json() == interrupted[0].json()
@@ -184,20 +194,27 @@ def test_orders_service_own_tests_pass(service):
     environment = service.environment
     as_owner = {**environment, "ORDERS_DATABASE_URL": environment["ORDERS_OWNER_URL"]}
     output = run(SimpleNamespace(environment=as_owner, folder=service.folder), "pytest")
-    assert "3 passed" in output
+    assert "4 passed" in output
 
 
 @pytest.mark.long
-def test_orders_service_accepts_more_concurrent_orders_than_connections(service):
+def test_orders_service_queues_burst_of_orders_and_limits_payments(service, payments):
     query(service.url, "INSERT INTO product VALUES ('table', 100, 100)")
     body = {"sku": "table", "quantity": 1, "payment_method": "visa"}
     paid = "SELECT count(*) FROM customer_order WHERE sku = 'table' AND status = 'paid'"
-    with serve(service) as (_, client), ThreadPoolExecutor(100) as threads:
+    with serve(service) as client, ThreadPoolExecutor(100) as threads:
 
         def order(number):
             return client.post("/orders", json=body, headers={"Idempotency-Key": f"t{number}"})
 
         responses = list(threads.map(order, range(100)))
         assert [response.status_code for response in responses] == [202] * 100
+    statuses = "SELECT DISTINCT status FROM customer_order WHERE sku = 'table'"
+    assert query(service.url, statuses) == [("received",)], "the API runs no saga"
+    payments.hold, payments.most_running = True, 0
+    with work(service), work(service):
+        until_blocking(lambda: payments.running >= 5)
+        payments.hold = False
         until_blocking(lambda: query(service.url, paid) == [(100,)])
+    assert payments.most_running == 5
     assert query(service.url, "SELECT stock FROM product WHERE sku = 'table'") == [(0,)]
