@@ -38,7 +38,7 @@ async def main():
         elif action == "other":
             print(await other())
         elif action == "deliver":
-            while await sagas.list(function="syncpoint:send"):
+            while await sagas.list(function="syncpoint:send", include_ended=False):
                 await asyncio.sleep(0.1)
         else:
             print(await sagas.handle("p").result())

@@ -38,7 +38,7 @@ async def test_row_and_event_are_atomic_through_a_crash(tally, database, point, 
     await assert_atomic(tally.coordinator)
 
     async def is_delivered():
-        return not await tally.sagas.list(function="syncpoint:send")
+        return not await tally.sagas.list(function="syncpoint:send", include_ended=False)
 
     async with tally.coordinator:
         await until(is_delivered)

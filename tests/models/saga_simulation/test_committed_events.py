@@ -82,8 +82,9 @@ class World:
         async with web.coordinator, crash:
             if fault == "delivery":
                 web.coordinator.engine().log.appends_left = self.draw.randrange(len(SAGAS) + 1)
-            with suppress(LookupError):
-                async with web.coordinator.transaction():
+            with suppress(LookupError, LogUnavailable):
+                async with web.coordinator.transaction() as transaction:
+                    assert transaction.id  # two phases, so that every crash point is reached
                     await rows.put(str(number), number)
                     for value in (number, -number):
                         for saga in SAGAS:

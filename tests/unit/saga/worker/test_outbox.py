@@ -20,7 +20,7 @@ from syncpoint import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.coordinator.model import Verdict
+from syncpoint.coordinator.model import Verdict, Vote, VoteKind
 from syncpoint.coordinator.transaction.context import enter_blocking, reset_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.testing import Memory, crash_at, lose_response, refuse
@@ -56,7 +56,7 @@ async def test_events_arrive_in_order_with_the_commit(tally: Tally) -> None:
     assert await tally.finish("t") == [3, 1, 3]
     assert await tally.finish("other") == [9]
     assert tally.counts == {"delivered": 4, "dropped": 0}
-    assert [saga.id for saga in await tally.sagas.list(include_ended=True)] == ["t", "other"]
+    assert {saga.id for saga in await tally.sagas.list()} == {"t", "other"}
 
 
 async def test_aborted_transaction_sends_nothing(tally: Tally) -> None:
@@ -76,9 +76,9 @@ async def test_aborted_transaction_sends_nothing(tally: Tally) -> None:
 async def test_retried_and_repeated_transaction_sends_once(tally: Tally) -> None:
     attempts = []
 
-    @tally.coordinator.transactional(attempts=2, idempotency_key=lambda delivery: delivery)
-    async def webhook(delivery: str) -> None:
-        attempts.append(delivery)
+    @tally.coordinator.transactional(attempts=2, idempotency_key=lambda id: id, record_result=True)
+    async def webhook(id: str) -> None:
+        attempts.append(id)
         await tally.sagas.send("t", "number", len(attempts))
         if len(attempts) == 1:
             raise TransactionAborted("a conflict", retryable=True)
@@ -168,7 +168,7 @@ async def test_event_for_a_saga_that_ends_before_the_commit_is_dropped(tally, ca
         await outside(tally.finish("t"))
     assert tally.counts == {"delivered": 0, "dropped": 1}
     assert "event number of a committed transaction is dropped: the saga has ended" in caplog.text
-    assert await tally.sagas.list() == []
+    assert await tally.sagas.list(include_ended=False) == []
 
 
 async def test_value_that_proves_invalid_after_the_commit_is_recorded(tally: Tally) -> None:
@@ -206,6 +206,9 @@ class Broker(Memory):
     """A last resource that gives a fixed answer."""
 
     verdict = Verdict.COMMIT
+
+    async def prepare(self, xid) -> Vote:
+        return Vote(VoteKind.PREPARED)
 
     async def ask(self, branch, *, commit: bool) -> Verdict:
         return self.verdict
@@ -250,6 +253,11 @@ async def test_other_service_delivers_after_a_crash(codec, other_codec) -> None:
             await tally.sagas.send("t", "number", 1)
     other = Coordinator(url, cluster="shop", payload_codec=other_codec)
     sagas = Sagas(other, service="other")
+
+    @sagas.saga
+    async def unrelated() -> None:
+        pass
+
     async with other:
         assert len(await sagas.list(function="syncpoint:send")) == 1
         await until(lambda: other.engine().stats.sagas.committed_events["delivered"])
