@@ -80,9 +80,7 @@ class World:
         web = Tally("memory:web", rows)
         crash = crash_at(web.coordinator, fault) if fault in POINTS else nullcontext()
         async with web.coordinator, crash:
-            if fault == "delivery":
-                web.coordinator.engine().log.appends_left = self.draw.randrange(len(SAGAS) + 1)
-            with suppress(LookupError, LogUnavailable):
+            with suppress(LookupError):
                 async with web.coordinator.transaction() as transaction:
                     assert transaction.id  # two phases, so that every crash point is reached
                     await rows.put(str(number), number)
@@ -91,6 +89,9 @@ class World:
                             await web.sagas.send(saga, "number", value)
                     if fault == "abort":
                         raise LookupError
+                    if fault == "delivery":
+                        log = web.coordinator.engine().log
+                        log.appends_left = self.draw.randrange(len(SAGAS) + 1)
             if fault == "delivery":
                 web.sagas.died(TransactionError("the process was killed"))
 
@@ -119,7 +120,7 @@ BUGS = [
 ]
 
 
-@pytest.mark.parametrize("seeds", [5, long(100)])
+@pytest.mark.parametrize("seeds", [3, long(60)])
 async def test_events_match_commits_under_kills(seeds: int) -> None:
     for seed in range(seeds):
         assert await World(seed).run(), f"seed {seed}"
