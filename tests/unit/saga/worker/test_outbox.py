@@ -7,6 +7,7 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import nullcontext, suppress
 from contextvars import Context
+from datetime import timedelta
 
 import pytest
 
@@ -109,6 +110,17 @@ async def test_transaction_sends_to_the_saga_that_it_starts(tally: Tally) -> Non
         await tally.sagas.send("new@shop", "number", 3)
     assert await tally.finish(unnamed.id) == [1]
     assert await tally.finish("new") == [2, 3]
+
+
+async def test_event_does_not_start_an_enqueued_saga_early(tally: Tally) -> None:
+    async with tally.coordinator.transaction():
+        handle = await tally.sagas.enqueue("collect", {}, id="later", at=timedelta(seconds=100))
+        await handle.send("number", 1)
+        await tally.sagas.send("later", "number", 0)
+    result = asyncio.create_task(handle.result())
+    await asyncio.sleep(90)
+    assert not result.done()
+    assert await result == [1]
 
 
 async def test_transactional_step_needs_no_key(tally: Tally) -> None:
