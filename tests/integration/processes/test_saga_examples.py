@@ -18,7 +18,7 @@ from tests.integration.howto.page import DOCS, blocks
 from tests.support.saga.manual_run import ManualRun, new_sagas
 
 GUIDE = (DOCS / "guides/sagas.md").read_text("utf-8")
-FIRST, LATER, DEFAULTS, UNKNOWN, _, PARALLEL, EVENTS, _, SYNC = blocks(GUIDE, "python")
+FIRST, LATER, DEFAULTS, UNKNOWN, _, _, PARALLEL, EVENTS, _, SYNC = blocks(GUIDE, "python")
 [PRINTED] = blocks(GUIDE, "")
 [VERSIONED] = blocks((DOCS / "guides/saga-deploys.md").read_text("utf-8"), "python")
 CONTEXT, CHILD = blocks((DOCS / "reference/sagas.md").read_text("utf-8"), "python")
