@@ -1,0 +1,87 @@
+"""The occurrences of a cron expression, across clock changes and outages."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from itertools import islice
+
+import pytest
+
+from syncpoint import ConfigurationError, Coordinator, Sagas
+from syncpoint.saga.journal.schedules import MAX_CATCH_UP, Schedule
+
+MINUTE = 60_000
+
+
+@pytest.mark.parametrize(
+    ("cron", "after", "expected"),
+    [
+        ("30 2 * * *", "03-27T12:00+01:00", ["28 03:00:00+0200", "29 02:30:00+0200"]),
+        ("5 30 2 * * *", "03-27T12:00+01:00", ["28 03:00:05+0200", "29 02:30:05+0200"]),
+        ("0 2,3 * * *", "03-27T12:00+01:00", ["28 03:00:00+0200", "29 02:00:00+0200"]),
+        ("30 * * * *", "03-28T01:00+01:00", ["28 01:30:00+0100", "28 03:30:00+0200"]),
+        ("30 2 * * *", "10-30T12:00+02:00", ["31 02:30:00+0200", "01 02:30:00+0100"]),
+        ("5 30 2 * * *", "10-30T12:00+02:00", ["31 02:30:05+0200", "01 02:30:05+0100"]),
+        ("30 2 * * *", "10-31T02:10+01:00", ["01 02:30:00+0100", "02 02:30:00+0100"]),
+        ("30 * * * *", "10-31T02:00+02:00", ["31 02:30:00+0200", "31 02:30:00+0100"]),
+        ("* * * * * *", "10-31T02:59:58+02:00", ["31 02:59:59+0200", "31 02:00:00+0100"]),
+    ],
+)
+def test_occurrences_across_clock_changes(cron: str, after: str, expected: list[str]) -> None:
+    schedule = Schedule(cron, "Europe/Berlin")
+    after_ms = int(datetime.fromisoformat(f"2027-{after}").timestamp()) * 1000
+    first, second = islice(schedule.iter_occurrences(after_ms), 2)
+    times = [datetime.fromtimestamp(ms / 1000, schedule.zone) for ms in (first, second)]
+    assert [f"{time:%d %H:%M:%S%z}" for time in times] == expected
+    assert next(schedule.iter_occurrences(first - 1)) == first
+    assert next(schedule.iter_occurrences(first)) == second
+
+
+@pytest.mark.parametrize(
+    ("catch_up", "minutes", "missed"),
+    [(0, [10], 9), (1, [9, 10], 8), (4, [6, 7, 8, 9, 10], 5), (50, range(1, 11), 0)],
+)
+def test_catch_up_selects_latest_missed_occurrences(catch_up, minutes, missed) -> None:
+    selected = Schedule("* * * * *", catch_up=catch_up).select_due(0, 10 * MINUTE + 1)
+    assert selected == ([minute * MINUTE for minute in minutes], missed)
+
+
+def test_outage_of_years_starts_the_last_minute_of_a_frequent_schedule() -> None:
+    now_ms = 10_000_000 * MINUTE
+    due, missed = Schedule("* * * * * *", catch_up=0).select_due(0, now_ms)
+    assert (due, missed) == ([*range(now_ms - 59_000, now_ms + 1, 1000)], MAX_CATCH_UP)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"cron": "daily"}, "cron is 'daily'"),
+        ({"cron": "0 25 * * *"}, "Bad hour"),
+        ({"cron": "0 0 30 2 *"}, "Bad day-of-month"),
+        ({"cron": "0 0 */20 * MON#5"}, "matches no date"),
+        ({"cron": 5}, "cron is 5"),
+        ({"timezone": "Europe/Berlin"}, "cron is None"),
+        ({"cron": "0 3 * * *", "timezone": "Berlin"}, "timezone is 'Berlin'"),
+        ({"cron": "0 3 * * *", "timezone": None}, "timezone is None"),
+        ({"cron": "0 3 * * *", "catch_up": True}, "catch_up is True"),
+        ({"cron": "0 3 * * *", "catch_up": -1}, "catch_up is -1"),
+        ({"cron": "0 3 * * *", "overlap": False}, "overlap is False"),
+    ],
+)
+def test_invalid_schedule_is_rejected(options, message) -> None:
+    async def nightly() -> None:
+        pass
+
+    with pytest.raises(ConfigurationError, match=message):
+        Sagas(Coordinator("memory:", cluster="shop")).saga(**options)(nightly)
+
+
+def test_scheduled_function_needs_defaults() -> None:
+    sagas = Sagas(Coordinator("memory:", cluster="shop"))
+
+    @sagas.saga(cron="0 3 * * *")
+    async def nightly(due: datetime, region: str) -> None:
+        pass
+
+    with pytest.raises(ConfigurationError, match="'region' a default"):
+        sagas.check()
