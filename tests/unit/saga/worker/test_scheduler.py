@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+import uuid
 from datetime import datetime, timedelta
 
 import pytest
@@ -57,8 +58,8 @@ class Shop:
 
 
 @pytest.fixture
-async def shop(tmp_path):
-    shop = Shop(f"memory:{tmp_path}")
+async def shop():
+    shop = Shop(f"memory:{uuid.uuid4().hex}")
     await shop.reach(1)
     yield shop
     for sagas in [*shop.workers]:
