@@ -70,7 +70,7 @@ def test_synchronous_function_without_parameters_is_scheduled_and_counted():
     def nightly() -> None:
         note()
 
-    with saga_clock(coordinator) as clock, coordinator:
+    with saga_clock(coordinator) as clock, coordinator.blocking:
         clock.advance_blocking(timedelta(days=2))
         until_blocking(lambda: len(calls) == 2)
         samples = [sample for family in Metrics(coordinator).collect() for sample in family.samples]
@@ -83,7 +83,7 @@ async def test_manual_example_sends_invoices_each_night():
     coordinator, days = Coordinator("memory:", cluster="shop"), []
     sagas = Sagas(coordinator)
 
-    @sagas.step(retriable=True)
+    @sagas.step(harmless=True)
     async def send_invoices(day: date) -> None:
         days.append(day)
 
@@ -92,6 +92,8 @@ async def test_manual_example_sends_invoices_each_night():
     exec(compile(example, "example", "exec", dont_inherit=True), names | {"datetime": datetime})
     with saga_clock(coordinator) as clock:
         async with coordinator:
-            await clock.advance(timedelta(days=3))
-            await until(lambda: len(days) >= 2)
-    assert sorted(days)[1] - min(days) == timedelta(days=1)
+            for nights in 1, 2:
+                while len(listed := await sagas.list()) < nights:
+                    await clock.advance(timedelta(hours=1))
+                await sagas.handle(listed[0].id).result()
+    assert days == [days[0], days[0] + timedelta(days=1)]

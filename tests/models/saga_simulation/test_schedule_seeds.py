@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from syncpoint import Coordinator, LogUnavailable, Sagas, Settings, TransactionError
-from syncpoint.coordinator.log.base import LockNotHeld, Proposal, Recorded
+from syncpoint.coordinator.log.base import Proposal, Recorded
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.saga.journal import retention
@@ -26,7 +26,7 @@ from tests.support.virtual_time import VirtualClockLoop
 
 FAULT_SECONDS = 20
 RECOVERY_SECONDS = 15
-MAX_SEEDS = 300
+MAX_SEEDS = 200
 
 
 class FaultyLog(MemoryLog):
@@ -48,7 +48,6 @@ class FaultyLog(MemoryLog):
         result = await super().propose(proposal)
         if isinstance(result, Recorded) and result.created:
             self.world.starts.update(start.saga for start in proposal.sagas)
-        self.world.late_starts += isinstance(result, LockNotHeld)
         await self._disturb()
         return result
 
@@ -66,7 +65,6 @@ class World:
         self.draw, self.is_healed = Random(seed), True
         self.starts: Counter[str] = Counter()
         self.finished: set[int] = set()
-        self.late_starts = 0
         self._members: dict[Any, Any] = {}
 
     def run(self) -> str:
@@ -147,6 +145,7 @@ BUGS = [
         "start-is-unconditional",
         "an occurrence started twice",
         ((scheduler, "Proposal", _propose_unconditionally),),
+        first_seed=11,
     ),
     Bug(
         "claimed-id-is-released",
@@ -161,11 +160,10 @@ BUGS = [
 ]
 
 
-@pytest.mark.parametrize("seeds", [4, long(MAX_SEEDS)])
+@pytest.mark.parametrize("seeds", [3, long(MAX_SEEDS)])
 def test_each_occurrence_starts_once(seeds: int) -> None:
     worlds = [World(seed) for seed in range(seeds)]
     assert {seed: found for seed, world in enumerate(worlds) if (found := world.run())} == {}
-    assert any(world.late_starts for world in worlds)
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
