@@ -18,8 +18,14 @@ url, action = sys.argv[1:]
 coordinator = Coordinator(url, cluster="shop")
 sagas = Sagas(coordinator)
 
-async def report(due: datetime) -> str:
-    return due.isoformat()
+times = []
+
+@sagas.step(harmless=True)
+async def note(due: datetime) -> None:
+    times.append(due.isoformat())
+
+async def report(due: datetime) -> None:
+    await note(due)
 
 if action == "declare":
     sagas.saga(cron="* * * * * *", timezone="Europe/Berlin")(report)
@@ -28,8 +34,10 @@ elif action != "trigger":
 
 async def main():
     async with coordinator:
-        if action not in ("declare", "trigger"):
-            return print(await sagas.handle(action).result())
+        if action == "run":
+            while not times or min(times) > "2000":
+                await asyncio.sleep(0.1)
+            return print(min(times))
         from syncpoint.saga.journal.schedules import list_schedules, trigger_schedule
         log = coordinator.engine().log
         if action == "trigger":
@@ -49,6 +57,6 @@ asyncio.run(main())
 def test_release_runs_scheduled_saga_and_keeps_schedule(release, present, log_url, tmp_path):
     (program := tmp_path / "reports.py").write_text(PROGRAM)
     run(present, program, log_url, "declare", cwd=tmp_path)
-    saga = run(present, program, log_url, "trigger", cwd=tmp_path).strip()
-    assert run(release, program, log_url, saga, cwd=tmp_path) == "1970-01-01T01:00:00+01:00\n"
+    run(present, program, log_url, "trigger", cwd=tmp_path)
+    assert run(release, program, log_url, "run", cwd=tmp_path) == "1970-01-01T01:00:00+01:00\n"
     assert run(present, program, log_url, "trigger", cwd=tmp_path)
