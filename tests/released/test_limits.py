@@ -15,7 +15,7 @@ from saga import Sagas
 
 url, action = sys.argv[1:]
 coordinator = Coordinator(url, cluster="shop")
-sagas = Sagas(coordinator)
+sagas = Sagas(coordinator, service="shop")
 options = {"limit": sagas.limit("payments", concurrency=1)} if action == "wait" else {}
 
 @sagas.step(harmless=True, **options)
@@ -44,7 +44,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize(
     ("release", "log_url"),
-    [("first", "sqlite"), ("second", "sqlite"), ("third", "postgresql")],
+    [("second", "sqlite"), ("third", "postgresql")],
     indirect=True,
 )
 def test_release_continues_saga_that_waited_for_limit(release, present, log_url, tmp_path):
