@@ -16,6 +16,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import pairwise
 from random import Random
 
 import msgspec
@@ -106,8 +107,10 @@ async def run(log: str, load: Load) -> list[str]:
         seconds = time.monotonic() - began
         states = [(saga.id, saga.state) for saga in await fleet.list_sagas()]
     calls = service.calls
+    gap = max((b - a for a, b in pairwise(sorted(call.received_at for call in calls))), default=0)
     print(
-        f"{len(states):,} sagas in {seconds:.0f} s, with {len(service.killed)} kills\n"
+        f"{len(states):,} sagas in {seconds:.0f} s, with {len(service.killed)} kills; "
+        f"the longest time without a call was {gap:.1f} s\n"
         f"{len(calls):,} successful calls from {len({call.pid for call in calls})} processes; "
         f"{len(calls) - len({call.token for call in calls})} repeated an idempotency key\n"
         f"concurrent calls: {len(calls) * load.latency / seconds:.1f} on average, at most "
