@@ -14,7 +14,7 @@ from tests.support.servers.clusters import CLUSTERS, shared_log
 from tests.support.servers.postgres import query
 from tests.support.waiting import until
 
-INSERT = "INSERT INTO entry (note) VALUES ('webhook')"
+INSERT = "INSERT INTO entry (note) VALUES (gen_random_uuid()::text)"
 
 
 @pytest.fixture(params=["colocated", *map(long, ("sqlite", "postgresql", *CLUSTERS))])
