@@ -246,16 +246,28 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
 
     @overload
     def compensation(
-        self: SagaFunction[P, Any, Coroutine[None, None, Handle[T]]]
-        | SagaFunction[P, Any, BlockingHandle[T]],
+        self: SagaFunction[P, Any, Coroutine[None, None, Handle[T]]],
         function: Callable[Concatenate[T, P], U],
         /,
     ) -> Callable[Concatenate[T, P], U]: ...
 
     @overload
     def compensation(
-        self: SagaFunction[Concatenate[S, Q], Any, Coroutine[None, None, Handle[T]]]
-        | SagaFunction[Concatenate[S, Q], Any, BlockingHandle[T]],
+        self: SagaFunction[P, Any, BlockingHandle[T]],
+        function: Callable[Concatenate[T, P], U],
+        /,
+    ) -> Callable[Concatenate[T, P], U]: ...
+
+    @overload
+    def compensation(
+        self: SagaFunction[Concatenate[S, Q], Any, Coroutine[None, None, Handle[T]]],
+        function: Callable[Concatenate[S, T, Q], U],
+        /,
+    ) -> Callable[Concatenate[S, T, Q], U]: ...
+
+    @overload
+    def compensation(
+        self: SagaFunction[Concatenate[S, Q], Any, BlockingHandle[T]],
         function: Callable[Concatenate[S, T, Q], U],
         /,
     ) -> Callable[Concatenate[S, T, Q], U]: ...
