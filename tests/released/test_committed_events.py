@@ -15,7 +15,7 @@ from saga import Sagas
 
 url, action = sys.argv[1:]
 coordinator = Coordinator(url, cluster="shop", settings=Settings(sweep_interval=0.05))
-sagas = Sagas(coordinator)
+sagas = Sagas(coordinator) if action == "other" else Sagas(coordinator, service="shop")
 
 @sagas.saga
 async def other() -> str:
