@@ -162,7 +162,7 @@ async def test_services_have_separate_schedules_and_a_renamed_one_keeps_its_own(
     await shop.stop(older)
     await shop.reach(11)
     await shop.start(service="billing")
-    await shop.reach(21)
+    await shop.reach(29)  # only a scan finds a saga that the former service starts
     assert shop.calls == [10, 10, 20, 20]
     assert [*await schedules.list_schedules(shop.log)] == ["report", "report@billing"]
 
