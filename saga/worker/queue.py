@@ -198,7 +198,8 @@ class WorkQueue:
                     if not isinstance(error, LogUnavailable):  # scans report an outage
                         level, message = retry_level(failures), "cannot claim sagas now: %s"
                         log_event(logger, level, "not-looked", message, kind, error=kind)
-                longest = interval / 2 if duties.leads(duty) or is_active else interval
+                is_standby = duties.holds(duty) and not (duties.leads(duty) or is_active)
+                longest = interval if is_standby else interval / 2
                 delay = min(max((clock() - self._worked_at) / 8, MIN_POLL_INTERVAL), longest)
                 delay = FULL_POLL_INTERVAL if self._is_full else max(delay, clock() - began)
                 # The pause lets a batch collect, and keeps a stream of wake-ups from spinning.
@@ -257,6 +258,8 @@ class WorkQueue:
                 run = saga_run.start.run
                 seen_at[run] = self._seen_at.get(run, now)
                 turn = interval * log2(1 + rank(run, engine.member, peers))
+                if turn and engine.duties.calls is not None:
+                    turn += interval  # the call has yet to reach the others after an idle period
                 if now - seen_at[run] >= turn or len(chosen) < unshared:
                     chosen.append(saga_run)
             if chosen or len(seen_at) >= size:
