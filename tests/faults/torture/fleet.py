@@ -86,7 +86,7 @@ class CountingService:
         if self.peak >= self._min_peak:
             self._has_peaked.set()
         await self._has_peaked.wait()
-        await asyncio.sleep(self._latency)
+        await asyncio.sleep(self._latency)  # timing: the simulated work
         self._active.remove(call.pid)
         is_flaky = call.operation == "charge" and call.number % 20 == 7
         if is_flaky and call.number not in self._rejected:
@@ -145,7 +145,7 @@ class Fleet:
                 return True
             if expired:
                 break
-            await asyncio.sleep(interval)
+            await asyncio.sleep(interval)  # timing: the interval of a poll
         return False
 
     async def wait_for_workers(self, count: int = WORKERS) -> bool:

@@ -65,9 +65,10 @@ def parse_due_time(saga_id: str) -> int:
 
 async def kill_workers(fleet: Fleet, seconds: range, kills: int, random: Random) -> None:
     for number, second in enumerate(sorted(random.sample(seconds, kills)), 1):
-        await asyncio.sleep(second - 0.5 - time.time())
+        await asyncio.sleep(second - 0.5 - time.time())  # timing: a kill may come at any time
         if not await fleet.wait_for_workers(1):
             return
+        # timing: a kill that misses the window is only less likely to find a bug
         await asyncio.sleep(-time.time() % 1 + random.uniform(0, KILL_WINDOW))
         fleet.kill(random, 1 if number % 5 else WORKERS)
 
