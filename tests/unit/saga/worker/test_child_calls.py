@@ -36,12 +36,12 @@ class NoCarrier(Exception):
 class Shop:
     """One process. A child waits for the event `go`, and a parent then for `finish`."""
 
-    def __init__(self, log, calls, *, deadline=None):
+    def __init__(self, log, calls, *, deadline=None, step_timeout=3):
         settings = msgspec.structs.replace(
             QUICK, sweep_interval=1.0, saga_threads=1, drain_timeout=1000.0
         )
         self.coordinator = Coordinator(log, cluster="shop", settings=settings)
-        self.sagas = sagas = Sagas(self.coordinator, service="shop", timeout=3)
+        self.sagas = sagas = Sagas(self.coordinator, service="shop", timeout=step_timeout)
         self.calls = calls
         self._define_children()
 
@@ -283,7 +283,7 @@ async def test_closing_does_not_wait_for_a_called_child(open_shop):
 
 
 async def test_synchronous_methods_call_and_undo_a_child_with_one_thread(open_shop):
-    shop = await open_shop()
+    shop = await open_shop(step_timeout=None)  # with a thread, the clock runs in real time
     sagas = shop.sagas
 
     class Depot:
