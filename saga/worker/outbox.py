@@ -27,7 +27,7 @@ from syncpoint.coordinator.errors import (
     PayloadCodecError,
     TransactionError,
 )
-from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, Journal, SagaRun
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 from syncpoint.coordinator.transaction.context import active_transaction
@@ -47,6 +47,8 @@ if TYPE_CHECKING:
 
 DELIVERY_WAIT = 5.0
 """Seconds for which a committed transaction waits for its delivery, before leaving it to scans."""
+MAX_DELIVERY_BYTES = MAX_ENTRY_BYTES - 4096
+"""Leaves room for the framing of the entry in which a saga receives the events."""
 
 
 class Recipient(msgspec.Struct, array_like=True, frozen=True):
@@ -105,19 +107,24 @@ async def _send_on_commit(
         return  # a duplicate
     recipient = Recipient(start.saga, start.run, (*earlier, result.event))
     recipients = {**recipients, start.run: recipient}
-    record = codec.SagaStartRecord(msgspec.msgpack.encode([*recipients.values()]), "")
-    try:
-        body = codec.encode_start(record, run=run)
-    except ValueError as error:
-        raise TransactionError(
-            f"event {sent.name} makes this transaction's events too large for the log, with "
-            f"{len(record.arguments)} bytes: send ids instead of the data"
-        ) from error
+    data = msgspec.msgpack.encode([*recipients.values()])
+    _check_size(sent, data)
+    body = codec.encode_start(codec.SagaStartRecord(data, ""), run=run)
     delivery = SagaStart(run, run, codec.DELIVERY_FUNCTION, body)
-    transaction._replace_start(envelopes.encode_start(engine.engine.payloads, delivery))
+    delivery = envelopes.encode_start(engine.engine.payloads, delivery)
+    _check_size(sent, delivery.body)  # a payload codec may have enlarged it
+    transaction._replace_start(delivery)
     if transaction not in _outboxes:
         _deliver_after_commit(engine, transaction, run)
     _outboxes[transaction] = run, recipients
+
+
+def _check_size(sent: EventSent, data: bytes) -> None:
+    if len(data) > MAX_DELIVERY_BYTES:
+        raise TransactionError(
+            f"event {sent.name} makes this transaction's events too large for the log, with "
+            f"{len(data)} bytes: send ids instead of the data"
+        )
 
 
 async def _find_recipient(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import nullcontext, suppress
@@ -251,6 +252,23 @@ class Reverse:
         return data[::-1]
 
     decode = encode
+
+
+class Base64:
+    encode, decode = staticmethod(base64.b64encode), staticmethod(base64.b64decode)
+
+
+async def test_size_limit_applies_to_the_encoded_events() -> None:
+    tally, count = Tally(f"memory:{secrets.token_hex(4)}", payload_codec=Base64()), 0
+    async with tally.coordinator:
+        await tally.collect.with_id("t").start()
+        async with tally.coordinator.transaction():
+            with pytest.raises(TransactionError, match="too large for the log"):
+                for _ in range(20):
+                    await tally.sagas.send("t", "text", "x" * 60_000)
+                    count += 1
+        assert tally.counts == {"delivered": count, "dropped": 0}
+        assert count > 10
 
 
 @pytest.mark.parametrize(
