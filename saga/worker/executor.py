@@ -327,7 +327,7 @@ class StepExecutor:
             await self._back_off(run, call, delay)
             if call.attempt is not None and delay > MAX_BACKOFF:  # the log refuses an old id
                 return CallDeferred(call.started.step, call.operation, is_stale=True)
-        release = worker = None
+        release, worker, key = None, None, ""
         if step.options.limit is not None:
             try:
                 key = derive_key(step, call.started.arguments)
@@ -341,7 +341,8 @@ class StepExecutor:
                 return CallDeferred(call.started.step, call.operation, is_stale)
         try:
             if not _get_function(call, step).is_coroutine:
-                worker = await self._threads.acquire_thread()
+                with self.limiter.delaying(step.options.limit, key):
+                    worker = await self._threads.acquire_thread()
                 worker.on_exit = release
             return await self._attempt(run, call, step, worker, marker)
         finally:

@@ -23,8 +23,8 @@ import hashlib
 import logging
 import secrets
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from math import ceil, inf
 from typing import Any
@@ -202,6 +202,19 @@ class StepLimiter:
             return None
         return queue.release
 
+    @contextmanager
+    def delaying(self, limit: Limit | None, key: str) -> Iterator[None]:
+        """Suspend a rate while an admitted call waits, so that no burst builds up behind it."""
+        if limit is None or not limit.per_second:
+            yield
+            return
+        queue = self.queues[limit, key]
+        queue.count_delayed(1)
+        try:
+            yield
+        finally:
+            queue.count_delayed(-1)
+
     def has_kept(self, run: RunId, call: CallStep) -> bool:
         """Return whether the call was deferred only for a new id, and still has its permit."""
         return (run, call.started.step, call.operation) in self._kept
@@ -254,6 +267,7 @@ class LimitQueue:
         """When each of the other shares was first seen in its present version."""
         self._starts: deque[float] = deque()
         self._used_starts = 0  # since the last reservation
+        self._delayed = 0
         self._timer: CancellableTimer | None = None
 
     # Calls.
@@ -285,6 +299,11 @@ class LimitQueue:
         if self._is_eager and self._running < self._share.held:
             self._wake.set()
 
+    def count_delayed(self, change: int) -> None:
+        """Note that an admitted call begins or ends a wait for a thread."""
+        self._delayed += change
+        self._admit()
+
     def dismiss_waiters(self) -> None:
         """End the wait of all calls without admitting them."""
         self.stats.waiting -= len(self._waiters)
@@ -303,7 +322,7 @@ class LimitQueue:
     def _admit(self, *, is_due: bool = False) -> None:
         """Admit calls in order. With `is_due`, the first start is valid however late this runs."""
         now = self._engine.loop.time()
-        if now >= self._renewed_at + ADMIT_SECONDS:
+        if self._delayed or now >= self._renewed_at + ADMIT_SECONDS:
             return
         while self._waiters and self._running < self._usable:
             if self._limit.per_second and not self._take_start(is_due=is_due):
@@ -367,7 +386,7 @@ class LimitQueue:
 
     def _needs_update(self) -> bool:
         if not self._limit.concurrency:
-            return bool(self._waiters) and not self._starts
+            return bool(self._waiters) and not (self._starts or self._delayed)
         is_settled = self._running == self._share.held == self._share.wanted
         return bool(self._waiters) or not is_settled or self._is_renewal_due()
 
@@ -459,7 +478,7 @@ class LimitQueue:
 
     def _plan_starts(self, next_ms: float, usable: float) -> tuple[list[float], float]:
         """Return the start times to reserve, and the next free one after them."""
-        if not self._limit.per_second or self._starts or self._running >= usable:
+        if not self._limit.per_second or self._starts or self._delayed or self._running >= usable:
             return [], next_ms
         interval_ms, now_ms = 1000 / self._limit.per_second, self._limiter.get_clock().now_ms()
         likely = usable - self._running + self._used_starts

@@ -21,6 +21,7 @@ from syncpoint.saga.core.timeline_details import add_details
 from syncpoint.saga.journal.store import read_entries
 from syncpoint.saga.worker import limits
 from syncpoint.saga.worker.ownership import find_crashes
+from syncpoint.saga.worker.thread_pool import SagaThreadPool
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -313,3 +314,33 @@ def test_invalid_limit_option_is_refused(options: dict[str, Any]) -> None:
 
     with pytest.raises(ConfigurationError, match=f"{next(iter(options))} is"):
         Sagas(Coordinator("memory:", cluster="shop")).step(**options)(charge)
+
+
+async def test_rate_admits_no_burst_while_threads_are_busy(monkeypatch) -> None:
+    coordinator = Coordinator("memory:", cluster="shop")
+    sagas, is_free = Sagas(coordinator), asyncio.Event()
+    acquire = SagaThreadPool.acquire_thread
+
+    async def acquire_when_free(pool: SagaThreadPool) -> Any:
+        await is_free.wait()
+        return await acquire(pool)
+
+    monkeypatch.setattr(SagaThreadPool, "acquire_thread", acquire_when_free)
+
+    @sagas.step(harmless=True, limit=sagas.limit("payments", per_second=20))
+    def charge() -> None: ...
+
+    @sagas.saga
+    async def order() -> None:
+        await charge()
+
+    async with coordinator:
+        handles = [await order.start() for _ in range(5)]
+        stats = coordinator.engine().stats.sagas.limits["payments"]
+        await until(lambda: stats.running)
+        await asyncio.sleep(2)
+        counts = stats.running, stats.waiting
+        is_free.set()
+        await finish(handles)
+        assert counts == (1, 4)
+        assert not any(step.heartbeats for step in coordinator.engine().stats.sagas.steps.values())
