@@ -312,7 +312,7 @@ SAGA_METRICS = (
         "Occurrences of schedules that this process has started, skipped because of overlap, or "
         "missed (at most 1,000 per outage)",
         ("function", "outcome"),
-        lambda stats: stats.occurrences.copy(),
+        lambda stats: {(*labels,): count for labels, count in stats.occurrences.copy().items()},
     ),
     SagaMetric(
         "counter",

@@ -87,7 +87,8 @@ class Schedule(msgspec.Struct, frozen=True):
 def create_schedule(owner: str, cron: Any, **options: Any) -> Schedule | None:
     """Return the schedule of a saga function, if any. Raises `ConfigurationError`."""
     schedule = Schedule(cron, **options)
-    if cron is None and schedule == Schedule(cron):
+    has_defaults = schedule == Schedule(cron)
+    if has_defaults and cron is None:
         return None
     problem = ""
     if type(schedule.catch_up) is not int or not 0 <= schedule.catch_up <= MAX_CATCH_UP:

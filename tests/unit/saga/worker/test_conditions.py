@@ -44,7 +44,8 @@ INTERNAL = {
     *("CallRejected", "InvalidMessage", "BrokerConnectionLost", "UnsupportedApiVersion"),
     *("_RowRejected", "ExchangeTimeout", "_ConnectStopped", "BeginUnconfirmed", "_Mismatch"),
     *("_Intercepted", "BranchRejected", "TimerMismatch", "MaskedTraceback"),
-    *("StoreLockTimeout", "UnknownClass", "InvalidSignature"),
+    *("StoreLockTimeout", "UnknownClass", "InvalidSignature", "_Retry"),
+    *("NoSuchSchedule", "SagaIdTaken"),
     *("Crashed", "AnswerLost", "RetryLimitExceeded", "_EndOfTest"),
 }
 """Exceptions that Syncpoint translates or handles itself, or raises only in its tools."""
