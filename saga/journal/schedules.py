@@ -93,7 +93,7 @@ def create_schedule(owner: str, cron: Any, **options: Any) -> Schedule | None:
     problem = ""
     if type(schedule.catch_up) is not int or not 0 <= schedule.catch_up <= MAX_CATCH_UP:
         problem = f"catch_up is {schedule.catch_up!r}: give a whole number up to {MAX_CATCH_UP}"
-    elif schedule.overlap not in ("allow", "skip"):
+    elif str(schedule.overlap) not in ("allow", "skip"):
         problem = f'overlap is {schedule.overlap!r}: give "allow" or "skip"'
     try:
         start = datetime.fromtimestamp(0, schedule.zone)
