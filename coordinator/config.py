@@ -138,7 +138,8 @@ class Settings(
     """A process takes no enqueued, woken or abandoned saga while it runs this many.
 
     A saga does not count while it waits for a timer, an event, a retry, a lock or another saga.
-    Sagas that are started directly, or that wake in memory, count but are not held back.
+    Sagas that are started directly, wake in memory or are suspected of crashing processes count,
+    but are not held back.
     """
     failing_attempts: int = 10
     """After how many failed attempts a saga step or an LRA callback needs attention."""

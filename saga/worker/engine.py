@@ -486,10 +486,10 @@ class SagaEngine:
                 self._take_over(saga_run, entries, state)
 
     async def continue_claimed(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
-        """Continue a saga from the queue. One that has seen crashes is left to a scan."""
+        """Continue a saga from the queue. One that may crash processes is left to a scan."""
         run, state = saga_run.start.run, SagaJournalState.from_entries(entries)
         crashes = find_crashes(entries, ())
-        if crashes.total or run in self._taking or self._is_blocked(saga_run, entries, state):
+        if crashes.is_suspect or run in self._taking or self._is_blocked(saga_run, entries, state):
             return
         if crashes.needs_note(state, self.engine.member, self.clock.now_ms()):
             await self._note_and_drive(saga_run, entries, "started")
@@ -686,6 +686,7 @@ class SagaEngine:
         if run in self._taking or run in self._suspects or self.queue.is_starting(run):
             return
         if saga_run.due_ms and self.queue.can_run(saga_run):
+            self.queue.on_work()  # the elected processes may lack its key
             return
         if run in self._handed_over:
             with suppress(ValueError):  # an unreadable journal is reported below
@@ -769,10 +770,10 @@ class SagaEngine:
         if self._is_blocked(saga_run, entries, state):
             return
         due_ms = self.queue.find_due_ms(saga_run, entries)
-        is_free = not (owner in self._alive or state.parked or find_crashes(entries, ()).total)
+        is_free = not (owner in self._alive or state.parked or find_crashes(entries, ()).is_suspect)
         if is_free and not due_ms and run not in self._to_retake:
-            is_full = self.queue.count_room() <= len(self._taking)
-            due_ms = PASSED_ON if is_full or (may_share and self.queue.is_for_others(run)) else 0
+            is_shared = may_share and self.queue.should_pass_on(run)
+            due_ms = PASSED_ON if is_shared or self.queue.count_room() <= len(self._taking) else 0
         if due_ms:
             self._spawn(self.queue.put(saga_run, due_ms))
         else:

@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import blake2b
+from itertools import islice
 from math import inf, log2
 from typing import TYPE_CHECKING
 
@@ -100,10 +101,12 @@ class WorkQueue:
         host, room = self._host, self._engine.settings.saga_concurrency - len(self._starting)
         if room - len(host.drivers) < MAX_BATCH:
             paused = host.executor.backoffs
-            room -= sum(
-                run not in self._waiting and driver.is_working(paused)
+            working = (
+                1
                 for run, driver in host.drivers.items()
+                if run not in self._waiting and driver.is_working(paused)
             )
+            room -= sum(islice(working, max(room, 0)))  # direct starts can far exceed the bound
         return min(room, MAX_BATCH)
 
     @contextmanager
@@ -126,12 +129,16 @@ class WorkQueue:
         if self._is_full:
             self._wake.set()
 
-    def on_enqueued(self, start: SagaStart) -> None:
-        """Look at the queue without waiting for the next poll."""
-        stats = self._engine.stats.sagas
-        stats.functions[stats.labels.function(start.definition)].enqueued += 1
+    def on_work(self) -> None:
+        """Look at the queue without waiting for the next poll, even if others are elected."""
         self._worked_at = self._engine.loop.time()
         self._wake.set()
+
+    def on_enqueued(self, start: SagaStart) -> None:
+        """Count a saga that this process has enqueued, and look at the queue."""
+        stats = self._engine.stats.sagas
+        stats.functions[stats.labels.function(start.definition)].enqueued += 1
+        self.on_work()
         if self._host.clock.source is None:  # a test may advance its clock before the next poll
             self._is_ready(SagaRun(start))
 
@@ -164,9 +171,10 @@ class WorkQueue:
         at_ms = codec.decode_start(saga_run.start.body, run=saga_run.start.run).at_ms
         return at_ms if at_ms > self._host.clock.now_ms() and may_wait(entries) else 0
 
-    def is_for_others(self, run: RunId) -> bool:
-        """Return whether another process comes first for a saga without an owner."""
-        return rank(run, self._engine.member, self._list_peers()) > 0
+    def should_pass_on(self, run: RunId) -> bool:
+        """Return whether a scan leaves a saga to the queue, which counts the room per batch."""
+        is_crowded = len(self._host.drivers) >= self._engine.settings.saga_concurrency
+        return is_crowded or rank(run, self._engine.member, self._list_peers()) > 0
 
     async def put(self, saga_run: SagaRun, due_ms: int) -> None:
         """Put a saga without an owner into the queue."""

@@ -101,7 +101,7 @@ def serve(
 
 
 def worker(config: ConfigFile = None, application: Application = None) -> int:
-    """Resume sagas that other processes have abandoned, until Ctrl-C or SIGTERM.
+    """Run enqueued, scheduled and abandoned sagas, until Ctrl-C or SIGTERM.
 
     Needs the sagas' code: --app names the coordinator in a module that imports them all. Any number
     of workers can run alongside services that run sagas themselves. When stopped, a worker lets
@@ -114,10 +114,13 @@ def worker(config: ConfigFile = None, application: Application = None) -> int:
     from .loader import load_coordinator
 
     coordinator = load_coordinator(config, application)
-    registries = [
-        companion.functions for companion in coordinator.companions if isinstance(companion, Sagas)
-    ]
-    names = [name for functions in registries for name in functions]
+    defined = [each for each in coordinator.companions if isinstance(each, Sagas)]
+    names = [name for sagas in defined if sagas._runs for name in sagas.functions]
+    if not names and any(sagas.functions for sagas in defined):
+        raise ConfigurationError(
+            "the application has Sagas(run=False), so this worker would run nothing: pass "
+            "run=True in the worker's process, for example depending on an environment variable"
+        )
     if not names:
         raise ConfigurationError(
             "no saga is defined on this coordinator: name it in a module that imports them all, "

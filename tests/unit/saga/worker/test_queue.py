@@ -13,8 +13,10 @@ from uuid import uuid4
 import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, TransactionError
+from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
+from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.saga.worker.queue import WorkQueue
 from syncpoint.testing import saga_clock
 from tests.support.virtual_time import virtual_clock
@@ -197,3 +199,48 @@ async def test_fake_clock_skips_to_the_start_time():
         worker = await cluster.add()
         with saga_clock(worker.coordinator):
             assert await results([await worker.job.at(timedelta(days=2)).enqueue(1)], 20) == [1]
+
+
+async def test_unelected_worker_claims_what_the_elected_cannot_read(monkeypatch):
+    async with Cluster() as cluster:
+        client, worker = await cluster.add(run=False), await cluster.add()
+        duties = worker.coordinator.engine().duties
+        monkeypatch.setattr(duties, "holds", lambda name: False)
+        monkeypatch.setattr(duties, "is_called", lambda name: False)
+        monkeypatch.setattr("syncpoint.saga.worker.engine.UNELECTED_SCAN_INTERVAL", 20.0)
+        assert await results([await client.job.enqueue(1)], 100) == [1]
+
+
+async def test_full_worker_does_not_count_beyond_its_bound(monkeypatch):
+    async with Cluster() as cluster:
+        worker, counted = await cluster.add(), []
+        for number in range(10):
+            await worker.job.start(number)
+        with monkeypatch.context() as patch:
+            patch.setattr(SagaDriver, "is_working", lambda *_: not counted.append(1))
+            assert worker.sagas.engine().queue.count_room() <= 0
+        assert len(counted) == 3
+
+
+async def test_saga_whose_takeover_was_killed_waits_for_room():
+    async with Cluster() as cluster:
+        first = await cluster.add()
+        handle = await first.job.start(0)
+        while not first.running:
+            await asyncio.sleep(0.01)
+        await first.kill()
+        second = await cluster.add()
+        while not second.running:
+            await asyncio.sleep(0.01)
+        await second.kill()
+        third = await cluster.add(bound=1)
+        queued = [await third.job.enqueue(number) for number in range(1, 30)]
+        await results([third.sagas.handle(handle.id), *queued])
+    assert third.peak == 1
+
+
+def test_worker_command_rejects_a_client(monkeypatch, capsys):
+    client = Process([], run=False).coordinator
+    monkeypatch.setattr("syncpoint._operations.cli.loader.load_coordinator", lambda *_: client)
+    assert main(["worker"]) == 2
+    assert "Sagas(run=False)" in capsys.readouterr().err
