@@ -41,6 +41,10 @@ class NoSuchSchedule(TransactionError):
     """The log has no schedule with this name."""
 
 
+class TriggeredMeanwhile(TransactionError):
+    """A schedule has been triggered since the preview that an operator confirms."""
+
+
 class Schedule(msgspec.Struct, frozen=True):
     """The options of `Sagas.saga`. `parameter` receives the time of an occurrence, if any does."""
 
@@ -144,6 +148,11 @@ class ScheduleRecord(msgspec.Struct, frozen=True):
         """The next occurrence, or None if paused. It is in the past if no worker starts it."""
         return None if self.paused else next(self.schedule.iter_occurrences(self.cursor_ms), None)
 
+    @property
+    def trigger_version(self) -> str:
+        """A value that every trigger changes."""
+        return self.triggered or "untriggered"
+
     def build_start(self, saga: str, run: RunId, due_ms: int) -> SagaStart:
         """Build the start record of the saga for one time."""
         name = self.schedule.parameter
@@ -222,9 +231,20 @@ async def remove_schedule(log: Log, name: str) -> ScheduleRecord:
     return await _update(log, name, lambda record: replace(record, removed=True))
 
 
-async def trigger_schedule(log: Log, journal: Journal, name: str, now_ms: int) -> str:
+async def trigger_schedule(
+    log: Log, journal: Journal, name: str, now_ms: int, version: str = ""
+) -> str:
     """Start a schedule's saga for the time `now_ms`, even if it is paused; return the saga id."""
     run = RunId(str(uuid7()))
-    record = await _update(log, name, lambda record: replace(record, triggered=run))
+
+    def trigger(record: ScheduleRecord) -> ScheduleRecord:
+        if version not in ("", record.trigger_version) and record.triggered != run:
+            raise TriggeredMeanwhile(
+                f"schedule {name} has been triggered since the preview: check saga "
+                f"{record.triggered}, and preview again to start another"
+            )
+        return replace(record, triggered=run)
+
+    record = await _update(log, name, trigger)
     await journal.start_saga(replace(record.build_start(run, run, now_ms), due_ms=now_ms))
     return run

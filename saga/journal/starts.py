@@ -59,7 +59,8 @@ def build_input_record(
     name: str, arguments: Mapping[str, object] | None, service: str, at_ms: int
 ) -> codec.SagaStartRecord:
     """Return the start record of a saga that is enqueued by name. Raises `ConfigurationError`."""
-    if not isinstance(name, str) or not name or not name.isprintable():
+    is_text = isinstance(name, str) and name.strip() and name.isprintable()
+    if not is_text or name == codec.DELIVERY_FUNCTION:
         raise ConfigurationError(f"the saga's name is {name!r:.80}: give the name of its function")
     arguments = {} if arguments is None else arguments
     try:

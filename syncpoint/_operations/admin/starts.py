@@ -33,6 +33,7 @@ class Started(msgspec.Struct, frozen=True):
     message: str
     saga: str = ""
     is_needless: bool = False
+    version: str = ""
 
 
 def parse_start_time(text: str, at_ms: int) -> int:
@@ -40,10 +41,11 @@ def parse_start_time(text: str, at_ms: int) -> int:
     words = " ".join(text.lower().split())
     if words in ("", "now"):
         return 0
-    if (delay_ms := parse_duration_ms(words.removeprefix("in "))) is not None:
-        words, at_ms = "now", at_ms + round(delay_ms)
-    if words == "now" or (words[:4].isdigit() and not words.endswith("ago")):
-        with suppress(ConfigurationError):
+    with suppress(ConfigurationError, OverflowError):
+        if (delay_ms := parse_duration_ms(words.removeprefix("in "))) is not None:
+            return parse_time("at", "now", at_ms + round(delay_ms))
+        # Without the hyphen, some Unix timestamps would be read as dates in the past.
+        if words[:4].isdigit() and words[4:5] == "-":
             return parse_time("at", words, at_ms)
     raise ConfigurationError(
         f"the start time is {text!r:.80}: give a delay such as 30m or 2h, or a time such as "
@@ -69,7 +71,8 @@ async def start_saga(
     """
     now = now_ms()
     at_ms = parse_start_time(at, now)
-    at_ms, when = (at_ms, f" for {format_moment(at_ms, now)}") if at_ms > now else (0, "")
+    when = f" for {format_moment(at_ms, now)}" if at_ms else ""  # shows a mistaken time zone
+    at_ms = at_ms if at_ms > now else 0
     try:
         starts.build_input_record(function, arguments, service, at_ms)
     except TransactionError as error:
@@ -155,17 +158,21 @@ async def find_schedule(journal: Journal, name: str) -> ScheduleView:
     )
 
 
-async def act_on_schedule(journal: Journal, name: str, verb: str, *, dry_run: bool) -> Started:
-    """Run or preview one of `SCHEDULE_ACTIONS`. Raises `NoSuchSchedule`."""
+async def act_on_schedule(
+    journal: Journal, name: str, verb: str, *, dry_run: bool, version: str = ""
+) -> Started:
+    """Run or preview one of `SCHEDULE_ACTIONS`. Raises `NoSuchSchedule` or `TriggeredMeanwhile`."""
     log, participle = cast(Log, without_payload_codec(journal)), f"{verb.removesuffix('e')}ed"
     is_paused = (await find_schedule(journal, name)).state == "paused"
     if verb == ("pause" if is_paused else "resume"):
         state = "paused already" if is_paused else "not paused"
         return Started(f"schedule {name} is {state}", is_needless=True)
     if dry_run:
-        return Started(f"schedule {name} would be {participle}, which {SCHEDULE_ACTIONS[verb]}")
+        record = (await schedules.list_schedules(log, with_removed=True))[name]
+        message = f"schedule {name} would be {participle}, which {SCHEDULE_ACTIONS[verb]}"
+        return Started(message, version=record.trigger_version if verb == "trigger" else "")
     if verb == "trigger":
-        saga = await schedules.trigger_schedule(log, journal, name, now_ms())
+        saga = await schedules.trigger_schedule(log, journal, name, now_ms(), version)
         return Started(f"schedule {name} has enqueued saga {saga}", saga)
     if verb == "resume":
         await schedules.resume_schedule(log, name, now_ms())

@@ -80,7 +80,8 @@ def test_start_time_is_a_delay_or_a_date() -> None:
     times = {"": 0, "now": 0, "2h": 5 + 2 * HOUR_MS, "in 1h 1s": 1005 + HOUR_MS}
     times |= {"1970-01-01T03:00": 3 * HOUR_MS, "1970-01-01T03:00+02:00": HOUR_MS}
     assert {text: parse_start_time(text, 5) for text in times} == times
-    for text in ("2h ago", "1000s ago", "-2h", "yesterday", "soon", "2027-13-01", "2027-01-01+02"):
+    invalid = "2h ago", "1000s ago", "-2h", "yesterday", "soon", "2027-13-01", "2027-01-01+02"
+    for text in (*invalid, "1801011231200", "9" * 400 + "d"):
         with pytest.raises(ConfigurationError, match="give a delay"):
             parse_start_time(text, 5)
 
@@ -93,7 +94,10 @@ async def test_api_enqueues_once_and_reveals_no_arguments(house: ServerHarness) 
 
     assert (await start(dry_run=True)).json()["dry_run"]
     for invalid in ({"at": "soon"}, {"id": ""}, {"function": ""}, {"arguments": [1]}):
-        assert (await start(**invalid)).status_code == 400, invalid
+        problem = (await start(**invalid)).json()
+        assert problem["status"] == 400 and problem["detail"], invalid
+    assert (await start(function="syncpoint:send")).status_code == 400
+    assert " ago)" in (await start(at="2001-01-01T10:00", dry_run=True)).json()["said"]
     assert (await reader.get("/api/v1/sagas")).json()["sagas"] == []
 
     first, second = (await start()).json(), (await start()).json()
@@ -186,6 +190,16 @@ async def test_schedule_actions_need_a_reason_and_a_csrf_token(house: ServerHarn
     assert (await api.post("/api/v1/schedules/daily/pause", json=request)).status_code == 404
     assert (await api.post(f"/api/v1{path}", json={"reason": "why"})).json()["dry_run"]
     assert (await api.get("/api/v1/schedules/hourly")).json()["schedule"]["state"] == "active"
+
+
+async def test_trigger_that_is_confirmed_twice_starts_one_saga(house: ServerHarness) -> None:
+    await declare(house, "eu/hourly", now_ms() + HOUR_MS)
+    api, path = house.visitor(house.token(Role.OPERATOR)), "/api/v1/schedules/eu%2Fhourly/trigger"
+    for count in (1, 2):
+        version = (await api.post(path, json={"reason": "why"})).json()["version"]
+        request = {"reason": "why", "dry_run": False, "version": version}
+        assert [(await api.post(path, json=request)).status_code for _ in range(2)] == [200, 409]
+        assert len((await api.get("/api/v1/sagas")).json()["sagas"]) == count
 
 
 def confirm(page: Page, verb: str) -> None:

@@ -9,7 +9,7 @@ import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.journal import Journal
-from syncpoint.saga.journal.schedules import NoSuchSchedule
+from syncpoint.saga.journal.schedules import NoSuchSchedule, TriggeredMeanwhile
 
 from ...admin import starts
 from ...admin.starts import SCHEDULE_ACTIONS, SagaIdTaken, ScheduleView, Started
@@ -42,9 +42,13 @@ class StartSagaRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 
 class ScheduleActionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Request to act on a schedule. Nothing changes unless `dry_run` is false."""
+    """Request to act on a schedule. Nothing changes unless `dry_run` is false.
+
+    A trigger with its dry run's `version` is rejected if the schedule has been triggered since.
+    """
 
     reason: str
+    version: str = ""
     dry_run: bool = True
 
     @property
@@ -75,17 +79,18 @@ class ScheduleResponse(msgspec.Struct, frozen=True):
 async def _or_problem(pending: Awaitable[_T]) -> _T:
     try:
         return await pending
-    except (ConfigurationError, NoSuchSchedule, SagaIdTaken) as error:
+    except (ConfigurationError, NoSuchSchedule, SagaIdTaken, TriggeredMeanwhile) as error:
         problem, _, fix = str(error).rpartition(": ")
-        status = {NoSuchSchedule: 404, SagaIdTaken: 409}.get(type(error), 400)
-        raise HTTPProblem(status, problem, fix) from error
+        status = {NoSuchSchedule: 404, SagaIdTaken: 409, TriggeredMeanwhile: 409}
+        raise HTTPProblem(status.get(type(error), 400), problem or fix, problem and fix) from error
 
 
 async def _respond(pending: Awaitable[Started], dry_run: bool) -> StartResult:
     done = await _or_problem(pending)
     return StartResult(
-        dry_run=dry_run, said=done.message, needless=done.is_needless, saga=done.saga
-    )
+        dry_run=dry_run, said=done.message, needless=done.is_needless, saga=done.saga,
+        version=done.version,
+    )  # fmt: skip
 
 
 async def start_saga(journal: Journal, request: StartSagaRequest) -> StartResult:
@@ -114,5 +119,7 @@ async def act_on_schedule(
 ) -> StartResult:
     """Pause, resume, trigger or remove a schedule."""
     validate_reason(request.reason)
-    pending = starts.act_on_schedule(journal, name, verb, dry_run=request.dry_run)
+    pending = starts.act_on_schedule(
+        journal, name, verb, dry_run=request.dry_run, version=request.version
+    )
     return await _respond(pending, request.dry_run)
