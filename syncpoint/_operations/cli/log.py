@@ -522,7 +522,7 @@ def restore_point(
 ) -> int:
     """Create a restore point on every server, and print its manifest. Services may keep running.
 
-    The manifest is printed once every server has archived the point. An SQLite log requires DIR,
+    The manifest is printed when every server has archived the point. An SQLite log requires DIR,
     which must be new or empty. Each server also needs an earlier base backup.
 
     To restore, recover every server with the manifest's `id` as `recovery_target_name`, then run
