@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -37,6 +38,44 @@ class FailingOperation(msgspec.Struct, frozen=True):
         count = "once" if self.attempts == 1 else f"{self.attempts:,} times"
         label = f"{subject} {self.name}" if self.name else f"a {self.operation}"
         return f"{label} failed {count if self.is_exact else f'at least {count}'}"
+
+
+class FailureKind(msgspec.Struct, frozen=True):
+    """What the sagas that fail in the same way have in common. It holds no message or id.
+
+    `error` is an exception's class, or a reason for parking such as `changed function`. `step` is
+    a step's name or an LRA participant's host. It and `operation` are empty if no step is at fault.
+    """
+
+    step: str = ""
+    error: str = ""
+    operation: str = ""
+
+
+UNREADABLE = "unreadable journal"
+_PARKED_BY = {
+    "its journal cannot be read": UNREADABLE,
+    "the saga function has changed": "changed function",
+    r"\d+ processes died": "process crashes",
+    "child saga ": "blocked child saga",
+    r"[^:]*saga function raised ([^\s:]+)": r"\1",
+}
+
+
+def classify_failures(parked: str, retrying: Sequence[FailingOperation]) -> list[FailureKind]:
+    """Return the distinct ways in which a saga fails; steps may fail concurrently."""
+    for pattern, error in _PARKED_BY.items():
+        if match := re.match(pattern, parked):
+            return [FailureKind(error=match.expand(error))]
+    kinds = [
+        FailureKind(
+            item.name if item.is_exact else item.name.partition("//")[2].partition("/")[0],
+            item.error.partition(": ")[0],
+            str(item.operation),
+        )
+        for item in retrying
+    ]
+    return list(dict.fromkeys(kinds)) or ([FailureKind(error="other reason")] if parked else [])
 
 
 class FailureThreshold(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 from msgspec.msgpack import encode
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -29,7 +29,7 @@ from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms, parse_
 from syncpoint.coordinator.runtime.payloads import PREFIX, is_encoded
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
-from ..core.failing import FailureThreshold
+from ..core.failing import UNREADABLE, FailureKind, FailureThreshold
 from ..core.model import AttemptFailed, ChildBlocked, SagaCompensating, SagaParked, SagaState
 from ..core.service import ServiceIdentity
 from ..core.timeline import ENCODED_NOTICE, Timeline, read_timeline
@@ -141,6 +141,7 @@ class SagaSelection(msgspec.Struct, frozen=True, kw_only=True):
     """The sagas to list, and their order. Empty fields select everything.
 
     Attributes:
+        failure: The fields that one current failure of the saga must have.
         since_ms: The earliest start time.
         until_ms: The time before which the saga started.
         after: The last run of the previous page.
@@ -150,11 +151,20 @@ class SagaSelection(msgspec.Struct, frozen=True, kw_only=True):
     service: str = ""
     state: str = ""
     prefix: str = ""
+    failure: FailureKind = FailureKind()
     since_ms: int | None = None
     until_ms: int | None = None
     include_ended: bool = False
     newest_first: bool = False
     after: RunId | None = None
+
+    def matches_failures(self, failures: Sequence[FailureKind]) -> bool:
+        """Return whether a saga with these failures matches `failure`."""
+        wanted = astuple(self.failure)
+        return not any(wanted) or any(
+            all(part in ("", value) for part, value in zip(wanted, astuple(kind), strict=True))
+            for kind in failures
+        )
 
 
 def select_sagas(
@@ -163,6 +173,9 @@ def select_sagas(
     service: str | None = None,
     state: str | None = None,
     prefix: str | None = None,
+    step: str | None = None,
+    error: str | None = None,
+    operation: str | None = None,
     since: TimeBound | None = None,
     until: TimeBound | None = None,
     include_ended: bool = False,
@@ -178,11 +191,13 @@ def select_sagas(
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
         raise ConfigurationError(f"since ({since}) is later than until ({until}): swap them")
     parsed_state = parse_state(state)
+    failure = {"step": step, "error": error, "operation": operation}
     return SagaSelection(
         function=_check_text("function", function).strip(),
         service=_check_text("service", service).strip(),
         state=parsed_state,
         prefix=_check_text("prefix", prefix),
+        failure=FailureKind(*(_check_text(*item).strip() for item in failure.items())),
         since_ms=since_ms,
         until_ms=until_ms,
         include_ended=parsed_state in FINAL_STATES or (include_ended and not parsed_state),
@@ -286,6 +301,12 @@ def plan_search(selection: SagaSelection, failure_tags: Sequence[bytes] = ()) ->
         in_any_entry=(*_IN_ANY_ENTRY.get(state, ()), *(failure_tags if state == FAILING else ())),
         in_last_entry=_IN_LAST_ENTRY.get(state, ()),
     )
+    if selection.failure != FailureKind():
+        search = replace(search, ended=False)
+    if (error := selection.failure.error) and " " not in error:  # a class, which entries name
+        search = replace(search, in_any_entry=(error.encode(), PREFIX, *failure_tags))
+    elif error == UNREADABLE:
+        search = replace(search, in_any_entry=())
     return search if selection.after is None else search.after(id_to_number(selection.after))
 
 

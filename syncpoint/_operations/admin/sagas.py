@@ -27,7 +27,12 @@ from syncpoint.coordinator.model import MemberId, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.payloads import is_encoded
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_moment, format_span
-from syncpoint.saga.core.failing import FailingOperation, FailureThreshold
+from syncpoint.saga.core.failing import (
+    FailingOperation,
+    FailureKind,
+    FailureThreshold,
+    classify_failures,
+)
 from syncpoint.saga.core.model import LOCK_STEP, JournalEntry, SagaState
 from syncpoint.saga.core.service import ServiceIdentity
 from syncpoint.saga.core.state import SagaJournalState
@@ -383,6 +388,10 @@ class SagaView(msgspec.Struct, frozen=True):
     unloaded: bool = False
     queued_ms: int | None = None
     """If it is enqueued and no worker has picked it up, the time from which one may."""
+    failures: list[FailureKind] = []
+    """The ways in which it currently fails, which the filters `step` and `error` test."""
+    error: str = ""
+    """The last error of its first operation that is being retried or is parked."""
 
 
 class UnreadableSaga(TransactionError):
@@ -476,6 +485,8 @@ async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
         failing=reader.threshold.select(timeline.retrying, now_ms()),
         unloaded=timeline.unloaded,
         queued_ms=timeline.queued_ms,
+        failures=classify_failures(timeline.parked, timeline.retrying),
+        error=next((operation.error for operation in timeline.retrying), ""),
     )
 
 
@@ -514,12 +525,15 @@ async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
     )
 
 
-def iter_selected_sagas(
+async def iter_selected_sagas(
     reader: SagaReader, selection: SagaSelection
 ) -> AsyncIterator[tuple[SagaRun, SagaView]]:
     """Yield the selected runs with their views, reading the log on demand."""
     summarize, tags = partial(build_saga_view, reader), [event_tag(ParticipantResponded)]
-    return iter_matching_sagas(reader.journal, selection, summarize, failure_tags=tags)
+    matching = iter_matching_sagas(reader.journal, selection, summarize, failure_tags=tags)
+    async for run, view in matching:
+        if selection.matches_failures(view.failures):
+            yield run, view
 
 
 # The sagas and long running actions that need an operator.

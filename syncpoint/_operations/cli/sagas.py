@@ -290,6 +290,11 @@ def list_sagas(
     ] = "",
     service: Annotated[str, _text_option("--service", "NAME", "Only this service's sagas.")] = "",
     prefix: Annotated[str, _text_option("--prefix", "TEXT", "Only ids that begin with this.")] = "",
+    step: Annotated[str, _text_option("--step", "NAME", "Only sagas failing in this step.")] = "",
+    error: Annotated[str, _text_option("--error", "CLASS", "Only those with this error.")] = "",
+    operation: Annotated[
+        str, _text_option("--operation", "KIND", "Only those with a failing step or compensation.")
+    ] = "",
     since: Annotated[str, _text_option("--since", "TIME", f"Started since: {_TIME}.")] = "",
     until: Annotated[str, _text_option("--until", "TIME", "Started before this time.")] = "",
     newest_first: Annotated[
@@ -324,6 +329,7 @@ def list_sagas(
     selection = select_sagas(
         function=function, service=service, state=parse_state(state, "--state"), prefix=prefix,
         since=since, until=until, include_ended=everything, after=parse_cursor(after),
+        step=step, error=error, operation=operation,
     )  # fmt: skip
     if newest_first is None:
         newest_first = selection.include_ended and not json

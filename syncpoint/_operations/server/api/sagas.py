@@ -159,12 +159,16 @@ class SagaFilter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Filter on a saga's state (or `parked`, or `failing`), function, service and id prefix.
 
     `since` and `until` limit its start time. Each is an age such as `2h`, or an ISO 8601 time.
+    `step`, `error` (a class) and `operation` (step or compensation) select a current failure.
     """
 
     state: str = ""
     function: str = ""
     service: str = ""
     prefix: str = ""
+    step: str = ""
+    error: str = ""
+    operation: str = ""
     since: str = ""
     until: str = ""
 

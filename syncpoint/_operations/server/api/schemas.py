@@ -488,6 +488,7 @@ def _redact_saga_view(view: SagaView) -> SagaView:
         view,
         parked=_strip_message(view.parked),
         cause=_strip_message(view.cause),
+        error=_strip_message(view.error),
         failing=_redact_failing(view.failing),
         progress=progress,
     )
