@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import TypeVar
 
 import msgspec
 from rich import box
@@ -29,6 +30,7 @@ from syncpoint._bench.log.processes import PROCESSES
 from syncpoint._bench.sagas.benchmark import BARRIER, OLD, PLAIN, SAGA_CASES, TRANSACTIONAL
 from syncpoint._bench.stats import BenchResult
 from syncpoint._console import MAX_WIDTH, print_json, stdout_console
+from syncpoint._demo.output import pluralize
 
 # Targets
 
@@ -151,7 +153,6 @@ def _evaluate(
 # Output
 
 _TARGETS_CASE = "bars"
-_CPU_HEADING = "CPU ms\napp/servers"
 
 _NOTE_ON_SEQUENTIAL = """\
 A transfer updates one row in each database and commits both atomically.
@@ -223,37 +224,33 @@ def _print_tables(
     targets: Sequence[PerformanceTarget],
     machine: str,
 ) -> None:
+    def select(cases: Collection[str]) -> list[BenchResult]:
+        return [result for result in all_results if result.case in cases]
+
     console.print(machine, soft_wrap=True)
+    names = dict.fromkeys(result.case for result in all_results)
     logs = {LOG: "in a file"}
-    logs |= {f"{LOG}-{name}": f"in etcd, {_pluralize(n, 'node')}" for name, n in ETCD_NODES.items()}
+    logs |= {f"{LOG}-{name}": f"in etcd, {pluralize(n, 'node')}" for name, n in ETCD_NODES.items()}
     logs[f"{LOG}-{POSTGRESQL}"] = "in PostgreSQL"
-    for name in (result.case for result in all_results if result.case.startswith(f"{LOG}-")):
+    for name in (name for name in names if name.startswith(f"{LOG}-")):
         logs.setdefault(name, f"in {name.removeprefix(f'{LOG}-')}")
-    mysql_cases = {name for names in MYSQL_CASES.values() for name in names.values()}
-    others = {*logs, *GROWTH_CASES, *SAGA_CASES, *KAFKA_CASES, *mysql_cases, *TWO_WAY_CASES}
-    multiprocess = [result for result in all_results if result.case.startswith(PROCESSES)]
-    others |= {result.case for result in multiprocess}
-    transfers = [result for result in all_results if result.case not in others]
-    sequential = [result for result in transfers if result.case in TRANSFER_GROUPS[SEQUENTIAL]]
-    parallel = [result for result in transfers if result not in sequential]
-    _print_by_clients(console, sequential, _sequential_table, _NOTE_ON_SEQUENTIAL)
-    _print_by_clients(console, parallel, _parallel_table, _NOTE_ON_PARALLEL)
-    two_way = [result for result in all_results if result.case in TWO_WAY_CASES]
-    _print_by_clients(console, two_way, _sequential_table, _NOTE_ON_TWO_WAY)
+    mysql = {name for cases in MYSQL_CASES.values() for name in cases.values()}
+    multiprocess = {name for name in names if name.startswith(PROCESSES)}
+    sequential = TRANSFER_GROUPS[SEQUENTIAL]
+    parallel = set(names).difference(
+        sequential, TWO_WAY_CASES, logs, multiprocess, GROWTH_CASES, SAGA_CASES, KAFKA_CASES, mysql
+    )
+    _print_by_clients(console, select(sequential), _sequential_table, _NOTE_ON_SEQUENTIAL)
+    _print_by_clients(console, select(parallel), _parallel_table, _NOTE_ON_PARALLEL)
+    _print_by_clients(console, select(TWO_WAY_CASES), _sequential_table, _NOTE_ON_TWO_WAY)
     for name, location in logs.items():
-        if log := [result for result in all_results if result.case == name]:
-            console.print(_log_table(location, log))
-    if multiprocess:
-        console.print(_processes_table(multiprocess))
-    growth_results = [result for result in all_results if result.case in GROWTH_CASES]
-    if growth_results:
-        console.print(_growth_table(growth_results))
-    sagas = [result for result in all_results if result.case in SAGA_CASES]
-    _print_by_clients(console, sagas, _sagas_table, _NOTE_ON_SAGAS)
-    kafka = [result for result in all_results if result.case in KAFKA_CASES]
-    _print_by_clients(console, kafka, _kafka_table, _NOTE_ON_KAFKA)
-    mysql = [result for result in all_results if result.case in mysql_cases]
-    _print_by_clients(console, mysql, _mysql_table, _NOTE_ON_MYSQL)
+        if name in names:
+            console.print(_log_table(location, select([name])))
+    _print_by_clients(console, select(multiprocess), _processes_table)
+    _print_by_clients(console, select(GROWTH_CASES), _growth_table)
+    _print_by_clients(console, select(SAGA_CASES), _sagas_table, _NOTE_ON_SAGAS)
+    _print_by_clients(console, select(KAFKA_CASES), _kafka_table, _NOTE_ON_KAFKA)
+    _print_by_clients(console, select(mysql), _mysql_table, _NOTE_ON_MYSQL)
     if targets:
         console.print(_targets_table(targets))
 
@@ -261,13 +258,14 @@ def _print_tables(
 def _print_by_clients(
     console: Console,
     results: Sequence[BenchResult],
-    create_table: Callable[[int, Sequence[BenchResult]], Table],
-    note: str,
+    create_table: Callable[[str, Sequence[BenchResult]], Table],
+    note: str = "",
 ) -> None:
     """Print one table per client count, followed by the note that explains them."""
     for clients in dict.fromkeys(result.clients for result in results):
-        console.print(create_table(clients, [row for row in results if row.clients == clients]))
-    if results:
+        rows = [row for row in results if row.clients == clients]
+        console.print(create_table(pluralize(clients, "client"), rows))
+    if results and note:
         console.print(Text(f"{note}\n", "dim"))
 
 
@@ -278,184 +276,160 @@ def _targets_to_json(targets: Sequence[PerformanceTarget], machine: str) -> dict
     return {**row, "bars": msgspec.to_builtins(targets), "machine": machine}
 
 
-def _create_table(title: str, *headings: str) -> Table:
+_Row = TypeVar("_Row")
+_Columns = dict[str, Callable[[_Row], str]]
+"""The heading of each column, and the function that formats its cell."""
+
+_TIMINGS: _Columns[BenchResult] = {
+    "spread": lambda row: f"{row.per_second_lowest:,.0f}-{row.per_second_highest:,.0f}",
+    "p50\nms": lambda row: f"{row.p50_ms:.2f}",
+    "p99\nms": lambda row: f"{row.p99_ms:.1f}",
+}
+
+
+def _create_table(title: str, rows: Sequence[_Row], columns: _Columns[_Row]) -> Table:
     table = Table(
         title=title, title_justify="left", box=box.SIMPLE, padding=0, collapse_padding=True
     )
-    table.add_column(headings[0], no_wrap=True)
-    for heading in headings[1:]:
+    first, *others = columns
+    table.add_column(first, no_wrap=True)
+    for heading in others:
         table.add_column(Text(heading), justify="right")
+    for row in rows:
+        table.add_row(*(format_cell(row) for format_cell in columns.values()))
     return table
 
 
-def _sequential_table(clients: int, rows: Sequence[BenchResult]) -> Table:
+def _case_table(title: str, rows: Sequence[BenchResult], columns: _Columns[BenchResult]) -> Table:
+    """Build a table of cases that use the database servers. `columns` follow the common ones."""
+    common: _Columns[BenchResult] = {
+        "case": lambda row: row.case,
+        "per\nsecond": _format_rate,
+        **_TIMINGS,
+        "CPU ms\napp/servers": _format_cpu,
+    }
+    return _create_table(title, rows, common | columns)
+
+
+def _sequential_table(clients: str, rows: Sequence[BenchResult]) -> Table:
     two_way = rows[0].case in TWO_WAY_CASES
     how = "in both directions" if two_way else "one database after the other"
-    title = f"Transfers, {how}, {_pluralize(clients, 'client')}"
+    title = f"Transfers, {how}, {clients}"
     if rows[0].hot_row:
         title += ", one hot row"
     if rows[0].rtt_ms is not None:
         title += f", {rows[0].rtt_ms:g} ms round trip"
-    columns = {"vs.\nplain": [_format_float(row.ratio_to_two_commits) for row in rows]}
-    columns["vs.\nfloor"] = [_format_float(row.ratio_to_floor) for row in rows]
+    columns: _Columns[BenchResult] = {}
     if two_way:
-        columns = {"vs.\nordered": [_format_float(row.ratio_to_baseline) for row in rows]}
-        columns["slowest\nms"] = [f"{row.max_ms:,.0f}" for row in rows]
+        columns["vs.\nordered"] = _format_ratio
+        columns["slowest\nms"] = lambda row: f"{row.max_ms:,.0f}"
+    else:
+        columns["vs.\nplain"] = lambda row: _format_float(row.ratio_to_two_commits)
+        columns["vs.\nfloor"] = lambda row: _format_float(row.ratio_to_floor)
     if any(row.ratio_to_narayana for row in rows):
-        columns["vs.\nNara-\nyana"] = [_format_float(row.ratio_to_narayana) for row in rows]
+        columns["vs.\nNara-\nyana"] = lambda row: _format_float(row.ratio_to_narayana)
     if two_way or rows[0].hot_row:
-        columns["vic-\ntims"] = [_format_int(row.deadlocks) for row in rows]
-    table = _create_table(
-        title, "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, *columns
-    )
-    for row, *cells in zip(rows, *columns.values(), strict=True):
-        table.add_row(row.case, *_format_timings(row), _format_cpu(row), *cells)
-    return table
+        columns["vic-\ntims"] = lambda row: _format_int(row.deadlocks)
+    return _case_table(title, rows, columns)
 
 
-def _parallel_table(clients: int, rows: Sequence[BenchResult]) -> Table:
-    table = _create_table(
-        f"Transfers, both databases in parallel, {_pluralize(clients, 'client')}",
-        "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, "log\nwrites",
-        "fsyncs", "vs.\nbest", "vs. un-\nbounded",
-    )  # fmt: skip
-    for row in rows:
-        table.add_row(
-            row.case,
-            *_format_timings(row),
-            _format_cpu(row),
-            _format_writes(row),
-            _format_float(row.fsyncs),
-            _format_float(row.ratio_to_baseline),
-            _format_float(row.ratio_to_unbounded),
-        )
-    return table
+def _parallel_table(clients: str, rows: Sequence[BenchResult]) -> Table:
+    columns: _Columns[BenchResult] = {
+        "log\nwrites": _format_writes,
+        "fsyncs": lambda row: _format_float(row.fsyncs),
+        "vs.\nbest": _format_ratio,
+        "vs. un-\nbounded": lambda row: _format_float(row.ratio_to_unbounded),
+    }
+    return _case_table(f"Transfers, both databases in parallel, {clients}", rows, columns)
 
 
 def _log_table(location: str, rows: Sequence[BenchResult]) -> Table:
-    table = _create_table(
-        f"The decision log alone, {location}",
-        "proposers", "Throughput\n(decisions/s)", "spread", "p50\nms", "p99\nms", "CPU µs",
-        "writes per\ndecision", "fsyncs per\ndecision",
-    )  # fmt: skip
-    for row in rows:
-        table.add_row(
-            str(row.clients),
-            *_format_timings(row),
-            f"{row.cpu_ms * 1000:.0f}",
-            _format_float(row.log_writes, 3),
-            _format_float(row.fsyncs, 3),
-        )
-    return table
+    columns: _Columns[BenchResult] = {
+        "proposers": lambda row: str(row.clients),
+        "Throughput\n(decisions/s)": _format_rate,
+        **_TIMINGS,
+        "CPU µs": lambda row: f"{row.cpu_ms * 1000:.0f}",
+        "writes per\ndecision": lambda row: _format_float(row.log_writes, 3),
+        "fsyncs per\ndecision": lambda row: _format_float(row.fsyncs, 3),
+    }
+    return _create_table(f"The decision log alone, {location}", rows, columns)
 
 
-def _processes_table(rows: Sequence[BenchResult]) -> Table:
-    table = _create_table(
-        f"Several coordinators on one log, {_pluralize(rows[0].clients, 'client')} in all",
-        "processes", "Throughput", "spread", "p50\nms", "p99\nms", "CPU\nms", "vs.\none",
-    )  # fmt: skip
-    for row in rows:
-        table.add_row(
-            row.case,
-            *_format_timings(row),
-            f"{row.cpu_ms:.2f}",
-            _format_float(row.ratio_to_baseline),
-        )
-    return table
+def _processes_table(clients: str, rows: Sequence[BenchResult]) -> Table:
+    columns: _Columns[BenchResult] = {
+        "processes": lambda row: row.case,
+        "Throughput": _format_rate,
+        **_TIMINGS,
+        "CPU\nms": lambda row: f"{row.cpu_ms:.2f}",
+        "vs.\none": _format_ratio,
+    }
+    return _create_table(f"Several coordinators on one log, {clients} in all", rows, columns)
 
 
-def _growth_table(rows: Sequence[BenchResult]) -> Table:
-    table = _create_table(
-        f"A log that has long been in use, {_pluralize(rows[0].clients, 'client')}",
-        "log", "Throughput", "spread", "p50\nms", "p99\nms", "CPU\nms", "vs.\nnew log",
-        "peak memory\nMB", "more\nMB",
-    )  # fmt: skip
-    for row in rows:
-        table.add_row(
-            row.case,
-            *_format_timings(row),
-            f"{row.cpu_ms:.2f}",
-            _format_float(row.ratio_to_baseline),
-            _format_float(row.memory_mb, 1),
-            _format_float(row.memory_more_mb, 1),
-        )
-    return table
+def _growth_table(clients: str, rows: Sequence[BenchResult]) -> Table:
+    columns: _Columns[BenchResult] = {
+        "log": lambda row: row.case,
+        "Throughput": _format_rate,
+        **_TIMINGS,
+        "CPU\nms": lambda row: f"{row.cpu_ms:.2f}",
+        "vs.\nnew log": _format_ratio,
+        "peak memory\nMB": lambda row: _format_float(row.memory_mb, 1),
+        "more\nMB": lambda row: _format_float(row.memory_more_mb, 1),
+    }
+    return _create_table(f"A log that has long been in use, {clients}", rows, columns)
 
 
-def _sagas_table(clients: int, rows: Sequence[BenchResult]) -> Table:
-    table = _create_table(
-        f"Sagas of three steps in three databases, {_pluralize(clients, 'client')}",
-        "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, "log\nwrites",
-        "vs.\njournal", "vs.\nDBOS",
-    )  # fmt: skip
-    for row in rows:
-        writes = None if row.log_writes is None else row.log_writes + (row.lazy_writes or 0)
-        table.add_row(
-            row.case,
-            *_format_timings(row),
-            _format_cpu(row),
-            _format_float(writes),
-            _format_float(row.ratio_to_journal),
-            _format_float(row.ratio_to_baseline, 1),
-        )
-    return table
+def _sagas_table(clients: str, rows: Sequence[BenchResult]) -> Table:
+    columns: _Columns[BenchResult] = {
+        "log\nwrites": _format_total_writes,
+        "vs.\njournal": lambda row: _format_float(row.ratio_to_journal),
+        "vs.\nDBOS": lambda row: _format_float(row.ratio_to_baseline, 1),
+    }
+    return _case_table(f"Sagas of three steps in three databases, {clients}", rows, columns)
 
 
-def _kafka_table(clients: int, rows: Sequence[BenchResult]) -> Table:
-    table = _create_table(
-        f"Transfers from a database into a topic, {_pluralize(clients, 'client')}",
-        "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, "log\nwrites",
-        "vs.\nbase", "records", "late",
-    )  # fmt: skip
-    for row in rows:
-        table.add_row(
-            row.case,
-            *_format_timings(row),
-            _format_cpu(row),
-            _format_writes(row),
-            _format_float(row.ratio_to_baseline),
-            _format_int(row.records),
-            _format_int(row.late_records),
-        )
-    return table
+def _kafka_table(clients: str, rows: Sequence[BenchResult]) -> Table:
+    columns: _Columns[BenchResult] = {
+        "log\nwrites": _format_writes,
+        "vs.\nbase": _format_ratio,
+        "records": lambda row: _format_int(row.records),
+        "late": lambda row: _format_int(row.late_records),
+    }
+    return _case_table(f"Transfers from a database into a topic, {clients}", rows, columns)
 
 
-def _mysql_table(clients: int, rows: Sequence[BenchResult]) -> Table:
-    table = _create_table(
-        f"Transfers from MySQL or MariaDB to PostgreSQL, {_pluralize(clients, 'client')}",
-        "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, "vs.\nplain",
-        "vs.\nfloor",
-    )  # fmt: skip
-    for row in rows:
-        table.add_row(
-            row.case,
-            *_format_timings(row),
-            _format_cpu(row),
-            _format_float(row.ratio_to_two_commits),
-            _format_float(row.ratio_to_baseline),
-        )
-    return table
+def _mysql_table(clients: str, rows: Sequence[BenchResult]) -> Table:
+    columns: _Columns[BenchResult] = {
+        "vs.\nplain": lambda row: _format_float(row.ratio_to_two_commits),
+        "vs.\nfloor": _format_ratio,
+    }
+    return _case_table(f"Transfers from MySQL or MariaDB to PostgreSQL, {clients}", rows, columns)
 
 
 def _targets_table(targets: Sequence[PerformanceTarget]) -> Table:
-    table = _create_table("Targets", "target", "required", "measured", "")
-    for target in targets:
-        measured = f"{target.measured:.3f}".rstrip("0").rstrip(".")
-        table.add_row(target.name, target.wanted, measured, "met" if target.met else "not met")
-    return table
-
-
-def _format_timings(row: BenchResult) -> tuple[str, str, str, str]:
-    return (
-        f"{row.per_second:,.0f}",
-        f"{row.per_second_lowest:,.0f}-{row.per_second_highest:,.0f}",
-        f"{row.p50_ms:.2f}",
-        f"{row.p99_ms:.1f}",
-    )
+    columns: _Columns[PerformanceTarget] = {
+        "target": lambda target: target.name,
+        "required": lambda target: target.wanted,
+        "measured": lambda target: f"{target.measured:.3f}".rstrip("0").rstrip("."),
+        "": lambda target: "met" if target.met else "not met",
+    }
+    return _create_table("Targets", targets, columns)
 
 
 def _format_cpu(row: BenchResult) -> str:
     return f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}"
+
+
+def _format_rate(row: BenchResult) -> str:
+    return f"{row.per_second:,.0f}"
+
+
+def _format_ratio(row: BenchResult) -> str:
+    return _format_float(row.ratio_to_baseline)
+
+
+def _format_total_writes(row: BenchResult) -> str:
+    return "" if row.log_writes is None else f"{row.log_writes + (row.lazy_writes or 0):.2f}"
 
 
 def _format_writes(row: BenchResult) -> str:
@@ -470,7 +444,3 @@ def _format_float(value: float | None, digits: int = 2) -> str:
 
 def _format_int(value: int | None) -> str:
     return "" if value is None else f"{value:,}"
-
-
-def _pluralize(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
