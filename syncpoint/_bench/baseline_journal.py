@@ -7,7 +7,6 @@ import itertools
 import queue
 import threading
 from pathlib import Path
-from types import TracebackType
 
 import apsw
 
@@ -29,12 +28,7 @@ class GroupCommitJournal:
         self._thread.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._queue.put(None)
         self._thread.join()
 

@@ -161,7 +161,7 @@ class BenchStep(msgspec.Struct, frozen=True):
     """A few seconds of work, usually one measurement. A run can stop after any step."""
 
     label: str
-    run: Callable[[], None]
+    run: Callable[[], object]
 
 
 class BenchPart(ABC):

@@ -13,11 +13,13 @@ import gc
 import itertools
 import random
 import statistics
+import tempfile
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -26,6 +28,7 @@ from msgspec.structs import replace
 from psycopg import sql
 
 from syncpoint._bench.delay_proxy import run_delay_proxy
+from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.incidents import timeline_key
 from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -171,6 +174,7 @@ MAX_WARM_UP_SECONDS = 2.0
 Throughput rises for about this long, because the server starts a process for each new connection.
 """
 
+CREATE_ACCOUNTS = "CREATE TABLE account (id integer PRIMARY KEY, balance bigint NOT NULL)"
 UPDATE_BALANCE = "UPDATE account SET balance = balance + %s WHERE id = %s"
 
 Call = Callable[[], Awaitable[object]]
@@ -183,7 +187,7 @@ class BenchDatabases(msgspec.Struct, frozen=True):
     processes: tuple[int, ...] = ()
 
 
-class BenchCase(Protocol):
+class BenchCase(ABC):
     """One implementation of the transfer. It is opened and closed on one event loop."""
 
     changes: tuple[int, ...] = (-1, 1)
@@ -192,10 +196,16 @@ class BenchCase(Protocol):
     """The number of transfers that went from the second database to the first."""
     deadlocks: int | None = None
     """The number of deadlock victims, once the case is closed. None without a detector."""
+    _counter: LogUsageCounter | None = None
 
+    def __init__(self) -> None:
+        self._stack = AsyncExitStack()
+
+    @abstractmethod
     async def open(self, urls: Sequence[str], clients: int) -> None:
         """Open all the connections that `clients` clients will need."""
 
+    @abstractmethod
     async def transfer(self, source: int, target: int) -> None:
         """Move one unit from account `source` to account `target`."""
 
@@ -204,11 +214,22 @@ class BenchCase(Protocol):
         return
 
     def log_usage(self) -> LogUsage | None:
-        """Return the usage of the decision log so far, or None if it is not counted."""
-        return None
+        """Return the usage of the decision log so far. Only that of a SQLite log is counted."""
+        return None if self._counter is None else self._counter.usage()
 
     async def close(self) -> None:
         """Release all resources."""
+        await self._stack.aclose()
+
+    def _temporary_file(self) -> Path:
+        """Return a path in a new directory, which `close` deletes."""
+        directory = tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
+        return Path(self._stack.enter_context(directory), "syncpoint.db")
+
+    async def _open_coordinator(self, coordinator: Coordinator) -> None:
+        await self._stack.enter_async_context(coordinator)
+        log = coordinator.engine().log
+        self._counter = LogUsageCounter(log) if isinstance(log, SQLiteLog) else None
 
 
 class Measurement(msgspec.Struct, frozen=True):
@@ -391,19 +412,15 @@ def _generate_accounts(client: int, clients: int) -> Iterator[int]:
 def reset_databases(databases: BenchDatabases) -> None:
     """Recreate the tables, then vacuum and checkpoint so that the servers are idle."""
     for url in databases.urls:
-        _reset_database(url)
-
-
-def _reset_database(url: str) -> None:
-    with psycopg.connect(url, autocommit=True) as connection:
-        connection.execute("DROP TABLE IF EXISTS account")
-        connection.execute("CREATE TABLE account (id integer PRIMARY KEY, balance bigint NOT NULL)")
-        connection.execute(
-            "INSERT INTO account SELECT id, %s FROM generate_series(1, %s) AS id",
-            (BALANCE, ACCOUNTS),
-        )
-        connection.execute("VACUUM ANALYZE account")
-        connection.execute("CHECKPOINT")
+        with psycopg.connect(url, autocommit=True) as connection:
+            connection.execute("DROP TABLE IF EXISTS account")
+            connection.execute(CREATE_ACCOUNTS)
+            connection.execute(
+                "INSERT INTO account SELECT id, %s FROM generate_series(1, %s) AS id",
+                (BALANCE, ACCOUNTS),
+            )
+            connection.execute("VACUUM ANALYZE account")
+            connection.execute("CHECKPOINT")
 
 
 def verify_balances(databases: BenchDatabases, transfers: int, changes: Sequence[int]) -> None:

@@ -107,9 +107,9 @@ class DemoTopic:
         asyncio.run(self._restart_producer())
 
     async def _read(self) -> TopicContents:
-        async with self._open_consumer("read_uncommitted") as all_records:
+        async with open_consumer(self.servers, TOPIC_NAME, "read_uncommitted") as all_records:
             written = await _get_end_offset(all_records)
-        async with self._open_consumer("read_committed") as consumer:
+        async with open_consumer(self.servers, TOPIC_NAME, "read_committed") as consumer:
             end, records = await _get_end_offset(consumer), 0
             (partition,) = consumer.assignment()
             while await consumer.position(partition) < end:
@@ -137,20 +137,22 @@ class DemoTopic:
         finally:
             await producer.stop()
 
-    @asynccontextmanager
-    async def _open_consumer(self, isolation_level: str) -> AsyncIterator[Any]:
-        consumer = AIOKafkaConsumer(
-            TOPIC_NAME,
-            bootstrap_servers=self.servers,
-            isolation_level=isolation_level,
-            auto_offset_reset="earliest",
-            fetch_max_wait_ms=50,
-        )
-        try:
-            await consumer.start()
-            yield consumer
-        finally:
-            await consumer.stop()
+
+@asynccontextmanager
+async def open_consumer(servers: str, topic: str, isolation_level: str) -> AsyncIterator[Any]:
+    """Run a consumer that reads a topic from its beginning."""
+    consumer = AIOKafkaConsumer(
+        topic,
+        bootstrap_servers=servers,
+        isolation_level=isolation_level,
+        auto_offset_reset="earliest",
+        fetch_max_wait_ms=50,
+    )
+    try:
+        await consumer.start()
+        yield consumer
+    finally:
+        await consumer.stop()
 
 
 async def _get_end_offset(consumer: Any) -> int:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
 
 import msgspec
-from aiokafka import AIOKafkaConsumer
 from msgspec.structs import replace
 
 from syncpoint._bench.cases import select_kafka_cases
@@ -23,6 +20,7 @@ from syncpoint._bench.stats import (
     compare,
 )
 from syncpoint._bench.workload import BenchDatabases, Measurement, measure
+from syncpoint._demo.environment import open_consumer
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.kafka.embedded import Brokers
 
@@ -45,12 +43,12 @@ def check_records(servers: str, topic: str, sent: int) -> None:
 async def _read_committed(servers: str, topic: str) -> list[bytes]:
     """Return all committed values. Raise `TransactionError` if an open transaction blocks them."""
     values: list[bytes] = []
-    async with _open_consumer(servers, topic, "read_uncommitted") as consumer:
+    async with open_consumer(servers, topic, "read_uncommitted") as consumer:
         ends = await consumer.end_offsets(list(consumer.assignment()))
     try:
         async with (
             asyncio.timeout(READ_TIMEOUT),
-            _open_consumer(servers, topic, "read_committed") as consumer,
+            open_consumer(servers, topic, "read_committed") as consumer,
         ):
             for partition, end in ends.items():
                 while await consumer.position(partition) < end:
@@ -62,22 +60,6 @@ async def _read_committed(servers: str, topic: str) -> list[bytes]:
             "results are invalid"
         ) from None
     return values
-
-
-@asynccontextmanager
-async def _open_consumer(servers: str, topic: str, isolation_level: str) -> AsyncIterator[Any]:
-    consumer = AIOKafkaConsumer(
-        topic,
-        bootstrap_servers=servers,
-        isolation_level=isolation_level,
-        auto_offset_reset="earliest",
-        fetch_max_wait_ms=50,
-    )
-    try:
-        await consumer.start()
-        yield consumer
-    finally:
-        await consumer.stop()
 
 
 class _RecordCounts(msgspec.Struct, frozen=True):
@@ -111,16 +93,10 @@ class KafkaBenchmark(BenchPart):
 
         A newly started JVM is slow, which would otherwise penalize the first case.
         """
-        yield BenchStep("starting Kafka", self._start)
+        yield BenchStep("starting Kafka", self._brokers.start)
         for group in self._groups:
-            yield BenchStep("warming Kafka up", partial(self._warm_up, *group[0]))
+            yield BenchStep("warming Kafka up", partial(self._measure_topic, *group[0]))
         yield from super().steps()
-
-    def _start(self) -> None:
-        self._brokers.start()
-
-    def _warm_up(self, name: str, clients: int) -> None:
-        self._measure_topic(name, clients)
 
     def _measure(self, name: str, clients: int) -> Measurement:
         measurement, counts = self._measure_topic(name, clients)

@@ -7,11 +7,8 @@ and duplicate records can be detected.
 from __future__ import annotations
 
 import asyncio
-import itertools
-import tempfile
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -19,10 +16,9 @@ import psycopg
 from aiokafka import AIOKafkaProducer
 
 from syncpoint._bench.transfers.baselines import Connection, HandwrittenCase
-from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, LogUsage, LogUsageCounter
+from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.participants.kafka import Kafka, Relay
 from syncpoint.participants.kafka.config import KafkaMode
 from syncpoint.participants.kafka.outbox import CREATE, TABLE
@@ -53,13 +49,13 @@ class KafkaCase(BenchCase):
     late: int | None = None
 
     def __init__(self, topic: BenchTopic) -> None:
+        BenchCase.__init__(self)
         self._topic = topic
-        self._numbers = itertools.count()
         self.sent = 0
 
     def _next_value(self) -> bytes:
         self.sent += 1
-        return b"%d" % next(self._numbers)
+        return b"%d" % (self.sent - 1)
 
 
 class DualWriteBaseline(KafkaCase, HandwrittenCase):
@@ -109,14 +105,11 @@ class AtomicKafkaCase(KafkaCase):
         self._mode = mode
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
-        self._stack = ExitStack()
-        directory = tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
-        log = Path(self._stack.enter_context(directory)) / "syncpoint.db"
         (url,) = urls
         self._ledger = ledger = PostgreSQL("ledger", url)
         self._events = events = self._create_participant()
         self._coordinator = coordinator = Coordinator(
-            f"sqlite:///{log}", cluster="bench", participants=[ledger, events]
+            f"sqlite:///{self._temporary_file()}", cluster="bench", participants=[ledger, events]
         )
 
         @coordinator.transactional
@@ -126,20 +119,10 @@ class AtomicKafkaCase(KafkaCase):
             await connection.execute(UPDATE_BALANCE, (-1, source))
 
         self._transfer = transfer
-        await coordinator.open()
-        opened_log = coordinator.engine().log
-        assert isinstance(opened_log, SQLiteLog)
-        self._counter = LogUsageCounter(opened_log)
+        await self._open_coordinator(coordinator)
 
     async def transfer(self, source: int, target: int) -> None:
         await self._transfer(source)
-
-    def log_usage(self) -> LogUsage:
-        return self._counter.usage()
-
-    async def close(self) -> None:
-        await self._coordinator.close()
-        self._stack.close()
 
     def _create_participant(self) -> Kafka:
         return Kafka("events", self._topic.servers, mode=self._mode)

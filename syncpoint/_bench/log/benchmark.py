@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -26,7 +27,6 @@ from syncpoint._bench.stats import (
 )
 from syncpoint._bench.workload import (
     BenchDatabases,
-    Call,
     LogUsageCounter,
     Measurement,
     warm_and_measure,
@@ -70,15 +70,12 @@ class GrowthBenchmark(BenchPart):
         """Yield steps that fill a log, then one step per measurement."""
         label = f"filling a log with {self._finished:,} transactions"
         for _ in range(CHUNKS):
-            yield BenchStep(label, self._fill)
+            yield BenchStep(label, partial(next, self._prefill))
         yield BenchStep(label, self._copy)
         yield from super().steps()
 
     def _label(self, name: str, clients: int) -> str:
         return name
-
-    def _fill(self) -> None:
-        next(self._prefill)
 
     def _copy(self) -> None:
         self._prefill.close()
@@ -140,10 +137,7 @@ async def measure_proposals(url: str, proposers: int, seconds: float) -> Measure
             if not (isinstance(result, Recorded) and result.created):
                 raise TransactionError(f"the log returned {result} for a new proposal")
 
-        def create_call(number: int) -> Call:
-            return call
-
         use = LogUsageCounter(log).usage if isinstance(log, SQLiteLog) else lambda: None
-        return await warm_and_measure(create_call, proposers, seconds, use)
+        return await warm_and_measure(lambda number: call, proposers, seconds, use)
     finally:
         await log.close()

@@ -41,14 +41,14 @@ _SPREAD_MS = 3_600_000
 
 
 class CommitFactory:
-    """Creates commit decisions for one member, with branch ids generated from `seed`.
+    """Creates commit decisions for one member, with reproducible branch ids.
 
     They resemble a transfer's: a commit of two branches with tokens.
     """
 
-    def __init__(self, log: LogId, seed: int = 0) -> None:
+    def __init__(self, log: LogId) -> None:
         self._log = log
-        self._rng = random.Random(seed)
+        self._rng = random.Random(0)
         self._member = MemberId(self._random_id())
         # As large as real ones: an xid8, a system identifier and a timeline.
         self._tokens = [
@@ -76,9 +76,15 @@ def prefill_log(path: Path, finished: int) -> Generator[int, None, None]:
 
     The file must not be opened elsewhere until the last step is done.
     """
-    log = asyncio.run(_create_log(path))
+    log = asyncio.run(create_log(path))
     oldest_ms = now_ms() - _OLDEST_MS
     commits = CommitFactory(log)
+
+    def build_row(number: int) -> tuple[bytes, bytes]:
+        transaction = create_transaction_id(oldest_ms + _SPREAD_MS * number // finished, number)
+        new = encode_proposal(Proposal(transaction, commits.create_decision(transaction)), log)
+        return new.id, new.decision
+
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
         # Everything is fsynced at the end, when the last connection closes.
@@ -93,23 +99,15 @@ def prefill_log(path: Path, finished: int) -> Generator[int, None, None]:
                 connection.executemany(
                     "INSERT INTO record (id, decision, unmarked, answer, unfinished) "
                     "VALUES (?, ?, x'', NULL, 0)",
-                    (
-                        _build_row(
-                            commits,
-                            log,
-                            create_transaction_id(
-                                oldest_ms + _SPREAD_MS * number // finished, number
-                            ),
-                        )
-                        for number in range(begin, end)
-                    ),
+                    map(build_row, range(begin, end)),
                 )
             yield end
     finally:
         connection.close()
 
 
-async def _create_log(path: Path) -> LogId:
+async def create_log(path: Path) -> LogId:
+    """Create an empty log, and return its id."""
     log = SQLiteLog(path)
     try:
         return (await log.open()).id
@@ -120,10 +118,3 @@ async def _create_log(path: Path) -> LogId:
 def create_transaction_id(unix_ms: int, number: int) -> TransactionId:
     """Return an id with the given timestamp, made unique by `number`."""
     return TransactionId(f"{id_floor(unix_ms)[:-12]}{number:012x}")
-
-
-def _build_row(
-    commits: CommitFactory, log: LogId, transaction: TransactionId
-) -> tuple[bytes, bytes]:
-    new = encode_proposal(Proposal(transaction, commits.create_decision(transaction)), log)
-    return new.id, new.decision

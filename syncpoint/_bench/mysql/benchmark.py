@@ -14,6 +14,7 @@ from syncpoint._bench.stats import BenchPart, BenchResult, Rounds, compare, thro
 from syncpoint._bench.workload import (
     ACCOUNTS,
     BALANCE,
+    CREATE_ACCOUNTS,
     BenchCase,
     BenchDatabases,
     Measurement,
@@ -109,9 +110,6 @@ def _reset_database(server: EmbeddedMySQL) -> str:
     server.query(f"DROP DATABASE IF EXISTS {_DATABASE}")
     url = server.create_database(_DATABASE)
     rows = ", ".join(f"({account}, {BALANCE})" for account in range(1, ACCOUNTS + 1))
-    for statement in (
-        "CREATE TABLE account (id integer PRIMARY KEY, balance bigint NOT NULL)",
-        f"INSERT INTO account VALUES {rows}",
-    ):
-        server.query(statement, database=_DATABASE)
+    server.query(CREATE_ACCOUNTS, database=_DATABASE)
+    server.query(f"INSERT INTO account VALUES {rows}", database=_DATABASE)
     return url

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -30,7 +29,6 @@ class XAFloorBaseline(BenchCase):
     _autocommit = True
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
-        self._stack = AsyncExitStack()
         self._idle = [await self._connect(*urls) for _ in range(clients)]
         await self._idle[0][1].execute(CREATE_DECISIONS)
         await self._idle[0][1].commit()
@@ -45,9 +43,6 @@ class XAFloorBaseline(BenchCase):
         await postgres.execute(decide.encode(), prepare=False)
         await _execute_all(cursor, f"XA COMMIT '{xid}'")
         self._idle.append((cursor, postgres))
-
-    async def close(self) -> None:
-        await self._stack.aclose()
 
     async def _connect(self, mysql_url: str, postgres_url: str) -> tuple[Any, AsyncConnection[Any]]:
         url, autocommit = urlsplit(mysql_url), self._autocommit

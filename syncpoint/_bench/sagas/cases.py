@@ -8,10 +8,8 @@ connection pool.
 from __future__ import annotations
 
 import asyncio
-import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
-from pathlib import Path
+from contextlib import asynccontextmanager
 
 from psycopg import AsyncConnection
 
@@ -19,9 +17,8 @@ from syncpoint._bench.baseline_journal import GroupCommitJournal
 from syncpoint._bench.sagas.prefill import prefill_sagas
 from syncpoint._bench.transfers.baselines import Connection
 from syncpoint._bench.transfers.syncpoint_case import temporary_log
-from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, LogUsage, LogUsageCounter
+from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase
 from syncpoint.coordinator import Coordinator
-from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.participants.postgres import PostgreSQL
 from syncpoint.saga import Sagas
 from syncpoint.saga.definition.step import ExactlyOnceStepDecorator, PlainStepDecorator
@@ -35,11 +32,11 @@ class SagaCase(BenchCase):
     """Base class of saga cases. `does_nothing` omits the UPDATE, to measure the overhead alone."""
 
     def __init__(self, *, does_nothing: bool = False) -> None:
+        super().__init__()
         self.changes = (0,) * STEPS if does_nothing else (-1,) * STEPS
         self._skips_update = does_nothing
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
-        self._stack = AsyncExitStack()
         self._idle: list[asyncio.LifoQueue[Connection]] = []
         for url in urls:
             queue: asyncio.LifoQueue[Connection] = asyncio.LifoQueue()
@@ -47,9 +44,6 @@ class SagaCase(BenchCase):
             for _ in range(min(clients, POOL_SIZE)):
                 connecting = AsyncConnection.connect(url, autocommit=True)
                 queue.put_nowait(await self._stack.enter_async_context(await connecting))
-
-    async def close(self) -> None:
-        await self._stack.aclose()
 
     @asynccontextmanager
     async def connection(self, step: int) -> AsyncIterator[Connection]:
@@ -83,12 +77,7 @@ class JournalBaseline(SagaCase):
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls, clients)
-        directory = self._stack.enter_context(
-            tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
-        )
-        self._journal = self._stack.enter_context(
-            GroupCommitJournal(Path(directory) / "journal.db")
-        )
+        self._journal = self._stack.enter_context(GroupCommitJournal(self._temporary_file()))
 
     async def transfer(self, source: int, target: int) -> None:
         saga = await self._journal.begin(b"%d" % source)
@@ -113,31 +102,20 @@ class PlainStepsCase(SagaCase):
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls, clients)
-        directory = self._stack.enter_context(
-            tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
-        )
+        path = self._temporary_file()
         if self._finished:
-            await prefill_sagas(Path(directory) / "syncpoint.db", self._finished)
+            await prefill_sagas(path, self._finished)
         self.participants = [PostgreSQL(f"part{n}", url) for n, url in enumerate(urls)]
-        url = f"sqlite:///{directory}/syncpoint.db"
+        url = f"sqlite:///{path}"
         if self._database_log:
             url = await self._stack.enter_async_context(temporary_log(urls[0]))
         coordinator = Coordinator(url, cluster="bench", participants=self.participants)
         self.sagas = Sagas(coordinator)
         self._buy = self._define()
-        await self._stack.enter_async_context(coordinator)
-        await self.prepare()
-        log = coordinator.engine().log
-        self._counter = LogUsageCounter(log) if isinstance(log, SQLiteLog) else None
+        await self._open_coordinator(coordinator)
 
     async def transfer(self, source: int, target: int) -> None:
         await self._buy(source)
-
-    def log_usage(self) -> LogUsage | None:
-        return None if self._counter is None else self._counter.usage()
-
-    async def prepare(self) -> None:
-        """Create the tables that the steps need."""
 
     def step_decorator(self, step: int) -> PlainStepDecorator | ExactlyOnceStepDecorator:
         """Return the `@sagas.step` decorator for this step."""
@@ -168,7 +146,8 @@ class PlainStepsCase(SagaCase):
 class BarrierStepsCase(PlainStepsCase):
     """Saga whose steps take effect exactly once, through a barrier row in a local transaction."""
 
-    async def prepare(self) -> None:
+    async def open(self, urls: Sequence[str], clients: int) -> None:
+        await super().open(urls, clients)
         for participant in self.participants:
             await participant.barriers.create()
 

@@ -14,10 +14,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import secrets
-import tempfile
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
-from pathlib import Path
 from typing import Any
 
 from psycopg import AsyncConnection
@@ -34,12 +31,12 @@ class HandwrittenCase(BenchCase):
     _autocommit = True
 
     def __init__(self, max_concurrency: int | None) -> None:
+        super().__init__()
         self._max_concurrency = max_concurrency
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         size = min(clients, self._max_concurrency or clients)
         self._semaphore = asyncio.Semaphore(size)
-        self._stack = AsyncExitStack()
         self._idle = [[await self._connect(url) for url in urls] for _ in range(size)]
 
     async def transfer(self, source: int, target: int) -> None:
@@ -47,9 +44,6 @@ class HandwrittenCase(BenchCase):
             connections = self._idle.pop()
             await self._run_transfer(connections, source, target)
             self._idle.append(connections)
-
-    async def close(self) -> None:
-        await self._stack.aclose()
 
     async def _run_transfer(self, connections: list[Connection], source: int, target: int) -> None:
         raise NotImplementedError
@@ -93,10 +87,7 @@ class LoggedBaseline(TwoPhaseBaseline):
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         await super().open(urls, clients)
-        directory = self._stack.enter_context(
-            tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
-        )
-        self._log = self._stack.enter_context(GroupCommitJournal(Path(directory) / "log.db"))
+        self._log = self._stack.enter_context(GroupCommitJournal(self._temporary_file()))
 
     async def _record_decision(self, number: int) -> None:
         await self._log.record_step(number, 0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
@@ -14,19 +15,22 @@ from syncpoint.participants.postgres import PostgreSQL
 _UPDATE_BALANCE = text(UPDATE_BALANCE % (":amount", ":account"))
 
 
-def _create_engine(url: str, driver: str) -> AsyncEngine:
+def _create_engine(url: str, driver: str, stack: AsyncExitStack) -> AsyncEngine:
     engine_url = make_url(url).set(drivername=f"postgresql+{driver}")
-    return create_async_engine(engine_url, pool_size=POOL_SIZE, max_overflow=0)
+    engine = create_async_engine(engine_url, pool_size=POOL_SIZE, max_overflow=0)
+    stack.push_async_callback(engine.dispose)
+    return engine
 
 
 class SQLAlchemyBaseline(BenchCase):
     """Two sessions on `driver` with plain commits, without Syncpoint."""
 
     def __init__(self, driver: str) -> None:
+        super().__init__()
         self._driver = driver
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
-        self._engines = [_create_engine(url, self._driver) for url in urls]
+        self._engines = [_create_engine(url, self._driver, self._stack) for url in urls]
 
     async def transfer(self, source: int, target: int) -> None:
         accounts, ledger = self._engines
@@ -36,10 +40,6 @@ class SQLAlchemyBaseline(BenchCase):
             await first.commit()
             await second.commit()
 
-    async def close(self) -> None:
-        for engine in self._engines:
-            await engine.dispose()
-
 
 class SQLAlchemyCase(DatabaseLogCase):
     """Syncpoint with engines on `driver`, and the decision log in the second database."""
@@ -47,16 +47,9 @@ class SQLAlchemyCase(DatabaseLogCase):
     def __init__(self, driver: str) -> None:
         super().__init__()
         self._driver = driver
-        self._engines: list[AsyncEngine] = []
-
-    async def close(self) -> None:
-        await super().close()
-        for engine in self._engines:
-            await engine.dispose()
 
     def _create_participant(self, name: str, url: str) -> PostgreSQL:
-        engine = _create_engine(url, self._driver)
-        self._engines.append(engine)
+        engine = _create_engine(url, self._driver, self._stack)
         return PostgreSQL(name, engine, pool_size=POOL_SIZE)
 
     async def _update_balance(self, database: PostgreSQL, amount: int, account: int) -> None:

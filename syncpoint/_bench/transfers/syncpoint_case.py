@@ -10,19 +10,17 @@ from __future__ import annotations
 import asyncio
 import random
 import secrets
-import tempfile
 import uuid
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 from psycopg import AsyncConnection
 
 from syncpoint._bench.transfers.baselines import Connection, HandwrittenCase
-from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, LogUsage, LogUsageCounter
+from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.participants.postgres import PostgreSQL
 
 
@@ -45,16 +43,13 @@ class SyncpointCase(BenchCase):
         log: str | None = None,
         retention: float | None = None,
     ) -> None:
+        super().__init__()
         self._max_concurrency = max_concurrency
         self._log = log
         self._retention = retention
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
-        self._stack = ExitStack()
-        log = self._log
-        if log is None:
-            directory = tempfile.TemporaryDirectory(prefix="syncpoint-bench-")
-            log = f"sqlite:///{self._stack.enter_context(directory)}/syncpoint.db"
+        log = self._log or f"sqlite:///{self._temporary_file()}"
         settings = Settings()
         if self._max_concurrency is not None:
             settings = replace(settings, active_most=self._max_concurrency)
@@ -71,20 +66,14 @@ class SyncpointCase(BenchCase):
             await self._run_transfer(first, second, source, target)
 
         self._transfer = transfer
-        await coordinator.open()
-        opened_log = coordinator.engine().log
-        self._counter = LogUsageCounter(opened_log) if isinstance(opened_log, SQLiteLog) else None
+        await self._open_coordinator(coordinator)
 
     async def transfer(self, source: int, target: int) -> None:
         await self._transfer(source, target)
 
-    def log_usage(self) -> LogUsage | None:
-        return None if self._counter is None else self._counter.usage()
-
     async def close(self) -> None:
         self.deadlocks = self._coordinator.engine().stats.deadlocks
-        await self._coordinator.close()
-        self._stack.close()
+        await super().close()
 
     def _create_participant(self, name: str, url: str) -> PostgreSQL:
         if self._max_concurrency is None:
@@ -177,13 +166,8 @@ class DatabaseLogCase(FileLogCase):
     """Syncpoint on psycopg, with the decision log in the second database."""
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
-        self._log_stack = AsyncExitStack()
-        self._log = await self._log_stack.enter_async_context(temporary_log(urls[1]))
+        self._log = await self._stack.enter_async_context(temporary_log(urls[1]))
         await super().open(urls, clients)
-
-    async def close(self) -> None:
-        await super().close()
-        await self._log_stack.aclose()
 
 
 class TwoWayCase(DatabaseLogCase):
