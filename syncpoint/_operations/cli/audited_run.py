@@ -101,7 +101,7 @@ def run_audited(
     action: AuditedAction,
     options: Mapping[str, Any],
     token: str | None,
-    outcomes: Sequence[str],
+    outcomes: Sequence[tuple[str, Sequence[str]]],
 ) -> int:
     """Check the caller's role, run `body` and audit it. The last of `outcomes` is its outcome."""
     reason = "" if options.get("reason") is None else parse_reason(options["reason"])
@@ -125,11 +125,12 @@ def run_audited(
             try:
                 code = body()
             except BaseException as error:
-                recorder.finish(f"failed: {type(error).__name__}", has_failed=True)
+                targets = outcomes[-1][1] if outcomes else ()
+                recorder.finish(f"failed: {type(error).__name__}", targets, has_failed=True)
                 raise
             default = _OUTCOME_BY_EXIT_CODE.get(code, f"failed: exit code {code}")
             has_failed = code in (ExitCode.FAILED, ExitCode.INVALID)
-            recorder.finish(outcomes[-1] if outcomes else default, has_failed=has_failed)
+            recorder.finish(*(outcomes[-1] if outcomes else (default, ())), has_failed=has_failed)
             return code
 
 
@@ -158,10 +159,10 @@ class _Recorder:
         elif recording is not Recording.AFTERWARDS and self._try_publish(SHORT_TIMEOUT):
             self._timeout = SHORT_TIMEOUT
 
-    def finish(self, outcome: str, *, has_failed: bool) -> None:
+    def finish(self, outcome: str, targets: Sequence[str], *, has_failed: bool) -> None:
         """Record the outcome. Never raises the log's errors: the action has taken effect."""
         if self._announcement is not None:
-            self._write(self._announcement.target, "", outcome, self._announcement.number)
+            self._write(self._announcement.target, "", outcome, self._announcement.number, targets)
         if has_failed and self._action.recording in (Recording.AFTERWARDS, Recording.BY_COMMAND):
             return
         is_brief = has_failed or self._action.recording is Recording.BY_COMMAND
@@ -170,16 +171,21 @@ class _Recorder:
             notify(f"this command is missing from the audit log: {problem}", logging.WARNING)
 
     def _write(
-        self, target: str, reason: str, outcome: str = "", of: int | None = None
+        self,
+        target: str,
+        reason: str,
+        outcome: str = "",
+        of: int | None = None,
+        targets: Sequence[str] = (),
     ) -> AuditEntry:
-        fields = self._principal, self._action.name, target, reason, outcome, of
+        fields = self._principal, self._action.name, target, reason, outcome, of, targets
         if self._file is not None and not self._unfiled:
             with suppress(AuditUnavailable):  # the ring alone is enough
                 return self._file.write(*fields)
             if of is None:  # the file has no line of this command, and may be unreadable too
                 self._cluster = ClusterAuditLog(None)
         # The random predecessor makes the hash unique, by which the ring recognizes the line.
-        entry = build_entry(*fields, (), number=(of or 0) + 1, previous=secrets.token_hex(32))
+        entry = build_entry(*fields, number=(of or 0) + 1, previous=secrets.token_hex(32))
         self._unfiled.append(entry)
         return entry
 

@@ -31,12 +31,12 @@ TokenOption = Annotated[
 ]
 
 
-_outcomes: ContextVar[list[str]] = ContextVar("outcomes")
+_outcomes: ContextVar[list[tuple[str, Sequence[str]]]] = ContextVar("outcomes")
 
 
-def set_outcome(text: str) -> None:
+def set_outcome(text: str, targets: Sequence[str] = ()) -> None:
     """Set the running command's outcome for the audit log. It must hold no application data."""
-    _outcomes.get([]).append(text)
+    _outcomes.get([]).append((text, targets))
 
 
 def audited(
@@ -67,7 +67,7 @@ def audited(
             from .audited_run import run_audited
 
             options = signature.bind(*arguments, **keywords).arguments
-            outcomes: list[str] = []
+            outcomes: list[tuple[str, Sequence[str]]] = []
             previous = _outcomes.set(outcomes)
             try:
                 body = functools.partial(command, **options)

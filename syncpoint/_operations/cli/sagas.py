@@ -9,6 +9,9 @@ nothing is compensated.
 from __future__ import annotations
 
 import asyncio
+import functools
+import inspect
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -283,7 +286,7 @@ def list_sagas(
         bool, typer.Option("--all", help="Include finished sagas that are still recorded.")
     ] = False,
     state: Annotated[
-        str | None, _text_option("--state", "STATE", f"Show only this state: {_STATES}.")
+        str | None, _text_option("--state", "STATE", f"Only this state: {_STATES}.")
     ] = None,
     function: Annotated[
         str, _text_option("--function", "NAME", "Only this function; LRA for long running actions.")
@@ -358,8 +361,84 @@ def show(
     return show_saga(load_with_existing_log(config, application), saga, as_json=json)
 
 
+_FILTERS = (
+    "state",
+    "function",
+    "service",
+    "prefix",
+    "step",
+    "error",
+    "operation",
+    "since",
+    "until",
+)
+_BULK_HELP = """
+
+Without ID, this acts on all unfinished sagas that match the filters, and reports those that it
+skips. It then exits 4 when any was rejected, and 5 when none matches.
+"""
+
+
+def _add_filters(command: Callable[..., int]) -> Callable[..., int]:
+    """Let a command for one saga act on many instead, selected by the filters of `list`."""
+    verb = command.__name__
+
+    @audited(f"{verb}-sagas", vars(command)["audited"].role, target=("about",))
+    def run_many(
+        about: str,
+        selection: Any,
+        reason: str,
+        dry_run: bool,
+        config: ConfigFile,
+        application: Application,
+        json: bool,
+    ) -> int:
+        from ..admin.interventions import Intervention
+        from ..admin.resolve import parse_reason
+        from .commands.sagas import intervene_in_bulk
+        from .identity import operator_name
+        from .loader import load_with_existing_log
+
+        request = Intervention(verb, operator_name(), parse_reason(reason))
+        coordinator = load_with_existing_log(config, application)
+        return intervene_in_bulk(coordinator, request, selection, dry_run=dry_run, as_json=json)
+
+    @functools.wraps(command)
+    def run(saga: str | None, everything: bool, **options: Any) -> int:
+        from syncpoint.saga.journal.listing import SagaSelection, select_sagas
+
+        from ..admin.bulk import format_filter
+
+        filters = {name: options.pop(name) for name in _FILTERS}
+        selection = select_sagas(**filters)
+        if (saga is not None) + everything + (selection != SagaSelection()) != 1:
+            raise ConfigurationError(
+                f"choose the sagas to {verb} in one way: give an ID, filters such as --function "
+                "and --error, or --all"
+            )
+        if saga is not None:
+            return command(saga, **options)
+        return run_many(format_filter(filters), selection, **options)
+
+    listing = inspect.signature(list_sagas, eval_str=True).parameters
+    single, *others = inspect.signature(command).parameters.values()
+    optional = typer.Argument(metavar="[ID]", help="The saga's id.", show_default=False)
+    everything = typer.Option("--all", help="Act on every unfinished saga.")
+    parameters = [
+        single.replace(annotation=Annotated[str | None, optional], default=None),
+        *others,
+        *(listing[name] for name in _FILTERS),
+        listing["everything"].replace(annotation=Annotated[bool, everything]),
+    ]
+    keywords = [item.replace(kind=inspect.Parameter.KEYWORD_ONLY) for item in parameters]
+    vars(run)["__signature__"] = inspect.Signature(keywords)
+    run.__doc__ = inspect.cleandoc(command.__doc__ or "") + _BULK_HELP
+    return run
+
+
 for _command in (retry, succeed, fail, terminate, cancel, compensate, resume, skip):
-    sagas_app.command()(_command)
+    _is_bulk = _command in (retry, cancel, compensate, resume)
+    sagas_app.command()(_add_filters(_command) if _is_bulk else _command)
 
 
 @sagas_app.command()

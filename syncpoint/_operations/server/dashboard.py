@@ -27,6 +27,7 @@ from syncpoint.coordinator.time_format import format_age, format_duration
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.listing import PARKED
 
+from ..admin.bulk import BulkResult
 from ..admin.saga_values import parse_step_result
 from ..admin.snapshot import TransactionViewState
 from .access.csrf import get_csrf_token
@@ -40,7 +41,7 @@ from .access.pages import (
 )
 from .api.endpoints import ACTION_ENDPOINTS, ActionEndpoint, APIContext
 from .api.overview import build_overview
-from .api.schemas import ActionResult, BulkResult, Overview
+from .api.schemas import ActionResult, Overview
 from .api.transactions import ActionRequest
 from .charts import HEIGHT, WIDTH, build_charts
 from .errors import HTTPProblem
@@ -48,6 +49,8 @@ from .saga_chart import SAGA_FILTERS, SAGA_GLOBALS
 
 STATIC_DIR = Path(__file__).parent / "static"
 MAX_VALUE_LENGTH = 400
+CONTENT_MARKER = b"<!--content-->"
+"""Precedes the content of a page, in `page.html`."""
 
 
 class Dashboard:
@@ -96,15 +99,16 @@ class Dashboard:
         """Render an action's result, or its dry-run preview with a confirmation form."""
         fields = {**form, "dry_run": "false"}
         page_path = back = parent_page(request)
+        query: dict[str, str] = {}
         if done.version:
             fields["version"] = done.version
         if isinstance(done, BulkResult):
-            query = {
-                name: form[name] for name in form if name not in ActionRequest.__struct_fields__
-            }
+            filters = set(endpoint.request_type.__struct_fields__)
+            filters -= set(ActionRequest.__struct_fields__)
+            query = {name: form[name] for name in form if name in filters}
             back = f"{page_path}?{urlencode(query)}" if query else page_path
         values = {"act": endpoint, "done": done, "fields": fields, "place": page_path, "back": back}
-        return self._render(request, "acted.html", found=done, **values)
+        return self._render(request, "acted.html", found=done, filters=query, **values)
 
     def render_rejection(
         self,
@@ -118,6 +122,17 @@ class Dashboard:
         response = self._render(request, "action_rejected.html", found=None, **values)
         response.status_code = problem.status
         return response
+
+    def render_opening(self, request: Request, endpoint: ActionEndpoint) -> bytes:
+        """Render an action's page up to its content, while the result is not yet known."""
+        page = self._render(request, "page.html", found=None, live=False, act=endpoint)
+        return bytes(page.body).partition(CONTENT_MARKER)[0]
+
+    def render_progress(self, phase: str, done: int, total: int | None) -> bytes:
+        """Render a progress bar, which the style sheet hides once anything follows it."""
+        count = f"{done:,} of {total:,}" if total else f"{done:,}"
+        bar = f'<progress value="{done}" max="{total}">' if total else "<progress>"
+        return f'<label class="bulk-progress">{phase}: {count} {bar}</progress></label>'.encode()
 
     def _render(self, request: Request, name: str, **values: Any) -> Response:
         principal, context, path = require_principal(request), self._context, get_raw_path(request)

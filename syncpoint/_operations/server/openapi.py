@@ -19,6 +19,7 @@ from syncpoint.saga.core.timeline import EventLine, Failure, Said, StepLine, Tim
 from syncpoint.saga.core.timeline import Work as StepWork
 from syncpoint.saga.journal.relatives import Relative
 
+from ..admin.bulk import BulkItemResult, BulkResult
 from ..admin.detail import BlockedSessionDetail
 from ..admin.find import SearchMatch, SearchResult
 from ..admin.locks import LockView, LockWaiter
@@ -43,8 +44,6 @@ from .api.schemas import (
     AttentionList,
     AvailableAction,
     BranchResponse,
-    BulkItemResult,
-    BulkResult,
     CheckReportResponse,
     CheckResponse,
     LockList,

@@ -66,10 +66,11 @@ async def test_bulk_resume_matches_preview(house: ServerHarness, journals: Journ
     preview = await resume()
     assert (preview["matching"], preview["done"], preview["dry_run"]) == (3, 3, True)
     await asyncio.to_thread(journals.write, "late", started("reserve"), SagaParked("a bug"))
-    assert (await resume(version=preview["version"], dry_run=False))["status"] == 409
+    assert (await resume(version=preview["version"], dry_run=False))["done"] == 3
+    assert isinstance((await asyncio.to_thread(journals.events, "late"))[-1], SagaParked)
 
     version = (await resume())["version"]
-    assert (await resume(version=version, dry_run=False))["done"] == 4
+    assert (await resume(version=version, dry_run=False))["done"] == 1
     for saga in (*PARKED, "late"):
         assert isinstance((await asyncio.to_thread(journals.events, saga))[-1], SagaResumed)
     assert (await resume())["matching"] == 0

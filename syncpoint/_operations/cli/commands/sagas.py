@@ -24,6 +24,8 @@ from syncpoint._console import (
     print_json,
     print_json_list,
     print_line,
+    progress_bar,
+    stderr_console,
     stdout_console,
 )
 from syncpoint.coordinator.coordinator import Coordinator
@@ -35,6 +37,7 @@ from syncpoint.coordinator.time_format import format_age, format_clock, format_m
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.core.interventions import InterventionResult
+from syncpoint.saga.core.marks import join_names
 from syncpoint.saga.core.model import EventSent
 from syncpoint.saga.core.protocol import DEADLINE
 from syncpoint.saga.core.timeline import FailureGroup, StepLine, Work
@@ -46,6 +49,7 @@ from syncpoint.saga.journal.relatives import Relative
 from syncpoint.saga.journal.schedules import NoSuchSchedule
 from syncpoint.saga.replay_check import check_unfinished
 
+from ...admin.bulk import BulkAction, BulkResult, iter_saga_targets, parse_version
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention
 from ...admin.saga_values import format_arguments, format_inline
 from ...admin.sagas import (
@@ -92,6 +96,52 @@ async def intervene(
                 f"the journal of saga {saga} cannot be read ({error}): use a version of syncpoint "
                 "that can, or `syncpoint sagas terminate`"
             ) from error
+
+
+def intervene_in_bulk(
+    coordinator: Coordinator,
+    request: Intervention,
+    selection: SagaSelection,
+    *,
+    dry_run: bool,
+    as_json: bool,
+) -> int:
+    """Preview or record an action for all selected sagas, print it, and return the exit code."""
+    bar = progress_bar(stderr_console())
+    task = bar.add_task("Finding", total=None)
+    bulk = BulkAction(
+        "",
+        lambda phase, done, total: bar.update(task, description=phase, completed=done, total=total),
+    )
+    set_outcome("incomplete", bulk.affected)
+
+    async def run() -> BulkResult:
+        async with open_journals(coordinator) as sagas:
+            await bulk.collect(iter_saga_targets(sagas, request, selection))
+            preview = await bulk.run()
+            return preview if dry_run else await bulk.run(parse_version(preview.version, ""))
+
+    with bar:
+        result = asyncio.run(run())
+    set_outcome(result.audit_text, bulk.affected)
+    code = ExitCode.NEEDS_ATTENTION if result.refused else ExitCode.OK
+    code = code if result.matching else ExitCode.NOT_FOUND
+    skipped = {saga for sagas in result.skipped.values() for saga in sagas}
+    done = [target.name for target in bulk.targets if target.name not in skipped]
+    if as_json:
+        fields = msgspec.to_builtins(result)
+        del fields["version"], fields["planned"]
+        print_json({**fields, "sagas": done, "exit_code": code})
+    elif not result.matching:
+        kind = "failing or parked" if request.verb == "retry" else "unfinished"
+        notify(f"no {kind} saga matches, so nothing was done: `syncpoint sagas list` shows them")
+    else:
+        count = f"{result.done:,} of {result.matching:,} sagas"
+        text = f"Dry run, nothing was changed: {count} would be" if dry_run else f"{count} were"
+        print_line(f"{text} processed{': ' if done else ''}{join_names(done)}.")
+        for reason, names in result.skipped.items():
+            print_line(f"Skipped {len(names):,} ({reason}): {join_names(names)}.")
+    return code
 
 
 async def send_event(

@@ -6,13 +6,14 @@ document, which keeps the three consistent.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 
+from ...admin.bulk import BulkResult, BulkTarget
 from ...admin.find import SearchResult
 from ...admin.starts import SCHEDULE_ACTIONS, list_schedule_views
 from ..access.tokens import Role
@@ -21,7 +22,6 @@ from ..health import HealthMonitor
 from ..monitor.poller import ClusterPoller
 from ..shared_audit import DaemonAuditLog
 from . import schemas, starts
-from .bulk import BulkTarget
 from .members import list_members, send_drain_order, show_member
 from .overview import CheckCache, build_overview, list_attention_items
 from .sagas import (
@@ -34,8 +34,8 @@ from .sagas import (
     SucceedRequest,
     get_saga_reader,
     intervene,
+    iter_bulk_targets,
     list_sagas,
-    plan_bulk_intervention,
     send_event,
     show_saga,
 )
@@ -105,8 +105,8 @@ class QueryEndpoint(msgspec.Struct, frozen=True):
 class ActionEndpoint(msgspec.Struct, frozen=True):
     """An endpoint that changes state. It requires `role` and is audited before it takes effect.
 
-    If the response type is `BulkResult`, the handler only returns the targets and does not act on
-    them.
+    If the response type is `BulkResult`, the handler only yields the targets. In place of a target,
+    it receives the previewed ids, or None in a dry run.
     """
 
     path: str
@@ -114,7 +114,7 @@ class ActionEndpoint(msgspec.Struct, frozen=True):
     summary: str
     request_type: type[msgspec.Struct]
     response_type: type[msgspec.Struct]
-    handler: Callable[[APIContext, str, Any, str], Awaitable[Any]]
+    handler: Callable[[APIContext, Any, Any, str], Any]
     role: Role
 
 
@@ -297,33 +297,25 @@ QUERY_ENDPOINTS = (
 
 
 def _bulk_transaction_endpoint(verb: str, summary: str, role: Role) -> ActionEndpoint:
-    async def act(
-        context: APIContext, target: str, request: BulkTransactionRequest, by: str
-    ) -> list[BulkTarget]:
-        return context.actions.plan_bulk(verb, request, by)
+    def find(
+        context: APIContext, ids: Sequence[str] | None, request: BulkTransactionRequest, by: str
+    ) -> AsyncIterator[BulkTarget]:
+        return context.actions.iter_targets(verb, request, by, ids)
 
     path, name = f"/transactions/{verb}", f"{verb}-many"
-    return ActionEndpoint(
-        path, name, summary, BulkTransactionRequest, schemas.BulkResult, act, role
-    )
+    return ActionEndpoint(path, name, summary, BulkTransactionRequest, BulkResult, find, role)
 
 
-async def _retry(
-    context: APIContext, target: str, request: ActionRequest, by: str
-) -> schemas.ActionResult:
-    return await context.actions.retry(target, request)
+def _transaction_endpoint(
+    verb: str, summary: str, request_type: type[ActionRequest], role: Role
+) -> ActionEndpoint:
+    async def act(
+        context: APIContext, target: str, request: ActionRequest, by: str
+    ) -> schemas.ActionResult:
+        return await context.actions.act(verb, target, request, by)
 
-
-async def _resolve(
-    context: APIContext, target: str, request: ResolveRequest, by: str
-) -> schemas.ActionResult:
-    return await context.actions.resolve(target, request, by)
-
-
-async def _forget(
-    context: APIContext, target: str, request: ActionRequest, by: str
-) -> schemas.ActionResult:
-    return await context.actions.forget(target, request, by)
+    path = f"/transactions/{{target}}/{verb}"
+    return ActionEndpoint(path, verb, summary, request_type, schemas.ActionResult, act, role)
 
 
 def _saga_endpoint(
@@ -366,13 +358,13 @@ def _schedule_endpoint(verb: str) -> ActionEndpoint:
 
 
 def _bulk_saga_endpoint(verb: str, summary: str, role: Role) -> ActionEndpoint:
-    async def act(
-        context: APIContext, target: str, request: BulkSagaRequest, by: str
-    ) -> list[BulkTarget]:
-        return await plan_bulk_intervention(context.coordinator, verb, request, by)
+    def find(
+        context: APIContext, runs: Sequence[str] | None, request: BulkSagaRequest, by: str
+    ) -> AsyncIterator[BulkTarget]:
+        return iter_bulk_targets(context.coordinator, verb, request, by, runs)
 
     path, name = f"/sagas/{verb}", f"{verb}-sagas"
-    return ActionEndpoint(path, name, summary, BulkSagaRequest, schemas.BulkResult, act, role)
+    return ActionEndpoint(path, name, summary, BulkSagaRequest, BulkResult, find, role)
 
 
 async def _free_lock(
@@ -402,32 +394,12 @@ ACTION_ENDPOINTS = (
         "abort", "Propose abort for all matching transactions", Role.RESOLVER
     ),
     _bulk_transaction_endpoint("forget", "Acknowledge all matching transactions", Role.RESOLVER),
-    ActionEndpoint(
-        "/transactions/{target}/retry",
-        "retry",
-        "Retry a transaction",
-        ActionRequest,
-        schemas.ActionResult,
-        _retry,
-        Role.OPERATOR,
+    _transaction_endpoint("retry", "Retry a transaction", ActionRequest, Role.OPERATOR),
+    _transaction_endpoint(
+        "resolve", "Abort, or resolve a quarantined branch", ResolveRequest, Role.RESOLVER
     ),
-    ActionEndpoint(
-        "/transactions/{target}/resolve",
-        "resolve",
-        "Abort, or resolve a quarantined branch",
-        ResolveRequest,
-        schemas.ActionResult,
-        _resolve,
-        Role.RESOLVER,
-    ),
-    ActionEndpoint(
-        "/transactions/{target}/forget",
-        "forget",
-        "Acknowledge a heuristic outcome",
-        ActionRequest,
-        schemas.ActionResult,
-        _forget,
-        Role.RESOLVER,
+    _transaction_endpoint(
+        "forget", "Acknowledge a heuristic outcome", ActionRequest, Role.RESOLVER
     ),
     _bulk_saga_endpoint("retry", "Retry all matching sagas that have failed", Role.OPERATOR),
     _bulk_saga_endpoint("resume", "Resume all matching sagas", Role.OPERATOR),

@@ -115,12 +115,12 @@ async def send_drain_order(
     heartbeat = alive.get(member)
     if heartbeat is None:
         raise HTTPProblem(404, f"member {member} is not alive", "check the list of members")
-    if str(heartbeat.obeys.number) != request.version:
-        raise version_conflict(f"member {member}", str(heartbeat.obeys.number))
+    version = request.check_version(f"member {member}", str(heartbeat.obeys.number))
     _check_order_has_effect(member, heartbeat, drains)
     if request.dry_run:
         others = [other for name, other in alive.items() if name != member]
-        return ActionResult(dry_run=True, said=_describe_dry_run(member, heartbeat, others, drains))
+        said = _describe_dry_run(member, heartbeat, others, drains)
+        return ActionResult(dry_run=True, said=said, version=version)
     order = DrainOrder(heartbeat.obeys.number + 1, drains, by, reason, now_ms())
     engine.drain_state.issued_orders[member] = order
     try:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from math import isfinite
 from typing import Any, TypeVar
 from urllib.parse import quote
@@ -13,28 +14,33 @@ from starlette.requests import Request
 from starlette.responses import FileResponse, RedirectResponse, Response, StreamingResponse
 from starlette.routing import BaseRoute
 
-from syncpoint.coordinator.errors import TransactionError, one_line
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.sanitize import escape_json
 
+from ...admin.bulk import BulkAction, BulkResult, ProgressCallback, parse_version
 from ...admin.find import SearchResult
 from ..access.csrf import read_form
 from ..access.pages import get_root_path, require_principal, route
 from ..access.tokens import Principal, Role
-from ..dashboard import STATIC_DIR, Dashboard
+from ..dashboard import CONTENT_MARKER, STATIC_DIR, Dashboard
 from ..errors import HTTPProblem
 from ..openapi import build_openapi_document
-from .bulk import BulkTarget, check_bulk_version, run_bulk_action
 from .endpoints import ACTION_ENDPOINTS, QUERY_ENDPOINTS, ActionEndpoint, APIContext, QueryEndpoint
-from .schemas import (
-    ActionResult,
-    BulkResult,
-    redact,
-)
+from .schemas import ActionResult, redact
+from .transactions import validate_reason
 
 T = TypeVar("T")
 API_PREFIX = "/api/v1"
 KEEPALIVE_SECONDS = 15.0
 """Interval between keep-alive comments on an idle event stream."""
+PROGRESS_SECONDS = 0.5
+"""Interval between progress reports to a browser. A faster action shows none."""
+SELECTED = "run."
+"""The prefix of the form fields that select sagas. Alone, it marks even an empty selection."""
+
+_UNBUFFERED = {"X-Accel-Buffering": "no"}  # for nginx
+_running: set[asyncio.Task[Response]] = set()
+"""Keeps the actions alive whose browser has left."""
 
 
 def build_routes(context: APIContext) -> list[BaseRoute]:
@@ -153,7 +159,11 @@ def _page_handler(
 
 
 async def _run_action(
-    context: APIContext, action: ActionEndpoint, request: Request, params: Any
+    context: APIContext,
+    action: ActionEndpoint,
+    request: Request,
+    params: Any,
+    progress: ProgressCallback = lambda *_: None,
 ) -> Any:
     """Audit an action and then run it. Dry runs change nothing and are not audited."""
     principal, target = require_principal(request), _target(request)
@@ -163,7 +173,8 @@ async def _run_action(
         return await _await_or_503(context, action.handler(context, target, params, principal.name))
 
     if action.response_type is BulkResult:
-        return await _run_bulk_action(context, action, principal, params, await act())
+        pending = _run_bulk_action(context, action, principal, params, progress)
+        return await _await_or_503(context, pending)
     if params.dry_run:
         return await act()
     audit_subject = " ".join(filter(None, (target, params.about)))
@@ -184,20 +195,29 @@ async def _run_bulk_action(
     action: ActionEndpoint,
     principal: Principal,
     params: Any,
-    items: Sequence[BulkTarget],
+    progress: ProgressCallback,
 ) -> BulkResult:
     """Like `_run_action`, but for a bulk action; the audit entry lists every target."""
-    # Checked first, so that a stale request neither runs nor is audited as an action.
-    version = check_bulk_version(items, version=params.version, dry_run=params.dry_run)
+    # The dashboard asks for the reason only on the preview of a group.
+    reason = validate_reason(params.reason or ("preview" if params.dry_run else ""))
+    params, scope = msgspec.structs.replace(params, reason=reason), f"{action.name} {params.about}"
+    previewed = None if params.dry_run else parse_version(params.version, scope)
+    if previewed is None and not params.dry_run:
+        detail = "the version is not from a dry run of this action with this filter"
+        raise HTTPProblem(409, detail, "repeat the dry run, and send its version")
+    bulk, ids = BulkAction(scope, progress), None if previewed is None else list(previewed)
+    try:
+        await bulk.collect(action.handler(context, ids, params, principal.name))
+    except ConfigurationError as error:
+        problem, _, fix = str(error).rpartition(": ")
+        raise HTTPProblem(409, problem, fix) from error
     if params.dry_run:
-        return (
-            await _await_or_503(context, run_bulk_action(items, version=version, dry_run=True))
-        )[0]
-    targets = [item.target for item in items]
-    audit_subject = principal, action.name, params.about, params.reason, targets
-    async with context.audit.action(*audit_subject) as outcome:
-        pending = run_bulk_action(items, version=version, dry_run=False)
-        done, outcome.targets = await _await_or_503(context, pending)
+        return await bulk.run()
+    names = [target.name for target in bulk.targets]
+    async with context.audit.action(principal, action.name, params.about, reason, names) as outcome:
+        outcome.targets = bulk.affected
+        done = await bulk.run(previewed)
+        context.poller.wake()
         outcome.text = done.audit_text
         return done
 
@@ -213,25 +233,55 @@ def _json_action_handler(context: APIContext, action: ActionEndpoint) -> Callabl
 def _form_handler(
     context: APIContext, dashboard: Dashboard, action: ActionEndpoint
 ) -> Callable[[Request], Any]:
-    """Return a form handler: the first submission previews the action, the second runs it."""
+    """Return a form handler: the first submission previews the action, the second runs it.
 
-    async def endpoint(request: Request) -> Response:
-        typed = await read_form(request)
+    A long bulk action sends its page in parts, which show progress without scripts or stored state.
+    """
+
+    async def respond(
+        request: Request, typed: dict[str, str], progress: ProgressCallback
+    ) -> Response:
         form = _query_params(request) | {name: text for name, text in typed.items() if text != ""}
         form.pop("csrf", None)
         defaults = {"reason": "", "dry_run": "true"}
-        is_for_saga = action.path.startswith("/sagas/")
-        if is_for_saga and "version" in action.request_type.__struct_fields__:
-            defaults["version"] = ""  # the preview returns the version to confirm
+        values: dict[str, object] = {x: form[x] for x in form if not x.startswith(SELECTED)}
+        if SELECTED in form:
+            runs = (name.removeprefix(SELECTED) for name in form if name.startswith(SELECTED))
+            values["runs"] = list(filter(None, runs))
         fields = {"result_json": "", **form} if "result_json" in typed else form
         try:
-            params = _parse_request(defaults | form, action.request_type)
-            done = await _run_action(context, action, request, params)
+            params = _parse_request(defaults | values, action.request_type)
+            done = await _run_action(context, action, request, params, progress)
         except HTTPProblem as problem:
-            if not is_for_saga:
+            if not action.path.startswith("/sagas/") and action.response_type is not BulkResult:
                 raise
             return dashboard.render_rejection(request, action, problem, fields)
         return dashboard.render_action(request, action, done, fields)
+
+    async def endpoint(request: Request) -> Response:
+        latest: dict[str, Any] = {}
+
+        def note(phase: str, done: int, total: int | None) -> None:
+            latest.update(phase=phase, done=done, total=total)
+
+        task = asyncio.create_task(respond(request, await read_form(request), note))
+        _running.add(task)
+        task.add_done_callback(_running.discard)
+
+        async def is_running() -> bool:
+            return bool((await asyncio.wait([task], timeout=PROGRESS_SECONDS))[1])
+
+        async def stream() -> AsyncIterator[bytes]:
+            yield dashboard.render_opening(request, action)
+            while not task.done():
+                yield dashboard.render_progress(**latest)
+                await is_running()
+            yield bytes(task.result().body).partition(CONTENT_MARKER)[2]
+
+        while await is_running():
+            if latest:
+                return StreamingResponse(stream(), media_type="text/html", headers=_UNBUFFERED)
+        return task.result()
 
     return endpoint
 
@@ -260,9 +310,7 @@ def _event_stream_handler(context: APIContext) -> Callable[[Request], Any]:
             yield b": still here\n\n" if poll is None else poll.event
 
     async def endpoint(request: Request) -> Response:
-        # Stop nginx from buffering events.
-        headers = {"X-Accel-Buffering": "no"}
-        return StreamingResponse(events(), media_type="text/event-stream", headers=headers)
+        return StreamingResponse(events(), media_type="text/event-stream", headers=_UNBUFFERED)
 
     return endpoint
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from hashlib import blake2s
 from typing import Any, Literal
 from uuid import UUID
@@ -31,6 +31,7 @@ from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.listing import SagaSelection, select_sagas
 
+from ...admin.bulk import BulkTarget, format_filter, iter_run_targets, iter_saga_targets
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
 from ...admin.saga_values import InvalidResult, parse_step_result
 from ...admin.sagas import (
@@ -44,7 +45,6 @@ from ...admin.sagas import (
 from ...lra.journal import select_journal
 from ..access.tokens import Role
 from ..errors import HTTPProblem, version_conflict
-from .bulk import MAX_BULK_TARGETS, BulkTarget, format_filter
 from .schemas import ActionResult, AvailableAction, SagaListResponse, SagaResponse
 from .transactions import ActionRequest, validate_reason
 
@@ -216,11 +216,9 @@ async def list_sagas(coordinator: Coordinator, query: SagaQuery) -> SagaListResp
 class SagaActionRequest(ActionRequest, frozen=True, kw_only=True):
     """Request to act on a saga. Nothing changes unless `dry_run` is false.
 
-    `version` is that of the dry run or of the saga, and may be omitted in a dry run. It stays valid
-    while the saga only repeats a failure.
+    `version` is that of the dry run or of the saga. It stays valid while the saga only repeats a
+    failure.
     """
-
-    version: str = ""
 
 
 class StepActionRequest(SagaActionRequest, frozen=True, kw_only=True):
@@ -278,8 +276,9 @@ async def intervene(
         raise HTTPProblem(404, f"there is no saga {saga}", "check the list of sagas")
     result = await _apply(journal, run, intervention, confirmed=None)
     version = _compute_version(run, result)
-    is_checked = bool(request.version) or not request.dry_run
-    if is_checked and request.version != version:
+    if request.version in ("", version):
+        request.check_version(f"saga {saga}", version)
+    else:
         await _check_journal_version(journal, run, request.version)
     if not request.dry_run and not result.is_rejected:
         result = await _apply(journal, run, intervention, confirmed=version)
@@ -327,8 +326,6 @@ def _compute_version(run: SagaRun, result: InterventionResult) -> str:
 
 async def _check_journal_version(journal: Journal, run: SagaRun, version: str) -> None:
     """Raise a problem unless `version` is a journal length since which only failures repeated."""
-    if not version:
-        raise HTTPProblem(400, "the version is missing", "send the one that the dry run returned")
     if version == str(run.entries):
         return
     if version.isascii() and version.isdecimal() and len(version) < 20 and not is_lra(run.start):
@@ -390,70 +387,44 @@ class SendEventRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 
 class BulkSagaRequest(SagaFilter, frozen=True, kw_only=True):
-    """Request to act on all unfinished sagas that match a filter.
+    """Request to act on all unfinished sagas that match a filter, or on those with these `runs`.
 
     `version` is the value that the dry run returned.
     """
 
     reason: str
+    runs: list[UUID] | None = None
     version: str = ""
     dry_run: bool = True
 
     @property
     def about(self) -> str:
         """The filter, for the audit log."""
-        return format_filter(self, SagaFilter.__struct_fields__)
+        if self.runs is not None:
+            return "selected sagas"
+        return format_filter({name: getattr(self, name) for name in SagaFilter.__struct_fields__})
 
 
-async def plan_bulk_intervention(
-    coordinator: Coordinator, verb: str, request: BulkSagaRequest, by: str
-) -> list[BulkTarget]:
-    """Return one pending intervention for each unfinished saga that matches the filter.
-
-    Sagas to which `verb` does not apply reject it when the intervention runs. A retry selects only
-    the sagas that have failed.
-    """
-    validate_reason(request.reason)
-    selection = msgspec.structs.replace(request.select(), include_ended=False)
-    sagas, targets = await get_saga_reader(coordinator), []
-    async for run, _ in iter_selected_sagas(sagas, selection):
-        if verb == "retry" and not await _has_failure(sagas, run):
-            continue
-        targets.append(await _plan_target(sagas.journal, run.start.saga, verb, request, by))
-        if len(targets) > MAX_BULK_TARGETS:
-            break
-    return targets
-
-
-async def _plan_target(
-    journal: Journal, saga: str, verb: str, request: BulkSagaRequest, by: str
-) -> BulkTarget:
-    """Preview the action for one saga, and bind the target to the consequences of that preview."""
-    preview: ActionResult | HTTPProblem
-    try:
-        preview = await intervene(journal, saga, verb, SagaActionRequest(reason=request.reason), by)
-    except HTTPProblem as problem:
-        preview = problem
-    version = "" if isinstance(preview, HTTPProblem) or preview.needless else preview.version
-
-    async def act() -> ActionResult:
-        if isinstance(preview, HTTPProblem):
-            raise preview
-        if request.dry_run or not version:
-            return preview
-        confirmed = SagaActionRequest(reason=request.reason, version=version, dry_run=False)
-        return await intervene(journal, saga, verb, confirmed, by)
-
-    return BulkTarget(saga, version, act)
-
-
-async def _has_failure(sagas: SagaReader, run: SagaRun) -> bool:
-    """Return whether a saga is parked, or an operation in progress has failed."""
-    try:
-        timeline = await sagas.line(run)
-    except (ValueError, ProtocolError):  # the action reports the unreadable journal
-        return True
-    return bool(timeline.parked or timeline.retrying)
+async def iter_bulk_targets(
+    coordinator: Coordinator,
+    verb: str,
+    request: BulkSagaRequest,
+    by: str,
+    runs: Sequence[str] | None,
+) -> AsyncIterator[BulkTarget]:
+    """Yield the previewed `runs` or, for a dry run, the sagas that the request selects."""
+    selection, reader = request.select(), await get_saga_reader(coordinator)
+    intervention = Intervention(verb, by, request.reason)
+    if request.runs is not None and selection != SagaSelection():
+        raise HTTPProblem(400, "both runs and a filter are given", "send one of them")
+    if runs is None and request.runs is not None:
+        runs = list(dict.fromkeys(map(str, request.runs)))
+    async for target in (
+        iter_saga_targets(reader, intervention, selection)
+        if runs is None
+        else iter_run_targets(reader, intervention, runs)
+    ):
+        yield target
 
 
 async def send_event(

@@ -325,8 +325,8 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
     """Result of an action or its dry run.
 
     `said` describes what was done, and `left` what remains and who will do it. `needless` is true
-    if there was nothing to do. An action on a saga states its `consequences`; send `version` back
-    to confirm exactly those.
+    if there was nothing to do. An action on a saga states its `consequences`. Send `version` back
+    to confirm a dry run.
     """
 
     dry_run: bool
@@ -340,35 +340,6 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
     def audit_text(self) -> str:
         """The outcome text for the audit log."""
         return "; ".join(filter(None, (self.said, self.left)))
-
-
-class BulkItemResult(msgspec.Struct, frozen=True):
-    """Result of a bulk action for one target, or why it was unnecessary or rejected."""
-
-    target: str
-    said: str
-    refused: bool = False
-    needless: bool = False
-
-
-class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
-    """Result of a bulk action or its dry run. Send `version` back to confirm a dry run.
-
-    `matching` is the sum of `done`, `needless` (nothing to do) and `refused`.
-    """
-
-    dry_run: bool
-    matching: int
-    done: int
-    needless: int
-    refused: int
-    version: str
-    planned: Sequence[BulkItemResult]
-
-    @property
-    def audit_text(self) -> str:
-        """The outcome text for the audit log."""
-        return f"{self.done} of {self.matching}"
 
 
 # Redaction

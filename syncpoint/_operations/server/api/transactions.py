@@ -9,7 +9,7 @@ caller saw, so that it is never based on stale state.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -23,6 +23,7 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import Phase, TransactionId, id_floor, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
+from ...admin.bulk import BulkItemResult, BulkTarget, compute_digest, format_filter, report_changed
 from ...admin.collect import take_snapshot
 from ...admin.detail import TransactionDetail, describe_transaction, explain_missing, parse_id
 from ...admin.find import SearchResult, describe_unreachable, find, parse_search
@@ -37,6 +38,7 @@ from ...admin.resolve import (
     resolve,
 )
 from ...admin.snapshot import (
+    ClusterSnapshot,
     StateFilter,
     TransactionView,
     TransactionViewState,
@@ -47,7 +49,6 @@ from ...admin.snapshot import (
 from ..errors import HTTPProblem, version_conflict
 from ..monitor.history import TimelineEvent, merge_timelines
 from ..monitor.poller import ClusterPoller, PollResult
-from .bulk import BulkTarget, format_filter
 from .schemas import (
     ActionResult,
     AvailableAction,
@@ -273,17 +274,28 @@ def _available_actions(detail: TransactionDetail) -> Iterator[AvailableAction]:
 class ActionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Request to run an action. Nothing changes unless `dry_run` is false.
 
-    `reason` is recorded in the audit log. `version` is the version that the caller saw.
+    `reason` is recorded in the audit log. `version` is the version that the caller saw, and may be
+    omitted in a dry run, which returns it.
     """
 
     reason: str
-    version: str
+    version: str = ""
     dry_run: bool = True
 
     @property
     def about(self) -> str:
         """Text that the audit log records after the target."""
         return ""
+
+    def check_version(self, subject: str, current: str) -> str:
+        """Return `current`, unless the request is for another version or needs one and has none."""
+        if not (self.version or self.dry_run):
+            raise HTTPProblem(
+                400, "the version is missing", "send the one that the dry run returned"
+            )
+        if self.version not in ("", current):
+            raise version_conflict(subject, current)
+        return current
 
 
 class ResolveRequest(ActionRequest, frozen=True, kw_only=True):
@@ -310,7 +322,7 @@ class BulkTransactionRequest(TransactionFilter, frozen=True, kw_only=True):
     @property
     def about(self) -> str:
         """The filter, for the audit log."""
-        return format_filter(self, TransactionFilter.__struct_fields__)
+        return format_filter({x: getattr(self, x) for x in TransactionFilter.__struct_fields__})
 
 
 class TransactionActions:
@@ -320,54 +332,67 @@ class TransactionActions:
         self._coordinator = coordinator
         self._poller = poller
 
-    async def retry(self, text: str, request: ActionRequest) -> ActionResult:
-        """Run recovery for a transaction now. Rejected while its owner may still decide."""
-        view = await self._get_unchanged(parse_path_id(text), request)
-        return await self._retry(view, request.dry_run)
-
-    async def resolve(self, text: str, request: ResolveRequest, by: str) -> ActionResult:
-        """Propose abort, or resolve one quarantined branch by operator decision."""
-        view = await self._get_unchanged(parse_path_id(text), request)
-        branch = request.branch or None
-        return await self._resolve(view.transaction, request.verb, branch, request, by)
-
-    async def forget(self, text: str, request: ActionRequest, by: str) -> ActionResult:
-        """Acknowledge a transaction's heuristic outcomes."""
-        view = await self._get_unchanged(parse_path_id(text), request)
-        return await self._forget(view.transaction, request.reason, by, request.dry_run)
-
-    def plan_bulk(self, action: str, request: BulkTransactionRequest, by: str) -> list[BulkTarget]:
-        """Return one pending retry, abort or forget for each matching transaction."""
-        handlers: dict[str, Callable[[TransactionView], Awaitable[ActionResult]]] = {
-            "retry": lambda view: self._retry(view, request.dry_run),
-            "abort": lambda view: self._resolve(view.transaction, "abort", None, request, by),
-            "forget": lambda view: self._forget(
-                view.transaction, request.reason, by, request.dry_run
-            ),
-        }
+    async def act(self, verb: str, text: str, request: ActionRequest, by: str) -> ActionResult:
+        """Retry, resolve or forget a transaction, provided that it has the requested version."""
+        transaction = parse_path_id(text)
         validate_reason(request.reason)
-        return [
-            BulkTarget(view.transaction, view.version, partial(handlers[action], view))
-            for view in request.select(self._poller.latest)
-        ]
-
-    async def _get_unchanged(
-        self, transaction: TransactionId, request: ActionRequest
-    ) -> TransactionView:
-        """Return the transaction's current view, provided that it has the requested version."""
-        validate_reason(request.reason)
-        view = (await take_snapshot(self._coordinator, only=transaction)).view(transaction)
+        snapshot = await take_snapshot(self._coordinator, only=transaction)
+        view = snapshot.view(transaction)
         if view is None:
             raise HTTPProblem(
                 404, f"there is no transaction {transaction}", "check the list: it has finished"
             )
-        if view.version != request.version:
-            raise version_conflict(f"transaction {transaction}", view.version)
-        return view
+        version = request.check_version(f"transaction {transaction}", view.version)
+        result = await self._act(verb, snapshot, view, request, by)
+        return msgspec.structs.replace(result, version=version) if request.dry_run else result
 
-    async def _retry(self, view: TransactionView, dry_run: bool) -> ActionResult:
+    async def iter_targets(
+        self, verb: str, request: BulkTransactionRequest, by: str, previewed: Sequence[str] | None
+    ) -> AsyncIterator[BulkTarget]:
+        """Yield the previewed transactions or, for a dry run, those that match the filter."""
+        snapshot = await take_snapshot(self._coordinator)  # another daemon's poll may be ahead
+        single = ActionRequest(reason=request.reason, dry_run=request.dry_run)
+
+        async def act(name: str, expected: bytes | None) -> tuple[BulkItemResult, bytes]:
+            view = snapshot.view(TransactionId(name))
+            digest = compute_digest(view and view.version)
+            if view is None:
+                return BulkItemResult(name, f"transaction {name} has finished", True), digest
+            if expected not in (None, digest):
+                return report_changed(name), digest
+            try:
+                done = await self._act(verb, snapshot, view, single, by)
+            except HTTPProblem as problem:
+                return BulkItemResult(name, problem.detail, refused=True), digest
+            return BulkItemResult(name, done.left or done.said, bool(done.left)), digest
+
+        if previewed is None:
+            previewed = [view.transaction for view in request.select(self._poller.latest)]
+        for name in previewed:
+            yield BulkTarget(name, name, partial(act, name))
+
+    async def _act(
+        self,
+        verb: str,
+        snapshot: ClusterSnapshot,
+        view: TransactionView,
+        request: ActionRequest,
+        by: str,
+    ) -> ActionResult:
+        if verb == "retry":
+            return await self._retry(snapshot, view, request.dry_run)
+        if verb == "forget":
+            return await self._forget(view.transaction, request.reason, by, request.dry_run)
+        branch = None
+        if isinstance(request, ResolveRequest):
+            verb, branch = request.verb, request.branch or None
+        return await self._resolve(view.transaction, verb, branch, request, by)
+
+    async def _retry(
+        self, snapshot: ClusterSnapshot, view: TransactionView, dry_run: bool
+    ) -> ActionResult:
+        """Run recovery for a transaction now. Rejected while its owner may still decide."""
         transaction, engine = view.transaction, self._coordinator.engine()
-        snapshot = await take_snapshot(self._coordinator, only=transaction)
         record = snapshot.records.get(transaction)
         if (
             view.state is TransactionViewState.NEEDS_PERSON
@@ -406,7 +431,7 @@ class TransactionActions:
         transaction: TransactionId,
         verb: str,
         branch: str | None,
-        request: ActionRequest | BulkTransactionRequest,
+        request: ActionRequest,
         by: str,
     ) -> ActionResult:
         try:
@@ -471,10 +496,10 @@ async def free_lock(coordinator: Coordinator, name: str, request: ActionRequest)
     """Forcibly release a lock."""
     validate_reason(request.reason)
     view = await _get_lock(coordinator, name)
-    if view.version != request.version:
-        raise version_conflict(f"lock {name}", view.version)
+    version = request.check_version(f"lock {name}", view.version)
     if request.dry_run:
-        return ActionResult(dry_run=True, said=f"lock {name} would be taken from {view.holder}")
+        said = f"lock {name} would be taken from {view.holder}"
+        return ActionResult(dry_run=True, said=said, version=version)
     if not await force_release(coordinator.engine().log, view):
         raise version_conflict(f"lock {name}", (await _get_lock(coordinator, name)).version)
     return ActionResult(dry_run=False, said=f"lock {name} was taken from {view.holder}")

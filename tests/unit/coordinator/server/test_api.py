@@ -143,15 +143,13 @@ async def test_bulk_retry_matches_its_preview(place: DashboardHarness) -> None:
     body |= {"version": preview["version"], "dry_run": False}
     late = place.leave(place.stock)
     await place.look()
-    assert (await place.post("/transactions/retry", body)).status_code == 409
-    place.stock.prepared = {
-        gid: item for gid, item in place.stock.prepared.items() if late not in gid
-    }
-    await place.look()
     done = (await place.post("/transactions/retry", body)).json()
     assert (done["done"], done["refused"]) == (20, 0)
-    assert not place.stock.prepared and other in next(iter(place.bins.prepared))
-    ended, announced = place.house.desk.audit.read().entries[:2]
+    (left,) = place.stock.prepared
+    assert late in left and other in next(iter(place.bins.prepared))
+    again = (await place.post("/transactions/retry", body)).json()
+    assert again["done"] == 0 and set(again["skipped"]["has finished"]) == in_doubt
+    ended, announced = place.house.desk.audit.read().entries[2:4]
     assert announced.target == "all with participant=stock" and not announced.outcome
     assert set(announced.targets) == in_doubt == set(ended.targets) and ended.outcome == "20 of 20"
 
