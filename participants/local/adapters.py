@@ -9,7 +9,6 @@ from syncpoint.coordinator.errors import ConfigurationError
 
 from ..orm import is_from_package
 from .connections import (
-    AsyncLocalConnection,
     AsyncpgLocalConnection,
     LocalConnection,
     Psycopg2LocalConnection,
@@ -33,7 +32,7 @@ def is_connection(value: Any) -> bool:
     )
 
 
-def adapt_async(connection: Any, barrier: str) -> AsyncLocalConnection:
+def adapt_async(connection: Any, barrier: str) -> LocalConnection:
     """Adapt an asynchronous connection or session. `barrier` names the caller in errors.
 
     Raises:

@@ -5,18 +5,13 @@ from __future__ import annotations
 import itertools
 import re
 import secrets
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    asynccontextmanager,
-    contextmanager,
-    suppress,
-)
-from typing import Any, Protocol
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from typing import Any, Protocol, TypeVar, cast
 
 from syncpoint.coordinator.errors import TransactionError
 
+_T = TypeVar("_T")
 Row = Sequence[Any] | None
 
 DECLARE_GUARD = (
@@ -27,31 +22,11 @@ DECLARE_GUARD = (
 
 
 class LocalConnection(Protocol):
-    """A synchronous connection or session. Statements mark their parameters with `%s`."""
+    """A connection or session. Statements mark their parameters with `%s`.
 
-    @property
-    def is_idle(self) -> bool:
-        """True if no transaction is open."""
-
-    @property
-    def rejects_commit(self) -> bool:
-        """True if the library itself rejects `commit()` inside `transaction`."""
-
-    def transaction(self) -> AbstractContextManager[Any]:
-        """Run a block in a transaction, or in a savepoint, and yield the driver's connection."""
-
-    def execute(self, statements: str, parameters: Sequence[str] = ()) -> None:
-        """Run one statement, or several without parameters."""
-
-    def fetch_row(self, query: str, parameters: Sequence[str] = ()) -> Row:
-        """Return a query's first row."""
-
-    def finds_row(self, statements: str) -> bool:
-        """Send statements in one message; return True if the last one, a query, found a row."""
-
-
-class AsyncLocalConnection(Protocol):
-    """The asynchronous counterpart of `LocalConnection`."""
+    On a synchronous connection the methods block and do not suspend. Code that uses this interface
+    thus also works without an event loop, through `run_blocking`.
+    """
 
     @property
     def is_idle(self) -> bool:
@@ -74,8 +49,17 @@ class AsyncLocalConnection(Protocol):
         """Send statements in one message; return True if the last one, a query, found a row."""
 
 
+def run_blocking(coroutine: Coroutine[Any, Any, _T]) -> _T:
+    """Run, in the calling thread, a coroutine that awaits only a synchronous `LocalConnection`."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return cast(_T, end.value)
+    raise AssertionError("a synchronous connection has suspended")
+
+
 @asynccontextmanager
-async def reject_commit(connection: AsyncLocalConnection) -> AsyncIterator[None]:
+async def reject_commit(connection: LocalConnection) -> AsyncIterator[None]:
     """Make the server reject a commit in the block, unless the library does so itself."""
     if connection.rejects_commit:
         yield
@@ -84,18 +68,6 @@ async def reject_commit(connection: AsyncLocalConnection) -> AsyncIterator[None]
     await connection.execute(DECLARE_GUARD.format(name=name))
     yield
     await connection.execute(f"CLOSE {name}")
-
-
-@contextmanager
-def reject_commit_blocking(connection: LocalConnection) -> Iterator[None]:
-    """Make the server reject a commit in a synchronous block; see `reject_commit`."""
-    if connection.rejects_commit:
-        yield
-        return
-    name = unique_name()
-    connection.execute(DECLARE_GUARD.format(name=name))
-    yield
-    connection.execute(f"CLOSE {name}")
 
 
 def unique_name() -> str:
@@ -140,28 +112,28 @@ class PsycopgLocalConnection(_LibpqConnection):
 
     rejects_commit = True
 
-    @contextmanager
-    def transaction(self) -> Iterator[Any]:
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[Any]:
         with self._raw.transaction():
             yield self._raw
 
-    def execute(self, statements: str, parameters: Sequence[str] = ()) -> None:
+    async def execute(self, statements: str, parameters: Sequence[str] = ()) -> None:
         self._raw.execute(statements, parameters or None, prepare=None if parameters else False)
 
-    def fetch_row(self, query: str, parameters: Sequence[str] = ()) -> Row:
+    async def fetch_row(self, query: str, parameters: Sequence[str] = ()) -> Row:
         with self._raw.cursor(row_factory=_tuple_row) as cursor:
             cursor.execute(query, parameters or None, prepare=None if parameters else False)
             row: Row = cursor.fetchone()
         return row
 
-    def finds_row(self, statements: str) -> bool:
+    async def finds_row(self, statements: str) -> bool:
         with self._raw.cursor(row_factory=_tuple_row) as cursor:
             cursor.execute(statements, prepare=False)
             return bool(cursor.set_result(-1).rowcount > 0)
 
 
 class PsycopgAsyncLocalConnection(_LibpqConnection):
-    """`AsyncLocalConnection` for a `psycopg.AsyncConnection`."""
+    """`LocalConnection` for a `psycopg.AsyncConnection`."""
 
     rejects_commit = True
 
@@ -192,13 +164,13 @@ class Psycopg2LocalConnection(_LibpqConnection):
 
     rejects_commit = False
 
-    @contextmanager
-    def transaction(self) -> Iterator[Any]:
-        with self._outermost() if self.is_idle else self._savepoint():
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[Any]:
+        async with self._outermost() if self.is_idle else self._savepoint():
             yield self._raw
 
-    @contextmanager
-    def _outermost(self) -> Iterator[None]:
+    @asynccontextmanager
+    async def _outermost(self) -> AsyncIterator[None]:
         """Run a transaction without `with connection`, which the caller may have entered."""
         raw, autocommit = self._raw, self._raw.autocommit
         if autocommit:
@@ -212,30 +184,30 @@ class Psycopg2LocalConnection(_LibpqConnection):
                 if autocommit:
                     raw.autocommit = True
 
-    @contextmanager
-    def _savepoint(self) -> Iterator[None]:
+    @asynccontextmanager
+    async def _savepoint(self) -> AsyncIterator[None]:
         name = unique_name()
-        self.execute(f"SAVEPOINT {name}")
+        await self.execute(f"SAVEPOINT {name}")
         try:
             yield
-            self.execute(f"RELEASE {name}")
+            await self.execute(f"RELEASE {name}")
         except BaseException:
             with suppress(self._raw.Error):
-                self.execute(f"ROLLBACK TO {name}; RELEASE {name}")
+                await self.execute(f"ROLLBACK TO {name}; RELEASE {name}")
             raise
 
-    def execute(self, statements: str, parameters: Sequence[str] = ()) -> None:
+    async def execute(self, statements: str, parameters: Sequence[str] = ()) -> None:
         with self._cursor() as cursor:
             cursor.execute(statements, parameters or None)
 
-    def fetch_row(self, query: str, parameters: Sequence[str] = ()) -> Row:
+    async def fetch_row(self, query: str, parameters: Sequence[str] = ()) -> Row:
         with self._cursor() as cursor:
             cursor.execute(query, parameters or None)
             row: Row = cursor.fetchone()
         return row
 
-    def finds_row(self, statements: str) -> bool:
-        return self.fetch_row(statements) is not None
+    async def finds_row(self, statements: str) -> bool:
+        return await self.fetch_row(statements) is not None
 
     def _cursor(self) -> Any:
         from psycopg2.extensions import cursor
@@ -244,7 +216,7 @@ class Psycopg2LocalConnection(_LibpqConnection):
 
 
 class AsyncpgLocalConnection:
-    """`AsyncLocalConnection` for an asyncpg connection, also one acquired from a pool."""
+    """`LocalConnection` for an asyncpg connection, also one acquired from a pool."""
 
     rejects_commit = False
 

@@ -6,9 +6,9 @@ asyncpg dialect cannot send several at a time.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
 
 from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
@@ -17,7 +17,6 @@ from sqlalchemy.orm import Session, scoped_session
 from syncpoint.coordinator.errors import ConfigurationError
 
 from .connections import (
-    AsyncLocalConnection,
     AsyncpgLocalConnection,
     LocalConnection,
     Psycopg2LocalConnection,
@@ -27,21 +26,14 @@ from .connections import (
     ended_inside_block_error,
 )
 
-_Local = TypeVar("_Local")
-
 _BEGIN_NOW = "SHOW transaction_isolation"
 """Makes the asyncpg dialect send its deferred BEGIN. It takes no snapshot."""
 
 
-class SQLAlchemyLocalConnection:
-    """`LocalConnection` for a `Session` or `Connection`."""
-
+class _SQLAlchemyConnection:
     rejects_commit = False
 
-    def __init__(self, candidate: Any) -> None:
-        target = candidate() if isinstance(candidate, scoped_session) else candidate
-        if not isinstance(target, Session | Connection):
-            raise _wrong_type_error(target, "`with` needs a Session or Connection")
+    def __init__(self, target: Any) -> None:
         self._target = target
         self._active: list[tuple[Any, LocalConnection]] = []
 
@@ -49,8 +41,34 @@ class SQLAlchemyLocalConnection:
     def is_idle(self) -> bool:
         return not self._target.in_transaction()
 
-    @contextmanager
-    def transaction(self) -> Iterator[Any]:
+    async def execute(self, statements: str, parameters: Sequence[str] = ()) -> None:
+        await self._require_active().execute(statements, parameters)
+
+    async def fetch_row(self, query: str, parameters: Sequence[str] = ()) -> Row:
+        return await self._require_active().fetch_row(query, parameters)
+
+    async def finds_row(self, statements: str) -> bool:
+        return await self._require_active().finds_row(statements)
+
+    def _require_active(self) -> LocalConnection:
+        """Return the driver's connection, which another user may have after the transaction."""
+        transaction, local = self._active[-1]
+        if not transaction.is_active:
+            raise ended_inside_block_error("the barrier transaction")
+        return local
+
+
+class SQLAlchemyLocalConnection(_SQLAlchemyConnection):
+    """`LocalConnection` for a `Session` or `Connection`."""
+
+    def __init__(self, candidate: Any) -> None:
+        target = candidate() if isinstance(candidate, scoped_session) else candidate
+        if not isinstance(target, Session | Connection):
+            raise _wrong_type_error(target, "`with` needs a Session or Connection")
+        super().__init__(target)
+
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[Any]:
         target = self._target
         with target.begin() if self.is_idle else target.begin_nested() as transaction:
             connection = target if isinstance(target, Connection) else target.connection()
@@ -63,31 +81,15 @@ class SQLAlchemyLocalConnection:
             finally:
                 self._active.pop()
 
-    def execute(self, statements: str, parameters: Sequence[str] = ()) -> None:
-        _require_active(*self._active[-1]).execute(statements, parameters)
 
-    def fetch_row(self, query: str, parameters: Sequence[str] = ()) -> Row:
-        return _require_active(*self._active[-1]).fetch_row(query, parameters)
-
-    def finds_row(self, statements: str) -> bool:
-        return _require_active(*self._active[-1]).finds_row(statements)
-
-
-class SQLAlchemyAsyncLocalConnection:
-    """`AsyncLocalConnection` for an `AsyncSession` or `AsyncConnection`."""
-
-    rejects_commit = False
+class SQLAlchemyAsyncLocalConnection(_SQLAlchemyConnection):
+    """`LocalConnection` for an `AsyncSession` or `AsyncConnection`."""
 
     def __init__(self, candidate: Any) -> None:
         target = candidate() if isinstance(candidate, async_scoped_session) else candidate
         if not isinstance(target, AsyncSession | AsyncConnection):
             raise _wrong_type_error(target, "`async with` needs an AsyncSession or AsyncConnection")
-        self._target = target
-        self._active: list[tuple[Any, AsyncLocalConnection]] = []
-
-    @property
-    def is_idle(self) -> bool:
-        return not self._target.in_transaction()
+        super().__init__(target)
 
     @asynccontextmanager
     async def transaction(self) -> AsyncIterator[Any]:
@@ -97,7 +99,7 @@ class SQLAlchemyAsyncLocalConnection:
                 target if isinstance(target, AsyncConnection) else await target.connection()
             )
             raw = await connection.run_sync(_get_driver_connection)
-            local: AsyncLocalConnection = PsycopgAsyncLocalConnection(raw)
+            local: LocalConnection = PsycopgAsyncLocalConnection(raw)
             if connection.dialect.driver == "asyncpg":
                 local = AsyncpgLocalConnection(raw)
                 if local.is_idle:
@@ -107,22 +109,6 @@ class SQLAlchemyAsyncLocalConnection:
                 yield raw
             finally:
                 self._active.pop()
-
-    async def execute(self, statements: str, parameters: Sequence[str] = ()) -> None:
-        await _require_active(*self._active[-1]).execute(statements, parameters)
-
-    async def fetch_row(self, query: str, parameters: Sequence[str] = ()) -> Row:
-        return await _require_active(*self._active[-1]).fetch_row(query, parameters)
-
-    async def finds_row(self, statements: str) -> bool:
-        return await _require_active(*self._active[-1]).finds_row(statements)
-
-
-def _require_active(transaction: Any, local: _Local) -> _Local:
-    """Return `local`. After the transaction's end, the pool may have given it to another user."""
-    if not transaction.is_active:
-        raise ended_inside_block_error("the barrier transaction")
-    return local
 
 
 def _get_driver_connection(connection: Connection) -> Any:

@@ -12,8 +12,7 @@ Release 0.2.0 writes none, ignores them, and deletes them like other old rows.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Generator
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, suppress
 from types import TracebackType
 from typing import Any
 
@@ -22,7 +21,7 @@ from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX
 
 from .. import lra_table
 from ..local.adapters import adapt_async, adapt_blocking, is_connection
-from ..local.connections import Row, reject_commit, reject_commit_blocking
+from ..local.connections import LocalConnection, reject_commit, run_blocking
 from .context import (
     ActionRefused,
     PossibleDuplicate,
@@ -65,11 +64,6 @@ class _ForceRollback(Exception):
     """Passed to the driver to roll back a block that raised nothing."""
 
 
-_Statement = tuple[str, tuple[str, ...]]
-_Statements = Generator[_Statement, str | None, bool]
-"""Yields statements, receives the state that each returns, and returns True to keep the block."""
-
-
 class LRABarrier:
     """Context manager returned by `barrier`."""
 
@@ -100,28 +94,7 @@ class LRABarrier:
         self._stack: Any = None
 
     async def __aenter__(self) -> bool:
-        local = adapt_async(self._connection, "barrier()")
-        is_outermost = local.is_idle
-        try:
-            async with AsyncExitStack() as stack:
-                await stack.enter_async_context(local.transaction())
-                statements, state = self._decide(), None
-                while statement := self._advance(statements, state):
-                    run = local.fetch_row if _is_query(statement) else local.execute
-                    state = _read_state(await run(*statement))
-                if self._runs_block(is_outermost):
-                    await stack.enter_async_context(reject_commit(local))
-                    if not self._commits_block:
-                        stack.enter_context(suppress(Exception))
-                        await stack.enter_async_context(local.transaction())
-                        stack.push(_force_rollback)
-                    self._stack = stack.pop_all()
-                    return self._commits_block
-        except BaseException as error:
-            _add_setup_note(error)
-            self._release_number()
-            raise
-        raise AlreadyApplied
+        return await self._enter(adapt_async(self._connection, "barrier()"))
 
     async def __aexit__(
         self,
@@ -139,20 +112,27 @@ class LRABarrier:
                 self._release_number()
 
     def __enter__(self) -> bool:
-        local = adapt_blocking(self._connection, "barrier()")
-        is_outermost = local.is_idle
+        return run_blocking(self._enter(adapt_blocking(self._connection, "barrier()")))
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        return run_blocking(self.__aexit__(kind, error, traceback))
+
+    async def _enter(self, local: LocalConnection) -> bool:
+        self._local, is_outermost = local, local.is_idle
         try:
-            with ExitStack() as stack:
-                stack.enter_context(local.transaction())
-                statements, state = self._decide(), None
-                while statement := self._advance(statements, state):
-                    run = local.fetch_row if _is_query(statement) else local.execute
-                    state = _read_state(run(*statement))
+            async with AsyncExitStack() as stack:
+                await stack.enter_async_context(local.transaction())
+                self._commits_block = await self._decide()
                 if self._runs_block(is_outermost):
-                    stack.enter_context(reject_commit_blocking(local))
+                    await stack.enter_async_context(reject_commit(local))
                     if not self._commits_block:
                         stack.enter_context(suppress(Exception))
-                        stack.enter_context(local.transaction())
+                        await stack.enter_async_context(local.transaction())
                         stack.push(_force_rollback)
                     self._stack = stack.pop_all()
                     return self._commits_block
@@ -162,21 +142,6 @@ class LRABarrier:
             raise
         raise AlreadyApplied
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool:
-        has_committed = False
-        try:
-            is_suppressed: bool = self._stack.__exit__(kind, error, traceback)
-            has_committed = error is None or not self._commits_block
-            return is_suppressed
-        finally:
-            if not has_committed:
-                self._release_number()
-
     def _runs_block(self, is_outermost: bool) -> bool:
         """Return whether to enter the block, if only to roll it back.
 
@@ -185,51 +150,46 @@ class LRABarrier:
         """
         return self._commits_block or self._task == "work" or not is_outermost
 
-    def _advance(self, statements: _Statements, state: str | None) -> _Statement | None:
-        """Return the next statement, or record the decision after the last one."""
-        try:
-            return statements.send(state)
-        except StopIteration as end:
-            self._commits_block = end.value
-            return None
+    async def _fetch_state(self, query: str, *parameters: str) -> str | None:
+        row = await self._local.fetch_row(query, parameters)
+        return None if row is None else str(row[0])
 
-    def _decide(self) -> _Statements:
+    async def _decide(self) -> bool:
+        """Write the barrier's rows, and return whether the block is to be committed."""
         if self._task == "work":
-            return (yield from self._decide_work())
+            return await self._decide_work()
         if self._task == "after":
-            return (yield from self._mark("after"))
-        yield _CLEAN, ()
+            return await self._mark("after")
+        await self._local.execute(_CLEAN)
         # Without work neither callback has anything to do, and `compensated` stops both.
-        if (yield _INSERT, (*self._row, "compensated")):
+        if await self._fetch_state(_INSERT, *self._row, "compensated"):
             return False
-        if (yield _READ, self._row) in (_STATES[self._task], "compensated"):
+        if await self._fetch_state(_READ, *self._row) in (_STATES[self._task], "compensated"):
             raise AlreadyApplied
-        yield _END, (_STATES[self._task], *self._row)
+        await self._local.execute(_END, (_STATES[self._task], *self._row))
         return True
 
-    def _decide_work(self) -> _Statements:
+    async def _decide_work(self) -> bool:
         name, action = self._row
         marker = self._claim_marker()
-        if (yield _INSERT, (*self._row, "open")):
-            yield from self._mark("")
-        elif (state := (yield _READ, self._row)) != "open":
+        if await self._fetch_state(_INSERT, *self._row, "open"):
+            await self._mark("")
+        elif (state := await self._fetch_state(_READ, *self._row)) != "open":
             raise self._record_rejection(
                 ActionRefused(410, f"{action} was {state} before this could be done")
             )
-        elif marker and (yield _LACKS_MARKERS, self._row):
+        elif marker and await self._fetch_state(_LACKS_MARKERS, *self._row):
             reason = (
                 f"{name} did work for {action} under Syncpoint 0.2.0, which did not record the "
                 "request, so this one may be a repeat: cancel the action and start another"
             )
             raise self._record_rejection(PossibleDuplicate(409, reason))
-        is_new = not marker or (yield from self._mark(marker))
+        is_new = not marker or await self._mark(marker)
         if self._request is not None and self._number is not None:
-            yield from self._check_numbering(self._request, self._number, is_new=is_new)
+            await self._check_numbering(self._request, self._number, is_new=is_new)
         return is_new
 
-    def _check_numbering(
-        self, request: RequestState, number: int, *, is_new: bool
-    ) -> Generator[_Statement, str | None, None]:
+    async def _check_numbering(self, request: RequestState, number: int, *, is_new: bool) -> None:
         """Reject a block without a marker if another copy of the request numbered it differently.
 
         The block after a rollback may be a retry or other work, so from there on the numbers of
@@ -240,22 +200,22 @@ class LRABarrier:
         irregular = (name, f"{prefix}:irregular")
         # The rollback of an enclosing transaction shows only as a missing marker.
         if request.has_rolled_back or (
-            number and not (yield _READ, (name, f"{prefix}:{number - 1}"))
+            number and not await self._fetch_state(_READ, name, f"{prefix}:{number - 1}")
         ):
-            yield _INSERT, (*irregular, owner)
-        if is_new and (yield _READ, irregular) not in (None, owner):
+            await self._fetch_state(_INSERT, *irregular, owner)
+        if is_new and await self._fetch_state(_READ, *irregular) not in (None, owner):
             reason = (
                 f"{name} may already have done this work for {action}, in an identical request "
                 "that went on after a rollback: cancel the action, and give each barrier a `key`"
             )
             raise self._record_rejection(PossibleDuplicate(409, reason))
 
-    def _mark(self, marker: str) -> _Statements:
+    async def _mark(self, marker: str) -> bool:
         """Insert a marker, and return whether it is new."""
         name, action = self._row
-        is_new = bool((yield _INSERT, (name, f"{action}#{marker}", "done")))
+        is_new = bool(await self._fetch_state(_INSERT, name, f"{action}#{marker}", "done"))
         if marker:
-            yield _CLEAN, ()
+            await self._local.execute(_CLEAN)
         return is_new
 
     def _claim_marker(self) -> str:
@@ -287,15 +247,6 @@ def _add_setup_note(error: BaseException) -> None:
 def _force_rollback(kind: type[BaseException] | None, *details: object) -> None:
     if kind is None:
         raise _ForceRollback
-
-
-def _is_query(statement: _Statement) -> bool:
-    """Return whether a statement returns rows. In pipeline mode its cursor does not know yet."""
-    return statement[0] not in (_END, _CLEAN)
-
-
-def _read_state(row: Row) -> str | None:
-    return None if row is None else str(row[0])
 
 
 def barrier(connection: Any, *, key: str | None = None) -> LRABarrier:

@@ -45,10 +45,10 @@ from syncpoint.coordinator.transaction.decorator import is_stale_plan_error, wal
 from ..local.adapters import adapt_async, adapt_blocking, is_instance
 from ..local.connections import (
     DECLARE_GUARD,
-    AsyncLocalConnection,
     LocalConnection,
     Row,
     ended_inside_block_error,
+    run_blocking,
 )
 from ..orm import is_from_package
 from .connection.factory import ConnectionFactory
@@ -237,7 +237,7 @@ class BarrierTransaction:
         self._result = value
 
     async def __aenter__(self) -> BarrierTransaction:
-        self._context = self._transaction()
+        self._context = self._transaction(adapt_async)
         await self._context.__aenter__()
         return self
 
@@ -245,16 +245,18 @@ class BarrierTransaction:
         await self._context.__aexit__(*details)
 
     def __enter__(self) -> BarrierTransaction:
-        self._sync_context = self._transaction_blocking()
-        self._sync_context.__enter__()
+        self._context = self._transaction(adapt_blocking)
+        run_blocking(self._context.__aenter__())
         return self
 
     def __exit__(self, *details: Any) -> None:
-        self._sync_context.__exit__(*details)
+        run_blocking(self.__aexit__(*details))
 
     @asynccontextmanager
-    async def _transaction(self) -> AsyncIterator[None]:
-        local = adapt_async(self._connection, f"the barrier of {self._participant}")
+    async def _transaction(
+        self, adapt: Callable[[Any, str], LocalConnection]
+    ) -> AsyncIterator[None]:
+        local = adapt(self._connection, f"the barrier of {self._participant}")
         self._check_available(local)
         already_done = None
         block = _guard_block(self._connection) if self._sends_commit else local.transaction()
@@ -271,38 +273,12 @@ class BarrierTransaction:
                     status = await local.fetch_row(self._table.status_sql(self._row))
                     already_done = self._parse_status(status)
                     await local.execute(self._as_last_message(AWAIT_STANDBYS))
-        self._check_commit(warnings, already_done)
-
-    @contextmanager
-    def _transaction_blocking(self) -> Iterator[None]:
-        local = adapt_blocking(self._connection, f"the barrier of {self._participant}")
-        self._check_available(local)
-        already_done = None
-        block = _guard_blocking(self._connection) if self._sends_commit else local.transaction()
-        with ExitStack() as after_commit, block as raw:
-            warnings = after_commit.enter_context(collect_replication_warnings(raw))
-            with self._explain_setup_error():
-                is_admitted = local.finds_row(self._enter_sql(local))
-            if is_admitted:
-                with self._explain_early_end():
-                    yield
-                    local.execute(self._finish_sql())
-            else:
-                status = local.fetch_row(self._table.status_sql(self._row))
-                already_done = self._parse_status(status)
-                local.execute(self._as_last_message(AWAIT_STANDBYS))
-        self._check_commit(warnings, already_done)
-
-    def _check_commit(
-        self, warnings: list[object], already_done: OperationAlreadyFinished | None
-    ) -> None:
-        """Raise unless this transaction ran the operation and its standbys have confirmed that."""
-        if warnings:  # the commit stopped waiting for them, so fail like a lost connection
+        if warnings:  # the commit stopped waiting for the standbys, so fail like a lost connection
             raise psycopg.OperationalError(f"the barrier of {self._participant} is {UNCONFIRMED}")
         if already_done is not None:
             raise already_done
 
-    def _check_available(self, local: LocalConnection | AsyncLocalConnection) -> None:
+    def _check_available(self, local: LocalConnection) -> None:
         connection = self._connection
         if isinstance(connection, BaseManagedConnection):
             raise ConfigurationError(
@@ -320,7 +296,7 @@ class BarrierTransaction:
 
     # Statements and their results.
 
-    def _enter_sql(self, local: LocalConnection | AsyncLocalConnection) -> str:
+    def _enter_sql(self, local: LocalConnection) -> str:
         remaining = self._deadline - time.monotonic()
         if remaining <= 0:
             raise TransactionError(f"the step's deadline passed before its barrier: {self._row}")
@@ -397,18 +373,10 @@ async def _guard_block(raw: Any) -> AsyncIterator[Any]:
             yield raw
     except BaseException:
         with suppress(psycopg.Error):  # a lost connection must not hide the block's exception
-            await raw.rollback()
-        raise
-
-
-@contextmanager
-def _guard_blocking(raw: Any) -> Iterator[Any]:
-    try:
-        with rejecting_commit(raw):
-            yield raw
-    except BaseException:
-        with suppress(psycopg.Error):
-            raw.rollback()
+            if isinstance(raw, psycopg.AsyncConnection):
+                await raw.rollback()
+            else:
+                raw.rollback()
         raise
 
 
