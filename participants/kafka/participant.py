@@ -586,15 +586,8 @@ class BlockingKafka:
         """
         if (outbox := self._participant.outbox) is not None:
             return outbox.send_blocking(topic, partition, (value, key, timestamp_ms, headers))
-        transaction = self._require_transaction("send()")
-
-        async def send() -> Future[RecordMetadata]:
-            producer = await self._get_producer(transaction)
-            return _to_concurrent_future(
-                await producer.send(topic, value, key, partition, timestamp_ms, headers)
-            )
-
-        return transaction.run(send())
+        record = topic, value, key, partition, timestamp_ms, headers
+        return self._send("send()", BranchProducer.send, *record)
 
     def create_batch(self) -> Batch:
         """Create an empty batch. See `Kafka.create_batch`."""
@@ -611,30 +604,27 @@ class BlockingKafka:
         """
         if (outbox := self._participant.outbox) is not None:
             return outbox.send_batch_blocking(batch, topic, partition)
-        transaction = self._require_transaction("send_batch()")
-
-        async def send() -> Future[RecordMetadata | None]:
-            producer = await self._get_producer(transaction)
-            return _to_concurrent_future(await producer.send_batch(batch, topic, partition))
-
-        return transaction.run(send())
+        return self._send("send_batch()", BranchProducer.send_batch, batch, topic, partition)
 
     def send_offsets(self, offsets: Mapping[Any, Any], group: Any) -> None:
         """Commit a group's offsets with the current transaction. See `Kafka.send_offsets`."""
         if (outbox := self._participant.outbox) is not None:
             raise outbox.reject_offsets("blocking.send_offsets()", blocking=True)
         transaction = self._require_transaction("send_offsets()")
-
-        async def send() -> None:
-            await (await self._get_producer(transaction)).send_offsets(offsets, group)
-
-        transaction.run(send())
+        method = BranchProducer.send_offsets
+        transaction.run(self._participant._call_producer(transaction, method, offsets, group))
 
     def _require_transaction(self, method: str) -> GlobalTransaction:
         return required(f"{self._participant.name}.blocking.{method}", blocking=True)
 
-    async def _get_producer(self, transaction: GlobalTransaction) -> BranchProducer:
-        return await self._participant._require_manager().get_producer(transaction)
+    def _send(self, name: str, method: Callable[..., Any], *arguments: Any) -> Future[Any]:
+        transaction = self._require_transaction(name)
+
+        async def send() -> Future[Any]:
+            sent = await self._participant._call_producer(transaction, method, *arguments)
+            return _to_concurrent_future(sent)
+
+        return transaction.run(send())
 
 
 def _to_concurrent_future(future: asyncio.Future[Any]) -> Future[Any]:

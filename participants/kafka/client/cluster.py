@@ -1,5 +1,9 @@
 """`KafkaCluster`: the client through which the participant talks to its brokers.
 
+It caches the brokers, and the topics in use with their leaders. There is no background refresh.
+Callers refresh when a response shows the cache to be stale, and metadata older than
+`MAX_METADATA_AGE` is fetched again on use.
+
 Transaction coordinators are cached by partition of `__transaction_state`, not by transactional id,
 because a branch may have a fresh id. A broker that reports it is not the coordinator is looked up
 again.
@@ -8,18 +12,20 @@ again.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from operator import mul
 from typing import Any, NamedTuple, TypeVar
 
-from ..config import KafkaConnectionConfig
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+
+from ..config import Address, KafkaConnectionConfig
 from . import requests
-from .metadata import MetadataCache, RequestRefused, Topic, TopicMetadata
 from .pool import BrokerConnection, BrokerConnectionPool, KafkaUnavailable, RequestRetryBudget
 from .requests import COORDINATOR_ERRORS, KafkaErrorCode, KafkaRequest, format_error_code
-from .responses import Described, Producer, ProducerIdAndEpoch, TransactionDescription
+from .responses import Described, Producer, ProducerIdAndEpoch, TransactionDescription, required_acl
 
 __all__ = [
     "Cluster",
@@ -36,8 +42,35 @@ __all__ = [
 ]
 
 TRANSACTION_STATE = "__transaction_state"
+MAX_METADATA_AGE = 300.0
+TOPIC_CREATION_TIMEOUT = 1.0
+"""Seconds to keep looking up a missing topic, which brokers may create on first use."""
 
 _T = TypeVar("_T")
+
+
+class RequestRefused(TransactionError):
+    """A broker returned an error code that retrying alone will not change."""
+
+    def __init__(self, code: int, operation: str, fix: str = "") -> None:
+        acl = required_acl(code)
+        fix = f"the principal needs {acl}" if acl else fix
+        super().__init__(
+            f"{operation}: {format_error_code(code)}" + (f". Fix: {fix}" if fix else "")
+        )
+        self.code = code
+        self.name = format_error_code(code).partition(" ")[0]
+
+
+class TopicMetadata(NamedTuple):
+    """A topic's error code and partitions. `leaders` omits partitions that have no leader."""
+
+    error: int
+    partitions: Sequence[int]
+    leaders: Mapping[int, int]
+
+
+_MISSING = TopicMetadata(KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION, (), {})
 
 
 class TopicPartition(NamedTuple):
@@ -56,7 +89,15 @@ class KafkaCluster:
         self._name = name
         self._config = config
         self._connections = BrokerConnectionPool(name, config)
-        self._metadata = MetadataCache(name, config, self._connections)
+        self.identity = ""
+        """`kafka:` followed by the cluster id, which is the same for every client."""
+        self._brokers: dict[int, Address] = {}
+        self._topics: dict[str, TopicMetadata] = {}
+        self._used_topics: set[str] = set()
+        self._fetched_at = float("-inf")
+        self._fetch_lock = asyncio.Lock()
+        self._fetch_count = 0
+        self._failure: TransactionError | None = None
         self._coordinators: dict[tuple[bool, int | str], int] = {}
         self._state_partitions = 0
 
@@ -79,11 +120,6 @@ class KafkaCluster:
         """Timeout of one request, in seconds."""
         return self._config.request_timeout
 
-    @property
-    def identity(self) -> str:
-        """`kafka:` followed by the cluster id, which is the same for every client."""
-        return self._metadata.identity
-
     async def api_versions(self) -> Mapping[int, tuple[int, int]]:
         """Return the (min, max) version of each API key that all brokers support.
 
@@ -91,7 +127,7 @@ class KafkaCluster:
         older than 4.1.
         """
         await self.refresh()
-        addresses = self._metadata.brokers.values()
+        addresses = self._brokers.values()
         per_broker = await _gather_or_cancel(
             self._connections.versions(address) for address in addresses
         )
@@ -103,7 +139,7 @@ class KafkaCluster:
 
     async def features(self) -> Mapping[str, int]:
         """Return the cluster's finalized feature levels by name."""
-        response = await self._metadata.request_any_broker(requests.features())
+        response = await self.request_any_broker(requests.features())
         return dict(response.levels)
 
     @property
@@ -119,25 +155,39 @@ class KafkaCluster:
         The timeout defaults to `request_timeout`. Concurrent requests to one broker may be
         reordered, so await each response if order matters.
         """
-        if node not in self._metadata.brokers:
+        if node not in self._brokers:
             await self.refresh()
-        address = self._metadata.brokers.get(node)
+        address = self._brokers.get(node)
         if address is None:
             message = f"{self._name}: broker {node} is not known"
             raise KafkaUnavailable(message, sent=False)
         limit = self.request_timeout if seconds is None else seconds
         return await self._connections.request(address, request, limit)
 
-    async def request_any_broker(self, request: KafkaRequest) -> Any:
-        """Return the response of the first broker that is reachable."""
-        return await self._metadata.request_any_broker(request)
+    async def request_any_broker(self, request: KafkaRequest, seconds: float | None = None) -> Any:
+        """Try the known brokers, then the bootstrap servers, and return the first response.
+
+        The timeout, `request_timeout` by default, is divided evenly among the addresses.
+        """
+        known = list(self._brokers.values())
+        random.shuffle(known)
+        config_error: ConfigurationError | None = None
+        unavailable: KafkaUnavailable | None = None
+        addresses = list(dict.fromkeys((*known, *self._config.servers)))
+        limit = self._config.request_timeout if seconds is None else seconds
+        for address in addresses:
+            try:
+                return await self._connections.request(address, request, limit / len(addresses))
+            except KafkaUnavailable as error:
+                unavailable = error
+            except ConfigurationError as error:
+                config_error = error
+        raise config_error or unavailable or AssertionError("bootstrap_servers is never empty")
 
     async def request_all_brokers(self, make_request: Callable[[], KafkaRequest]) -> list[Any]:
         """Refresh the metadata and return a response from every broker. Raises if any fails."""
         await self.refresh()
-        return await _gather_or_cancel(
-            self.request(node, make_request()) for node in self._metadata.brokers
-        )
+        return await _gather_or_cancel(self.request(node, make_request()) for node in self._brokers)
 
     async def request_coordinator(
         self, transactional_id: str, request: KafkaRequest, seconds: float | None = None
@@ -161,12 +211,12 @@ class KafkaCluster:
         The caller handles the response itself, and falls back to `request_coordinator`.
         """
         node = self._coordinators.get(self._coordinator_key(False, transactional_id))
-        address = None if node is None else self._metadata.brokers.get(node)
+        address = None if node is None else self._brokers.get(node)
         return None if address is None else self._connections.get_nowait(address)
 
     def has_group_coordinator(self, group: str) -> bool:
         """Return whether a live coordinator is cached for a consumer group."""
-        return self._coordinators.get(self._coordinator_key(True, group)) in self._metadata.brokers
+        return self._coordinators.get(self._coordinator_key(True, group)) in self._brokers
 
     async def find_group_coordinator(self, group: str) -> None:
         """Look up a group's coordinator, which is the leader of its offsets partition.
@@ -221,7 +271,7 @@ class KafkaCluster:
         """Look up and cache a coordinator. Raises `KafkaUnavailable` while there is none."""
         request = requests.find_coordinator(key, is_group=is_group)
         try:
-            response = await self._metadata.request_any_broker(request, seconds)
+            response = await self.request_any_broker(request, seconds)
         except KafkaUnavailable as error:
             raise KafkaUnavailable(str(error), sent=False) from error
         if response.error_code in COORDINATOR_ERRORS:
@@ -252,26 +302,86 @@ class KafkaCluster:
         Brokers that auto-create topics do so now. Raises `RequestRefused` with
         UNKNOWN_TOPIC_OR_PARTITION if the topic is missing.
         """
-        return await self._metadata.get_partitions(topic)
+        cached = self.cached_partitions(topic)
+        if cached is not None:
+            return cached
+        retry = RequestRetryBudget(TOPIC_CREATION_TIMEOUT)
+        while True:
+            self._used_topics.add(topic)
+            await self.refresh()
+            known = self._topics.get(topic, _MISSING)
+            if known.partitions and not known.error:
+                return known.partitions
+            may_appear = known.error in (
+                KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
+                KafkaErrorCode.LEADER_NOT_AVAILABLE,
+                KafkaErrorCode.NONE,
+            )
+            if not may_appear or not await retry.back_off():
+                self._used_topics.discard(topic)
+                raise self._topic_error(topic, known.error)
 
     def cached_partitions(self, topic: str) -> Sequence[int] | None:
         """Return a topic's cached partition numbers, or None if a fetch is needed."""
-        return self._metadata.cached_partitions(topic)
+        known = self._topics.get(topic, _MISSING)
+        is_stale = asyncio.get_running_loop().time() - self._fetched_at > MAX_METADATA_AGE
+        return None if known.error or is_stale else known.partitions
 
     def leader(self, topic: str, partition: int) -> int | None:
         """Return the cached leader of a partition, or None if it has none."""
-        return self._metadata.leader(topic, partition)
+        node = self._topics.get(topic, _MISSING).leaders.get(partition)
+        return node if node in self._brokers else None
 
     async def refresh(self) -> None:
         """Fetch the metadata of the brokers and of the topics in use again.
 
         Concurrent calls share the result or error of one fetch that started after all of them.
         """
-        await self._metadata.refresh()
+        needed = self._fetch_count + (2 if self._fetch_lock.locked() else 1)
+        async with self._fetch_lock:
+            if self._fetch_count < needed:
+                await self._fetch()
+            elif self._failure is not None:
+                raise self._failure
 
-    async def topic(self, name: str) -> Topic:
+    async def topic(self, name: str) -> TopicMetadata:
         """Fetch a topic's metadata without creating it. Raises `RequestRefused` if missing."""
-        return await self._metadata.topic(name)
+        response = await self.request_any_broker(requests.metadata([name], create=False))
+        metadata = _parse_topics(response)[name]
+        if metadata.error:
+            raise self._topic_error(name, metadata.error)
+        return metadata
+
+    async def _fetch(self) -> None:
+        try:
+            response = await self.request_any_broker(
+                requests.metadata(sorted(self._used_topics), create=True)
+            )
+            self._update(response)
+            self._failure = None
+        except TransactionError as error:
+            self._failure = error
+            raise
+        finally:
+            self._fetch_count += 1
+
+    def _update(self, response: Any) -> None:
+        if not response.brokers:
+            raise KafkaUnavailable(f"{self._name}: {self._config} knows of no broker yet")
+        identity = f"kafka:{response.cluster_id}"
+        if self.identity and identity != self.identity:
+            raise ConfigurationError(
+                f"participant {self._name!r}: {self._config} is another cluster ({identity}) "
+                f"than at first ({self.identity}): correct bootstrap_servers"
+            )
+        self.identity = identity
+        self._brokers = {node: (host, port) for node, host, port, *_ in response.brokers}
+        self._topics = _parse_topics(response)
+        self._fetched_at = asyncio.get_running_loop().time()
+
+    def _topic_error(self, topic: str, code: int) -> RequestRefused:
+        fix = "create it first" if code == KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION else ""
+        return RequestRefused(code, f"{self._name}: topic {topic!r}", fix)
 
     # Transactional ids.
 
@@ -317,6 +427,17 @@ class KafkaCluster:
         return Described(state, Producer(producer_id, epoch), timeout_ms, started_ms, partitions)
 
 
+def _parse_topics(response: Any) -> dict[str, TopicMetadata]:
+    return {
+        name: TopicMetadata(
+            error,
+            sorted(number for _, number, *_ in partitions),
+            {number: leader for _, number, leader, *_ in partitions if leader >= 0},
+        )
+        for error, name, _, partitions in response.topics
+    }
+
+
 async def _gather_or_cancel(calls: Iterable[Coroutine[Any, Any, _T]]) -> list[_T]:
     """Run the calls concurrently. If one raises, cancel the others and wait for them."""
     tasks = [asyncio.ensure_future(call) for call in calls]
@@ -347,3 +468,4 @@ def _hash_multipliers(length: int) -> Sequence[int]:
 
 # Aliases for the names of earlier releases.
 Cluster = KafkaCluster
+Topic = TopicMetadata

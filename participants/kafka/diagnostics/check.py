@@ -12,6 +12,8 @@ import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 
+import msgspec
+
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import LogId, Xid
@@ -53,26 +55,18 @@ DEFAULT_ID_EXPIRATION_MS = 7 * 24 * 3600 * 1000
 _RECOMMENDED_REPLICAS, _RECOMMENDED_MIN_ISR = 3, 2
 
 
-class KafkaCheckRules:
+class KafkaCheckRules(msgspec.Struct, frozen=True):
     """Evaluates a cluster snapshot. `servers` is used in messages and suggested commands.
 
     The rules do no I/O. They are based on Kafka's configuration reference, KIP-98 (transactions),
     KIP-664 (ListTransactions) and KIP-939 (transactions without a timeout).
     """
 
-    def __init__(
-        self,
-        info: KafkaClusterInfo,
-        servers: str,
-        mode: KafkaMode,
-        log: LogId | None,
-        settings: Settings,
-    ) -> None:
-        self._info = info
-        self._servers = servers
-        self._mode = mode
-        self._log = log
-        self._settings = settings
+    info: KafkaClusterInfo
+    servers: str
+    mode: KafkaMode
+    log: LogId | None
+    settings: Settings
 
     def findings(self) -> Iterator[Finding]:
         """Yield all findings in display order."""
@@ -89,19 +83,19 @@ class KafkaCheckRules:
         yield from self._check_offset_retention()
         yield from self._check_retention()
         yield from self._check_open_transactions()
-        yield from hanging_findings(self._info.hanging, self._servers)
+        yield from hanging_findings(self.info.hanging, self.servers)
 
     def _check_connection(self) -> Finding:
-        brokers = self._info.brokers
-        topics = [topic for topic in self._info.topics if not topic.is_internal]
+        brokers = self.info.brokers
+        topics = [topic for topic in self.info.topics if not topic.is_internal]
         message = (
-            f"{pluralize(len(brokers), 'broker')} at {self._servers}, "
+            f"{pluralize(len(brokers), 'broker')} at {self.servers}, "
             f"{pluralize(len(topics), 'topic')}"
         )
-        return Finding("connection", Level.OK, f"{message}; mode {self._mode}")
+        return Finding("connection", Level.OK, f"{message}; mode {self.mode}")
 
     def _check_reachability(self) -> Iterator[Finding]:
-        if unreachable := [broker for broker in self._info.brokers if broker.error]:
+        if unreachable := [broker for broker in self.info.brokers if broker.error]:
             message = "; ".join(
                 f"{broker.number} at {broker.address}: {broker.error}" for broker in unreachable
             )
@@ -115,7 +109,7 @@ class KafkaCheckRules:
     def _check_versions(self) -> Iterator[Finding]:
         max_versions = {
             broker.number: broker.versions.get(LIST_TRANSACTIONS_KEY, (0, -1))[1]
-            for broker in self._info.brokers
+            for broker in self.info.brokers
             if not broker.error
         }
         if old := [number for number, max_version in max_versions.items() if max_version < 0]:
@@ -132,7 +126,7 @@ class KafkaCheckRules:
             for number, max_version in max_versions.items()
             if max_version < KAFKA_4_1_LIST_TRANSACTIONS_VERSION
         ]
-        if old and self._mode is KafkaMode.PREPARED:
+        if old and self.mode is KafkaMode.PREPARED:
             yield _must_change(
                 "version",
                 f"{_format_brokers_with_verb(old)} older than Kafka 4.1: there every "
@@ -146,7 +140,7 @@ class KafkaCheckRules:
             yield Finding("version", Level.OK, f"every broker is Kafka {message}")
 
     def _check_acls(self) -> Iterator[Finding]:
-        info = self._info
+        info = self.info
         if info.missing_acls:
             yield _must_change(
                 "rights",
@@ -178,7 +172,7 @@ class KafkaCheckRules:
 
     def _check_max_timeout(self) -> Iterator[Finding]:
         name = "transaction.max.timeout.ms"
-        values = {number: int(value) for number, value in self._info.values(name).items()}
+        values = {number: int(value) for number, value in self.info.values(name).items()}
         if not values:
             return
         lowest = min(values.values())
@@ -186,7 +180,7 @@ class KafkaCheckRules:
             f"it is {format_duration(lowest)} on "
             f"{_format_brokers(n for n, v in values.items() if v == lowest)}"
         )
-        if self._mode is KafkaMode.PREPARED and lowest < NO_TIMEOUT_MS:
+        if self.mode is KafkaMode.PREPARED and lowest < NO_TIMEOUT_MS:
             yield _must_change(
                 name,
                 f"{message}: a branch that waits longer for its decision is aborted by Kafka, even "
@@ -196,8 +190,8 @@ class KafkaCheckRules:
         elif lowest < LAST_RESOURCE_TIMEOUTS_MS[-1]:
             fix = server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)
             yield _must_change(name, f"{message}: too short for any transaction", fix)
-        elif lowest < self._settings.max_timeout * 1000:
-            longest = f"max_timeout ({self._settings.max_timeout:g} s)"
+        elif lowest < self.settings.max_timeout * 1000:
+            longest = f"max_timeout ({self.settings.max_timeout:g} s)"
             yield Finding(
                 name,
                 Level.NOTE,
@@ -210,13 +204,13 @@ class KafkaCheckRules:
 
     def _check_transaction_log(self) -> Iterator[Finding]:
         """Check the replication of `__transaction_state`, which holds every prepared branch."""
-        topic = next((item for item in self._info.topics if item.name == TRANSACTION_LOG), None)
+        topic = next((item for item in self.info.topics if item.name == TRANSACTION_LOG), None)
         if topic is not None and topic.settings is not None:
             replicas, in_sync = topic.replicas, int(topic.settings["min.insync.replicas"])
         else:
             names = "replication.factor", "min.isr"
             configured = [
-                self._info.values(f"transaction.state.log.{item}").values() for item in names
+                self.info.values(f"transaction.state.log.{item}").values() for item in names
             ]
             if not all(configured):
                 return
@@ -267,7 +261,7 @@ class KafkaCheckRules:
 
     def _replication_fix(self, topic: str, replicas: int) -> str:
         in_sync = alter_topic_command(
-            self._servers, topic, "min.insync.replicas", _RECOMMENDED_MIN_ISR
+            self.servers, topic, "min.insync.replicas", _RECOMMENDED_MIN_ISR
         )
         if replicas >= _RECOMMENDED_REPLICAS:
             return in_sync
@@ -275,10 +269,10 @@ class KafkaCheckRules:
 
     def _check_unclean_elections(self) -> Iterator[Finding]:
         name = "unclean.leader.election.enable"
-        brokers = [number for number, v in self._info.values(name).items() if v == "true"]
+        brokers = [number for number, v in self.info.values(name).items() if v == "true"]
         topics = [
             topic.name
-            for topic in self._info.topics
+            for topic in self.info.topics
             if topic.settings is not None and topic.settings[name] == "true"
         ]
         risk = (
@@ -287,19 +281,19 @@ class KafkaCheckRules:
         )
         if brokers:
             fix = (
-                f"kafka-configs.sh --bootstrap-server {self._servers} --alter --entity-type "
+                f"kafka-configs.sh --bootstrap-server {self.servers} --alter --entity-type "
                 f"brokers --entity-default --add-config {name}=false"
             )
             yield _must_change(name, f"it is true on {_format_brokers(brokers)}: {risk}", fix)
         elif topics:
-            fix = alter_topic_command(self._servers, topics[0], name, "false")
+            fix = alter_topic_command(self.servers, topics[0], name, "false")
             yield _must_change(name, f"it is true for {format_names(topics)}: {risk}", fix)
-        elif self._info.values(name):
+        elif self.info.values(name):
             yield Finding(name, Level.OK, "it is false")
 
     def _check_id_expiration(self) -> Iterator[Finding]:
-        name, settings = "transactional.id.expiration.ms", self._settings
-        values = [int(value) for value in self._info.values(name).values()]
+        name, settings = "transactional.id.expiration.ms", self.settings
+        values = [int(value) for value in self.info.values(name).values()]
         if not values:
             return
         message = f"Kafka keeps the outcome of a transaction for {format_duration(min(values))}"
@@ -326,10 +320,10 @@ class KafkaCheckRules:
 
     def _check_offset_retention(self) -> Iterator[Finding]:
         name = "offsets.retention.minutes"
-        values = [int(value) for value in self._info.values(name).values()]
+        values = [int(value) for value in self.info.values(name).values()]
         if not values:
             return
-        retention_ms, required_ms = min(values) * 60_000, round(self._settings.absence_limit * 1000)
+        retention_ms, required_ms = min(values) * 60_000, round(self.settings.absence_limit * 1000)
         message = (
             "Kafka keeps the offsets of an inactive consumer group for "
             f"{format_duration(retention_ms)}"
@@ -349,7 +343,7 @@ class KafkaCheckRules:
 
     def _check_id_pooling(self) -> Iterator[Finding]:
         """Check that ids can be pooled. Otherwise each transaction costs broker memory."""
-        version = self._info.transaction_version
+        version = self.info.transaction_version
         if version is None:
             return
         message = f"{TRANSACTION_VERSION} is {version}"
@@ -357,7 +351,7 @@ class KafkaCheckRules:
             yield Finding("transactional ids", Level.OK, f"{message}: they are reused")
             return
         expirations = [
-            int(value) for value in self._info.values("transactional.id.expiration.ms").values()
+            int(value) for value in self.info.values("transactional.id.expiration.ms").values()
         ]
         kept_ms = max(expirations, default=DEFAULT_ID_EXPIRATION_MS)
         gigabytes = 10 * kept_ms // 1000 * BYTES_PER_ID / 1e9
@@ -367,12 +361,12 @@ class KafkaCheckRules:
             f"{message}: every transaction takes a new one, which the brokers keep in memory for "
             f"{format_duration(kept_ms)}; 10 transactions a second take {gigabytes:.2g} GB",
             "with Kafka 4.0 or newer on every broker: kafka-features.sh --bootstrap-server "
-            f"{self._servers} upgrade --feature {TRANSACTION_VERSION}={MIN_TRANSACTION_VERSION}",
+            f"{self.servers} upgrade --feature {TRANSACTION_VERSION}={MIN_TRANSACTION_VERSION}",
         )
 
     def _check_retention(self) -> Iterator[Finding]:
         """Check retention, which deletes in-doubt records too, without failing their commit."""
-        limit = round(self._settings.absence_limit * 1000)
+        limit = round(self.settings.absence_limit * 1000)
         fix_prefix = "for topics that transactions write to: "
         deleting = [
             topic
@@ -395,7 +389,7 @@ class KafkaCheckRules:
                 f"{format_overflow(names)}. Records of a branch that is in doubt for "
                 "longer are deleted, "
                 "and its commit does not bring them back",
-                fix_prefix + alter_topic_command(self._servers, names[0], "retention.ms", limit),
+                fix_prefix + alter_topic_command(self.servers, names[0], "retention.ms", limit),
             )
         elif ages:
             message = "no topic deletes records before absence_limit is over"
@@ -406,18 +400,18 @@ class KafkaCheckRules:
                 Level.NOTE,
                 f"retention.bytes of {format_names(sizes)} deletes records by size, however young, "
                 "those of a branch in doubt too",
-                fix_prefix + alter_topic_command(self._servers, sizes[0], "retention.bytes", -1),
+                fix_prefix + alter_topic_command(self.servers, sizes[0], "retention.bytes", -1),
             )
 
     def _check_open_transactions(self) -> Iterator[Finding]:
         """Report the number and age of open transactions: ours, other logs' and foreign ones."""
-        transactions, limit = self._info.transactions, self._settings.max_timeout
+        transactions, limit = self.info.transactions, self.settings.max_timeout
         if transactions is None:
             return
         ours = [
             transaction
             for transaction in transactions
-            if self._log and transaction.transactional_id.startswith(Xid.prefix(self._log))
+            if self.log and transaction.transactional_id.startswith(Xid.prefix(self.log))
         ]
         logs = [
             transaction
@@ -429,7 +423,7 @@ class KafkaCheckRules:
             for transaction in transactions
             if transaction not in ours and transaction not in logs
         ]
-        other_logs_label = "of other decision logs" if self._log else "of decision logs"
+        other_logs_label = "of other decision logs" if self.log else "of decision logs"
         counts = {"ours": len(ours), other_logs_label: len(logs), "of others": len(others)}
         message = f"{pluralize(len(transactions), 'transaction')} open"
         if transactions:
@@ -460,7 +454,7 @@ class KafkaCheckRules:
             )
 
     def _user_topics(self) -> list[TopicInfo]:
-        return [topic for topic in self._info.topics if not topic.is_internal]
+        return [topic for topic in self.info.topics if not topic.is_internal]
 
 
 def _must_change(subject: str, message: str, fix: str) -> Finding:

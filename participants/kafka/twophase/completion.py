@@ -612,9 +612,7 @@ def _end_txn_request(
 def _status_for_token(
     description: TransactionDescription | None, token: KafkaBranchToken
 ) -> KafkaTransactionStatus:
-    if token.transactional_id:
-        return transaction_status(description, token.producer, is_pooled=True)
-    return transaction_status(description, token.producer)
+    return transaction_status(description, token.producer, is_pooled=bool(token.transactional_id))
 
 
 def _heuristic_commit_failure(

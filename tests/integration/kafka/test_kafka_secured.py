@@ -151,7 +151,7 @@ async def test_different_cluster_at_same_address_is_rejected(
 ) -> None:
     host, port = secured.plain.split(":")
     async with connected(broker) as cluster:
-        cluster._metadata.brokers = {1: (host, int(port))}
+        cluster._brokers = {1: (host, int(port))}
         with pytest.raises(ConfigurationError, match="is another cluster"):
             await cluster.refresh()
 

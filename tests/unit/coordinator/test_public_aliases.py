@@ -54,7 +54,7 @@ ALIASES = (
     ("coordinator.participant", "Waiter", "BlockedSession"),
     ("coordinator.transaction.scope", "Scope", "TransactionScope"),
     ("participants.kafka.client.cluster", "Cluster", "KafkaCluster"),
-    ("participants.kafka.client.metadata", "Topic", "TopicMetadata"),
+    ("participants.kafka.client.cluster", "Topic", "TopicMetadata"),
     ("participants.kafka.client.responses", "Described", "TransactionDescription"),
     ("participants.kafka.client.responses", "Producer", "ProducerIdAndEpoch"),
     ("participants.lra.callbacks", "NeverPossible", "PermanentFailure"),

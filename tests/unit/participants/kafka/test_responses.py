@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from syncpoint.coordinator.model import LogId
-from syncpoint.participants.kafka.client.metadata import RequestRefused
+from syncpoint.participants.kafka.client.cluster import RequestRefused
 from syncpoint.participants.kafka.client.requests import format_error_code
 from syncpoint.participants.kafka.client.responses import (
     FENCE_TIMEOUT_MS,
