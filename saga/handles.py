@@ -83,56 +83,19 @@ class BlockingHandle(Protocol[T]):
         """The saga's id, as its caller specified it."""
 
     def result(self) -> T:
-        """Block until the saga ends.
-
-        Returns:
-            The return value of the saga function.
-
-        Raises:
-            SagaCompensated: The saga failed and all its steps were undone.
-            CompensationFailed: A step could not be undone.
-            TransactionError: The saga cannot continue in this process; see `Handle.result`.
-        """
+        """Block until the saga ends, and return its result; see `Handle.result`."""
 
     def status(self) -> SagaState:
-        """Read the saga's state from the log.
-
-        Returns:
-            The current state.
-        """
+        """Read the saga's state from the log; see `Handle.status`."""
 
     def doing(self) -> list[str]:
-        """Describe the saga's current activity.
-
-        Returns:
-            Human-readable descriptions of the running steps, or of what the saga waits for.
-        """
+        """Describe the saga's current activity; see `Handle.doing`."""
 
     def progress(self) -> Any:
-        """Read the saga's progress.
-
-        Returns:
-            The last value that the saga function passed to `sagas.progress`, or None.
-        """
+        """Read the saga's progress; see `Handle.progress`."""
 
     def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
-        """Send an event to the saga; see `Sagas.send`.
-
-        Args:
-            event: The event's name.
-            value: The event's value.
-            key: An idempotency key, such as the id of a webhook.
-
-        Raises:
-            TransactionError: The same errors as for `Sagas.send`.
-        """
+        """Send an event to the saga; see `Handle.send`."""
 
     def cancel(self, reason: str) -> None:
-        """Request compensation of the saga, which is possible until its pivot starts.
-
-        Args:
-            reason: The reason, which is recorded and shown to operators.
-
-        Raises:
-            TransactionError: The saga has completed or has started its pivot.
-        """
+        """Request compensation of the saga; see `Handle.cancel`."""

@@ -570,10 +570,9 @@ class Sagas:
         return self._engine
 
     def died(self, error: BaseException) -> None:
-        """Stop the saga engine immediately. Called when the coordinator has failed.
+        """Stop the engine at once, and raise `error` in every caller that waits for a saga.
 
-        Args:
-            error: The exception to raise in every caller that waits for a saga.
+        Called when the coordinator has failed.
         """
         if self._engine is not None:
             self._engine.abort(error)
@@ -596,14 +595,7 @@ class Sagas:
         return self._engine
 
     def go_by(self, clock: WorkerClock) -> WorkerClock:
-        """Replace the clock that the sagas use for timers and backoff.
-
-        Args:
-            clock: The new clock.
-
-        Returns:
-            The previous clock.
-        """
+        """Replace the clock for timers and backoff, and return the previous one."""
         previous, self._clock = self._clock, clock
         if self._engine is not None:
             self._engine.clock = self._engine.executor.clock = clock
@@ -833,13 +825,7 @@ class Sagas:
         return envelopes.decode_start(payloads, encoded)
 
     def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the coordinator's event loop, from a thread without one.
-
-        Args:
-            coroutine: The coroutine to run.
-
-        Returns:
-            Its result.
+        """Run a coroutine on the coordinator's event loop, and return its result.
 
         Raises:
             ConfigurationError: The calling thread has a running event loop.
@@ -873,17 +859,7 @@ class BlockingSagas:
     def send(
         self, saga_id: str, event: str, value: object = None, *, key: str | None = None
     ) -> None:
-        """Send an event to a saga and block until it is recorded.
-
-        Args:
-            saga_id: The saga's id.
-            event: The event's name.
-            value: The event's value.
-            key: An idempotency key. Events with the same name and key are delivered once.
-
-        Raises:
-            TransactionError: The same errors as for `Sagas.send`.
-        """
+        """Send an event to a saga and block until it is recorded; see `Sagas.send`."""
         self._wait(self._sagas.send(saga_id, event, value, key=key))
 
     def enqueue(
@@ -895,33 +871,11 @@ class BlockingSagas:
         service: str | None = None,
         at: datetime | timedelta | None = None,
     ) -> BlockingHandle[Any]:
-        """Enqueue a saga by name, without its code; see `Sagas.enqueue`.
-
-        Args:
-            name: The name of the saga function.
-            arguments: JSON values by parameter name. Invalid ones park the saga.
-            id: The saga's id; see `SagaFunction.with_id`.
-            service: The service that runs it. Default: this one, or if that has no name, any.
-            at: The earliest start, as a `datetime` with a time zone or as a delay.
-
-        Returns:
-            The saga's handle.
-
-        Raises:
-            TransactionError: An argument is invalid, or the id belongs to a different saga.
-            LogUnavailable: The saga may be enqueued. Enqueue it again with the same id.
-        """
+        """Enqueue a saga by name, without its code; see `Sagas.enqueue`."""
         return self(self._wait(self._sagas.enqueue(name, arguments, id=id, service=service, at=at)))
 
     def handle(self, saga_id: str) -> BlockingHandle[Any]:
-        """Get a blocking handle for a saga by id; see `Sagas.handle`.
-
-        Args:
-            saga_id: The saga's id.
-
-        Returns:
-            A handle whose methods raise `NoSuchSaga` if the saga does not exist.
-        """
+        """Get a blocking handle for a saga by id; see `Sagas.handle`."""
         return self(self._sagas.handle(saga_id))
 
     def list(
@@ -938,26 +892,7 @@ class BlockingSagas:
         after: ListedSaga | str | None = None,
         limit: int = 100,
     ) -> builtins.list[ListedSaga]:
-        """List the sagas that match every given filter; see `Sagas.list`.
-
-        Args:
-            function: The name of the saga function.
-            service: The name of the service.
-            state: A `SagaState`, "parked" or "failing".
-            prefix: The beginning of the saga id.
-            since: The earliest start: a `datetime`, an age as a `timedelta`, or text such as "2h".
-            until: The time before which the saga started, in the same forms.
-            include_ended: Include ended sagas that have not been purged. Ignored with `state`.
-            newest_first: Order by descending start time.
-            after: The last summary of the previous page, or its `run`.
-            limit: The maximum number of sagas. A shorter list is the last page.
-
-        Returns:
-            The summaries of the matching sagas.
-
-        Raises:
-            TransactionError: The same errors as for `Sagas.list`.
-        """
+        """List the sagas that match every given filter; see `Sagas.list`."""
         listing = self._sagas.list(
             function=function, service=service, state=state, prefix=prefix, since=since,
             until=until, include_ended=include_ended, newest_first=newest_first, after=after,
@@ -978,17 +913,7 @@ class BlockingSagas:
     def event(self, name: str, kind: Any = Any, *, timeout: float | None = None) -> Any:
         """Wait for an external event in a synchronous saga function; see `Sagas.event`.
 
-        Args:
-            name: The event's name.
-            kind: The type of its value. By default the value is returned as plain data.
-            timeout: Seconds to wait, or None to wait indefinitely.
-
-        Returns:
-            The event's value.
-
-        Raises:
-            TimeoutError: No event arrived within `timeout`.
-            TransactionError: The caller is not a synchronous saga function.
+        Raises `TransactionError` anywhere else.
         """
         if context.is_async_saga():
             raise TransactionError(
@@ -999,16 +924,7 @@ class BlockingSagas:
     def version(self, name: str, newest: int = 1) -> int:
         """Choose the code version in a synchronous saga function; see `Sagas.version`.
 
-        Args:
-            name: Identifies the change.
-            newest: The current version, from 1.
-
-        Returns:
-            0 if the saga had passed this point before the call was added, otherwise `newest`.
-
-        Raises:
-            ConfigurationError: An argument is invalid.
-            TransactionError: The caller is not a synchronous saga function.
+        Raises `TransactionError` anywhere else.
         """
         return context.wait_for_version(name, newest)
 

@@ -138,16 +138,11 @@ class Services:
         return Caller(self, status, close, lambda error: not isinstance(error, not_sent)).call
 
     def transaction_for(self, url: object, *, blocking: bool) -> GlobalTransaction | None:
-        """Return the transaction to propagate to `url`, or None if there is none or `url` is
-        foreign.
-
-        Args:
-            url: The URL of the request.
-            blocking: True if the client is synchronous.
+        """Return the transaction to propagate, or None if there is none or `url` is foreign.
 
         Raises:
-            TransactionError: The transaction can no longer commit, or the client is synchronous and
-                the transaction is not, or vice versa.
+            TransactionError: The transaction can no longer commit, or only one of it and the
+                client is `blocking`.
             ConfigurationError: The transaction belongs to another coordinator.
         """
         transaction = active_transaction()
@@ -174,15 +169,7 @@ class Services:
     async def begin(
         self, transaction: GlobalTransaction, url: object
     ) -> tuple[RemoteService, CallMessage]:
-        """Start a call, on the transaction's event loop.
-
-        Args:
-            transaction: The calling transaction.
-            url: The URL of the request.
-
-        Returns:
-            The called service, and the message for the request header.
-        """
+        """Start a call on the transaction's loop; return the service and the header's message."""
         base = self._find_base_url(url)
         assert base is not None and self._sender is not None
         services = self._remote_services.setdefault(transaction, {})
@@ -265,14 +252,7 @@ class BlockingServices:
         self._services = services
 
     def transport(self, inner: httpx.BaseTransport | None = None) -> httpx.BaseTransport:
-        """Create a transport for `httpx.Client` that propagates the current transaction.
-
-        Args:
-            inner: The transport that sends the requests. Defaults to httpx's own.
-
-        Returns:
-            A transport that wraps `inner`.
-        """
+        """Create a transport for `httpx.Client`; see `Services.transport`."""
         with requires_extra("http"):
             import httpx
 

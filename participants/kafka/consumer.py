@@ -399,12 +399,7 @@ class Consumer:
             await consumer.stop()
 
     def assigned(self, consumer: AIOKafkaConsumer, partitions: Iterable[TopicPartition]) -> None:
-        """Record a new partition assignment. Called on a rebalance.
-
-        Args:
-            consumer: The underlying aiokafka consumer.
-            partitions: All partitions now assigned to this member.
-        """
+        """Record all partitions that are now assigned to this member. Called on a rebalance."""
         self._membership = GroupMembership.from_argument(consumer)
         self._positions, self._paused = {}, dict.fromkeys(partitions, 0)
         for partition in self._paused:

@@ -119,14 +119,7 @@ class Transport(httpx.AsyncBaseTransport):
         self._inner = inner or httpx.AsyncHTTPTransport()
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Send a request with the current action's header.
-
-        Args:
-            request: The request. An action header that it already has is kept.
-
-        Returns:
-            The inner transport's response.
-        """
+        """Send a request with the current action's header, unless it already has one."""
         with _with_action_header(request):
             return await self._inner.handle_async_request(request)
 
@@ -146,14 +139,7 @@ class BlockingTransport(httpx.BaseTransport):
         self._inner = inner or httpx.HTTPTransport()
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
-        """Send a request with the current action's header.
-
-        Args:
-            request: The request. An action header that it already has is kept.
-
-        Returns:
-            The inner transport's response.
-        """
+        """Send a request with the current action's header, unless it already has one."""
         with _with_action_header(request):
             return self._inner.handle_request(request)
 
@@ -184,10 +170,7 @@ def is_endpoint(
 ) -> bool:
     """Return whether Starlette, Django or Flask routed the current request to `function`.
 
-    Args:
-        function: The function that was called.
-        arguments: The arguments of the call, which include the request in Django.
-        request: The ASGI scope or WSGI environment.
+    `request` is the ASGI scope or WSGI environment. Django's request is among the `arguments`.
     """
     views = [request.get("endpoint")]
     for argument in arguments:
@@ -258,11 +241,8 @@ MAX_BODY_BYTES = 1024 * 1024
 def fingerprint_request(method: str, target: str, headers: Mapping[str, str], body: bytes) -> str:
     """Hash the parts of a request that a retry repeats; return "" if it cannot be recognized.
 
-    Args:
-        method: The HTTP method.
-        target: The path and query string.
-        headers: The headers, with lowercase names.
-        body: The whole body, or more than `MAX_BODY_BYTES` bytes of it.
+    `target` is the path and query string, and `headers` have lowercase names. `body` is whole, or
+    longer than `MAX_BODY_BYTES`.
     """
     key = headers.get("idempotency-key", "")
     if not key and len(body) > MAX_BODY_BYTES:

@@ -454,13 +454,10 @@ class BlockingMySQL:
         return session
 
     def enlist(self, connection: Any, *, lock: None = None, flush_on_commit: bool = False) -> None:
-        """Enlist a caller-owned connection; see `MySQL.enlist`, also for the errors.
+        """Enlist a caller-owned connection or session; see `MySQL.enlist`.
 
-        Args:
-            connection: A connection of PyMySQL or mysqlclient, a SQLAlchemy `Session` or
-                `Connection`, or `django.db.connection`.
-            lock: Not supported.
-            flush_on_commit: Make SQLAlchemy's `commit()` flush instead of raising an error.
+        `connection` is a connection of PyMySQL or mysqlclient, a SQLAlchemy `Session` or
+        `Connection`, or `django.db.connection`.
         """
         branches, transaction = self._begin_call("enlist", lock)
         check_flush_option(connection, flush_on_commit)

@@ -655,16 +655,7 @@ class BlockingPostgreSQL:
     def connection(self, *, lock: LockHandle | None = None) -> psycopg.Connection[Any]:
         """Return the current transaction's connection; see `PostgreSQL.connection`.
 
-        Args:
-            lock: A lock whose fencing token the database checks first.
-
-        Returns:
-            The connection. It may be used with `with`; leaving the block has no effect.
-
-        Raises:
-            TransactionError: No synchronous transaction is active.
-            TransactionAborted: No connection became free before the deadline. Retryable.
-            LockLost: The database has seen a later holder of `lock`.
+        It may be used with `with`; leaving the block has no effect.
         """
         method = f"{self._participant.name}.blocking.connection()"
         if reader := self._participant._find_reader(method, lock, blocking=True):
@@ -676,28 +667,11 @@ class BlockingPostgreSQL:
         return cast("psycopg.Connection[Any]", managed)
 
     def fenced(self, lock: LockHandle) -> AbstractContextManager[psycopg.Connection[Any]]:
-        """Run a local transaction under a lock; see `PostgreSQL.fenced`.
-
-        Args:
-            lock: The held lock.
-
-        Returns:
-            A context manager that yields the connection and commits when the block ends.
-        """
+        """Run a local transaction under a lock; see `PostgreSQL.fenced`."""
         return fenced_blocking(self._participant.name, lock, self.connection)
 
     def session(self, *, lock: LockHandle | None = None) -> Session:
-        """Return the current transaction's SQLAlchemy session; see `PostgreSQL.session`.
-
-        Args:
-            lock: A lock whose fencing token the database checks first.
-
-        Returns:
-            The session, which is flushed before the commit.
-
-        Raises:
-            ConfigurationError: SQLAlchemy is not installed.
-        """
+        """Return the current transaction's SQLAlchemy session; see `PostgreSQL.session`."""
         method = f"{self._participant.name}.blocking.session()"
         if reader := self._participant._find_reader(method, lock, blocking=True):
             return cast("Session", reader.get_session())
@@ -710,17 +684,9 @@ class BlockingPostgreSQL:
     ) -> None:
         """Enlist a caller-owned connection or session; see `PostgreSQL.enlist`.
 
-        Args:
-            made_elsewhere: A synchronous connection of psycopg or psycopg2 with no open
-                transaction, `django.db.connection`, or a SQLAlchemy connection or session that has
-                only read.
-            lock: A lock whose fencing token the database checks first.
-            flush_on_commit: Make `commit()` only flush; see `PostgreSQL.enlist`.
-
-        Raises:
-            TransactionError: The connection is in use or closed.
-            ConfigurationError: The connection has the wrong type, database or role, or has done
-                more than read.
+        `made_elsewhere` is a synchronous connection of psycopg or psycopg2 with no open
+        transaction, `django.db.connection`, or a SQLAlchemy connection or session that has only
+        read.
         """
         method = f"{self._participant.name}.blocking.enlist()"
         ensure_no_snapshot(f"{method} was called")

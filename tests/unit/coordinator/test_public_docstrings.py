@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from docgen.api import INTERNAL
-from syncpoint import adapter
+from syncpoint import Handle, adapter
 from syncpoint.coordinator import participant
 
 MODULES = (
@@ -26,7 +26,7 @@ MODULES = (
     ".lra",
     ".coordinator.testing",
 )
-PROTOCOLS = vars(participant) | vars(adapter)
+PROTOCOLS = vars(participant) | vars(adapter) | {"Handle": Handle}
 
 
 def is_ours(value: Any) -> bool:
@@ -50,7 +50,7 @@ def public_callables(module: str) -> Iterator[tuple[str, Any, str]]:
 
 
 def documents_arguments(function: Any, docstring: str) -> bool:
-    """Accept an `Args:` section, or a reference to the protocol method that is implemented."""
+    """Accept an `Args:` section, or a reference to the method that is implemented or mirrored."""
     reference = re.search(rf"see `(\w+)\.{function.__name__}`", docstring)
     protocol = PROTOCOLS.get(reference[1]) if reference else None
     return "Args:" in docstring or hasattr(protocol, function.__name__)
