@@ -57,32 +57,26 @@ class TransactionMiddleware:
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
-        elif scope["method"] == "POST" and scope["path"].endswith(SECOND_PHASE_PATH):
-            await self._second_phase(_get_header(scope, _CALL) is not None, receive, send)
-        elif not await self._check_fences(_get_header(scope, _FENCE), send):
             return
-        elif (header := _get_header(scope, _CALL)) is None:
+        header, joined = _get_header(scope, _CALL), None
+        try:
+            if scope["method"] == "POST" and scope["path"].endswith(SECOND_PHASE_PATH):
+                await self._second_phase(header is not None, receive, send)
+                return
+            await self._handler.check_fences(_get_header(scope, _FENCE))
+            if header is not None:
+                joined = self._handler.begin(header, _get_header(scope, b"traceparent"))
+        except CallRejected as rejected:
+            await _send_rejection(send, rejected)
+            return
+        if joined is None:
             await self._app(scope, receive, send)
         else:
-            await self._run_in_transaction(header, scope, receive, send)
-
-    async def _check_fences(self, fence: str | None, send: Send) -> bool:
-        """Reject a caller that has lost its lock. Returns whether the request may proceed."""
-        try:
-            await self._handler.check_fences(fence)
-        except CallRejected as rejected:
-            await _send_rejection(send, rejected)
-            return False
-        return True
+            await self._run_in_transaction(*joined, scope, receive, send)
 
     async def _run_in_transaction(
-        self, header: str, scope: Any, receive: Receive, send: Send
+        self, transaction: CalleeTransaction, call: str, scope: Any, receive: Receive, send: Send
     ) -> None:
-        try:
-            transaction, call = self._handler.begin(header, _get_header(scope, b"traceparent"))
-        except CallRejected as rejected:
-            await _send_rejection(send, rejected)
-            return
         response = _BufferedASGIResponse(self._handler, transaction, call, send)
         token = set_current(transaction)
         try:
@@ -106,11 +100,7 @@ class TransactionMiddleware:
             body += message.get("body", b"")
             if not message.get("more_body", False):
                 break
-        try:
-            text = await self._handler.second_phase(body, has_call_header=has_call_header)
-        except CallRejected as rejected:
-            await _send_rejection(send, rejected)
-            return
+        text = await self._handler.second_phase(body, has_call_header=has_call_header)
         headers = [(b"content-type", b"text/plain"), (_VOTES, PROBE.encode())]
         await _send_response(send, 200, headers, text.encode())
 

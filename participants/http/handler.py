@@ -12,8 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from typing import Generic, TypeVar
 
 import msgspec
@@ -111,6 +110,13 @@ class CallRejected(Exception):
         self.status = status
 
 
+def _reject(status: int, reason: str) -> CallRejected:
+    """Log a rejected call, which points to an untrusted caller or a misconfigured service."""
+    message = "a call was refused: %s"
+    log_event(logger, logging.WARNING, "call-refused", message, reason, reason=reason)
+    return CallRejected(status, reason)
+
+
 class CallHandler:
     """Logic shared by the ASGI and WSGI middleware. `secret` is the cluster's shared secret."""
 
@@ -136,14 +142,13 @@ class CallHandler:
         """Raise `CallRejected` if the fencing header names a lock that the caller has lost."""
         if header is None:
             return
-        with _log_rejections():
-            try:
-                fences = parse_fences(header)
-            except ValueError as error:
-                raise CallRejected(400, f"header {FENCE_HEADER} refused: {error}") from error
-            engine = self.coordinator.engine()
-            if lost := await find_lost_lock(engine.log, engine.identity.id, fences):
-                raise CallRejected(409, f"lock {lost!r} has been released or has another holder")
+        try:
+            fences = parse_fences(header)
+        except ValueError as error:
+            raise _reject(400, f"header {FENCE_HEADER} refused: {error}") from error
+        engine = self.coordinator.engine()
+        if lost := await find_lost_lock(engine.log, engine.identity.id, fences):
+            raise _reject(409, f"lock {lost!r} has been released or has another holder")
 
     def begin(
         self, header: str, trace: str | None, *, blocking: bool | None = None
@@ -153,39 +158,33 @@ class CallHandler:
         `trace` is the `traceparent` header. Returns the transaction and the call id to pass to
         `end`. Raises `CallRejected`.
         """
-        with _log_rejections():
-            return self._begin(header, trace, blocking)
-
-    def _begin(
-        self, header: str, trace: str | None, blocking: bool | None
-    ) -> tuple[CalleeTransaction, str]:
         engine = self.coordinator.engine()
         try:
             call = self._signer.verify(header, CallMessage)
             transaction_id = parse_transaction_id(call.transaction)
         except (InvalidMessage, ValueError) as error:
             status = 403 if isinstance(error, InvalidSignature) else 400
-            raise CallRejected(status, f"header refused: {error}") from error
+            raise _reject(status, f"header refused: {error}") from error
         _require_same_log(engine, call.log)
         age = (now_ms() - id_time_ms(transaction_id)) / 1000
         max_timeout = engine.settings.max_timeout
         if transaction_id < engine.horizon or age > 2 * max_timeout:
-            raise CallRejected(
+            raise _reject(
                 410,
                 f"transaction {transaction_id} began {age:.0f} s ago, and none of this "
                 "cluster lasts longer "
                 f"than {max_timeout:g} s: it was decided long ago",
             )
         if not 0 < call.seconds <= max_timeout:
-            raise CallRejected(
+            raise _reject(
                 408,
                 f"transaction {transaction_id} has {call.seconds:g} s left: its deadline "
                 "has passed",
             )
         if call.call in self._abandoned:
-            raise CallRejected(409, "the caller abandoned this call before it arrived")
+            raise _reject(409, "the caller abandoned this call before it arrived")
         if call.call in self._running or call.call in self._prepared:
-            raise CallRejected(503, "this call was already served: an intermediary has repeated it")
+            raise _reject(503, "this call was already served: an intermediary has repeated it")
         headers = {"traceparent": trace} if trace else None
         transaction = CalleeTransaction(
             engine, transaction_id, call.seconds, blocking=blocking, headers=headers
@@ -237,17 +236,13 @@ class CallHandler:
 
         `has_call_header` is whether the request arrived with `CALL_HEADER`.
         """
-        with _log_rejections():
-            return await self._second_phase(body, has_call_header)
-
-    async def _second_phase(self, body: bytes, has_call_header: bool) -> str:
         engine = self.coordinator.engine()
         try:
             request = self._signer.verify(body.decode("ascii", "replace"), SecondPhaseRequest)
             commit = [item.branch for item in request.commit]
             rollback = [item.branch for item in request.rollback]
         except InvalidMessage as error:
-            raise CallRejected(403, f"second phase refused: {error}") from error
+            raise _reject(403, f"second phase refused: {error}") from error
         _require_same_log(engine, request.log)
         failpoint.reach("second-phase:before", engine)
         known = tuple(
@@ -292,25 +287,13 @@ class CallHandler:
         return endings, "; ".join(errors)
 
 
-@contextmanager
-def _log_rejections() -> Iterator[None]:
-    """Log rejected calls, which point to untrusted callers or misconfigured services."""
-    try:
-        yield
-    except CallRejected as rejected:
-        reason = str(rejected)
-        message = "a call was refused: %s"
-        log_event(logger, logging.WARNING, "call-refused", message, reason, reason=reason)
-        raise
-
-
 def _is_lock_timeout(error: BaseException) -> bool:
     return get_sqlstate(error) == _LOCK_NOT_AVAILABLE
 
 
 def _require_same_log(engine: TransactionEngine, log: LogId) -> None:
     if log != engine.identity.id:
-        raise CallRejected(
+        raise _reject(
             409,
             f"the caller's transactions are decided in log {log}, and this service uses log "
             f"{engine.identity.id}: give both the same log, since no other could decide for both",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
@@ -137,15 +136,10 @@ async def _run_callback(call: CallbackInvocation) -> CallbackResponse:
             if inspect.iscoroutinefunction(call.function):
                 await call.function(call.context.action)
             else:
-                context = contextvars.copy_context()
-                await asyncio.to_thread(context.run, _invoke, call)
+                await asyncio.to_thread(call.function, call.context.action)
         except (Exception, AlreadyApplied) as raised:
             error = raised
     return call.build_response(error)
-
-
-def _invoke(call: CallbackInvocation) -> None:
-    call.function(call.context.action)
 
 
 async def _read_ahead(receive: Receive) -> tuple[bytes, Receive]:

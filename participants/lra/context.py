@@ -227,12 +227,10 @@ def _unwrap(function: Callable[..., Any]) -> object:
 
 if TYPE_CHECKING:
     from .client import LRAClient, RequestSteps
+    from .participant import Participant
 
     DeferredEnd = tuple[LRAClient, Callable[[bool], RequestSteps[None]]]
     """A client, and the steps that end an action given whether the request failed."""
-
-if TYPE_CHECKING:
-    from .participant import Participant
 
 MAX_BODY_BYTES = 1024 * 1024
 """The middleware reads a body up to this size in advance, to recognize a repeated request."""
