@@ -23,13 +23,20 @@ from tests.released.versions import COMMITS, FIRST, SECOND, THIRD
 
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
+OPTIONAL_VERSION = {
+    f'schemas {request} required has no "version" any more': "a dry run may omit it"
+    for request in ("Ask", "AskResolve", "AskSkip")
+}
 EXEMPT = {
     FIRST: {
+        **OPTIONAL_VERSION,
         "names saga:Sagas blocking was (self, handle), and is a value": (
             "it is now an object that can be called as before"
         ),
     },
+    SECOND: OPTIONAL_VERSION,
     THIRD: {
+        **OPTIONAL_VERSION,
         "had failure_detection_timeout=1.0": "the old default repeated the steps of live processes",
     },
 }
