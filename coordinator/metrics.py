@@ -69,6 +69,7 @@ from .engine.recovery import SweepResult
 from .engine.saga_metrics import SAGA_METRICS, MetricValues, SagaMetric
 from .engine.stats import CoordinatorStats, Histogram
 from .log.incidents import incident_kind
+from .members.base import RELEASE
 from .model import Outcome, TransactionId, id_floor, id_time_ms
 from .participant import PreparedSlotReporter
 from .runtime.scheduling import now_ms
@@ -396,6 +397,20 @@ FAMILIES = (
         "Live coordinators on this log, including this one",
         (),
         _engine_reader(lambda engine: engine.member_count),
+    ),
+    MetricDefinition(
+        _GAUGE,
+        "build_info",
+        "1, labeled with the Syncpoint release of this process",
+        ("release",),
+        lambda _: {(RELEASE,): 1},
+    ),
+    MetricDefinition(
+        _GAUGE,
+        "cluster_members",
+        "Live members by release, as syncpoint members shows it; exported by daemons",
+        ("release",),
+        lambda state: _by_label(state.stats._releases),
     ),
     MetricDefinition(
         _GAUGE,

@@ -49,7 +49,7 @@ from ..log.base import (
     tag_id,
 )
 from ..log.check import CLOCK_TIMEOUT, TOLERANCE_MS, read_server_clocks
-from ..members.base import DrainOrder, Heartbeat, InFlightTransaction, Membership
+from ..members.base import RELEASE, DrainOrder, Heartbeat, InFlightTransaction, Membership
 from ..members.duties import Duties
 from ..model import (
     Branch,
@@ -762,6 +762,7 @@ class TransactionEngine:
             slot_wait=self.stats.slot_wait,
             newest_id=self.newest_id,
             offers=tuple(sorted(self.duties.offered)),
+            release=RELEASE,
         )
 
     def _lock_waits(self, now: float) -> dict[str, float]:

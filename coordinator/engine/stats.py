@@ -274,6 +274,7 @@ class CoordinatorStats:
         self.stalled, self.slot_wait = 0, 0.0
         """At the last heartbeat: `count_stalled`, and the longest current wait for a slot."""
         self._cluster: Mapping[str, float] = {}  # in a daemon, `TimeSeries.totals`
+        self._releases: Mapping[str, int] = {}  # in a daemon, the live members by release
 
     def heartbeat_counters(self) -> MemberCounters:
         """Return the counters to publish in heartbeats."""

@@ -22,6 +22,8 @@ import msgspec
 from ..errors import ProtocolError
 from ..model import BranchSession, MemberId, TransactionId
 
+RELEASE = "0.4.0"
+"""The release of the running code. Package metadata may be missing, or describe a later install."""
 MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 POLL_SECONDS = 0.25
 """How often a member of a local log looks for changes."""
@@ -143,6 +145,14 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """Its `ProcessIdentity`, on a shared log."""
     connections: tuple[str, ...] = ()
     """Its connections to a shared log, if their closing is evidence of its death."""
+    release: str = ""
+    """Its `RELEASE`. Empty for releases before 0.4.0."""
+
+    def describe_release(self) -> str:
+        """Return its release, or the releases that write the fields of this heartbeat."""
+        if self.release or not self.clock_ms:  # an unreadable heartbeat has no clock
+            return self.release or "unknown"
+        return "0.3.0" if self.service else "0.2.0 or 0.3.0" if self.reads_notes else "0.1.0"
 
 
 class Assignment(msgspec.Struct, frozen=True):

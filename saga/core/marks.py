@@ -61,7 +61,7 @@ MAX_LISTED_STEPS = 50
 """The steps that a termination lists by id; each repeats the reason, and an entry is limited."""
 
 _NO_OWNER = OwnerChanged(MemberId(""))
-_NEEDS_NEWER_RELEASE = "an operator marked a step: only a release after 0.2.0 can continue"
+NEEDS_NEWER_RELEASE = "an operator marked a step: only a release after 0.2.0 can continue"
 
 
 def list_active_steps(state: SagaJournalState) -> list[StepState]:
@@ -110,7 +110,7 @@ def succeed(
         return _rejected(problem)
     if rejection := _check_result(state, target, result):
         return rejection
-    guard = VersionChosen(MARK_GUARD, _NEEDS_NEWER_RELEASE, 0)
+    guard = VersionChosen(MARK_GUARD, NEEDS_NEWER_RELEASE, 0)
     return _mark(target, result, by, reason, guard)
 
 
@@ -217,7 +217,7 @@ def _mark_compensation(
 ) -> InterventionResult:
     companion: JournalEvent
     if step.mode is not StepMode.PLAIN:  # a worker must fence it first
-        companion = SagaParked(_NEEDS_NEWER_RELEASE, step.id)
+        companion = SagaParked(NEEDS_NEWER_RELEASE, step.id)
     elif result is None:
         companion = CompensationSkipped(step.id, by, reason)
     else:

@@ -262,7 +262,7 @@ def find(
 
 @app.command()
 def members(config: ConfigFile = None, application: Application = None, json: Json = False) -> int:
-    """List the live processes that share the decision log, with their services.
+    """List the live processes that share the decision log, with their services and releases.
 
     Changes nothing; safe to run while services are running.
 
@@ -416,6 +416,10 @@ def check(
         bool,
         typer.Option("--role-sql", help="Only print the SQL that creates a least-privilege role."),
     ] = False,
+    rollback_to: Annotated[
+        str | None,
+        typer.Option(metavar="RELEASE", help="Only list what blocks a rollback to this release."),
+    ] = None,
     json: Json = False,
 ) -> int:
     """Check the configuration of every participant and of the log.
@@ -431,12 +435,17 @@ def check(
     A finding is `ok` (✓), a `note` (!) or `must-change` (✗), which means that transactions are
     unsafe or cannot run.
 
-    Exits 0 when everything is healthy, 2 when something must change.
+    `--rollback-to` reads the log for work that an earlier release cannot continue. It does not
+    inspect your code, your settings or ended sagas.
+
+    Exits 0 when everything is healthy, 2 when something must change, 3 when a rollback is blocked.
     """
-    from .commands.check import run_check, show_role_sql
+    from .commands.check import run_check, run_rollback_check, show_role_sql
     from .loader import load_for_serving
 
     coordinator, serve_config = load_for_serving(config, application)
+    if rollback_to is not None:
+        return run_rollback_check(coordinator, rollback_to, as_json=json)
     if role_sql:
         return show_role_sql(coordinator, as_json=json)
     return run_check(coordinator, serve_config, as_json=json)

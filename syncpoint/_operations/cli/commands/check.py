@@ -11,13 +11,14 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
-from syncpoint._console import ExitCode, print_json, stdout_console
+from syncpoint._console import ExitCode, print_json, print_line, stdout_console
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.participant import Checkable, Level
 from syncpoint.coordinator.sanitize import escape_text
 
 from ...admin.check import CheckReport, CheckResult, run_checks
+from ...admin.rollback import find_blockers, parse_release
 from ...server.access.check import check_serve_config
 
 _LEVEL_SYMBOLS = {
@@ -37,6 +38,23 @@ def run_check(coordinator: Coordinator, serve_config: ServerConfig, *, as_json: 
     else:
         _print_report(report, stdout_console())
     return _exit_code(report)
+
+
+def run_rollback_check(coordinator: Coordinator, text: str, *, as_json: bool) -> int:
+    """Print the blockers of a rollback to the release `text`, and return the exit code."""
+    release = parse_release(text)
+    blockers = asyncio.run(find_blockers(coordinator, release))
+    code = ExitCode.PENDING if blockers else ExitCode.OK
+    if as_json:
+        listed = msgspec.to_builtins(blockers)
+        print_json({"release": release, "blockers": listed, "exit_code": code})
+        return code
+    for each in blockers:
+        print_line(f"✗ {each.problem}: {each.count:,}, such as {each.example}")
+        print_line(f"  Fix: {each.fix}")
+    verdict = "These block" if blockers else "Nothing in the log blocks"
+    print_line(f"{verdict} a rollback to {release}.")
+    return code
 
 
 def show_role_sql(coordinator: Coordinator, *, as_json: bool) -> int:

@@ -50,6 +50,7 @@ async def _read_members(coordinator: Coordinator) -> list[dict[str, Any]]:
             "host": heartbeat.host,
             "process": heartbeat.process,
             "working": heartbeat.working,
+            "release": heartbeat.describe_release(),
         }
         for member, heartbeat in sorted(alive.items(), key=lambda item: (item[1].service, item[0]))
     ]

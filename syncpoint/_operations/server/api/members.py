@@ -65,6 +65,7 @@ def _summarize_member(
         member=member,
         version=str(heartbeat.obeys.number),
         service=heartbeat.service,
+        release=heartbeat.describe_release(),
         host=heartbeat.host,
         process=heartbeat.process,
         work=_work_state(heartbeat, sagas),

@@ -164,7 +164,8 @@ class MemberSummary(msgspec.Struct, frozen=True, kw_only=True):
     `working` counts its unfinished transactions, `in_flight` those older than a second, and `sagas`
     the sagas that it runs. `order` is the latest drain or resume order, and `version` changes with
     it. `clock_seconds` is how far its last heartbeat is ahead of this daemon's clock; a large
-    negative value means a hung member, missed heartbeats or clock skew.
+    negative value means a hung member, missed heartbeats or clock skew. `release` is its Syncpoint
+    release, or `0.2.0 or 0.3.0` if its heartbeat does not tell those apart.
     """
 
     member: str
@@ -183,6 +184,7 @@ class MemberSummary(msgspec.Struct, frozen=True, kw_only=True):
     recovered: int
     clock_seconds: float
     service: str = ""
+    release: str = ""
 
 
 class MemberResponse(MemberSummary, frozen=True, kw_only=True):

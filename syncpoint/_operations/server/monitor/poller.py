@@ -230,7 +230,9 @@ class ClusterPoller:
             self._sample_seconds = time.monotonic() - started
 
     async def _survey_sagas(self, members: Mapping[MemberId, Heartbeat]) -> SagaSurvey:
-        """Read the unfinished sagas, and publish their counts for the metrics."""
+        """Read the unfinished sagas, and publish their counts and the members' for the metrics."""
+        releases = Counter(map(Heartbeat.describe_release, members.values()))
+        self._coordinator.measures._releases = releases
         survey = await survey_sagas(self._coordinator, self._sagas, members)
         stats = self._coordinator.measures.sagas
         stats.log_census, stats.cluster = survey.census, self.history.saga_totals

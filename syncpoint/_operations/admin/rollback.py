@@ -1,0 +1,190 @@
+"""Find the contents of a log that an earlier release cannot continue.
+
+Records that a release ignores safely are not blockers: it continues a saga that is unloaded, waits
+for a limit, or was enqueued by its function for now. A new record that stops a release needs a rule
+here, and a scenario in `tests/released/test_rollback_check.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+
+import msgspec
+
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log.base import (
+    KEY_SPACE,
+    PAGE_SIZE,
+    DecisionRecord,
+    Log,
+    scan_all_records,
+)
+from syncpoint.coordinator.log.journal import Journal
+from syncpoint.coordinator.log.registers import open_existing_log
+from syncpoint.coordinator.model import Claim, SagaStart
+from syncpoint.coordinator.runtime.payloads import PREFIX, Payloads, is_encoded
+from syncpoint.coordinator.values.stored import EXACT
+from syncpoint.saga.core import model
+from syncpoint.saga.core.marks import NEEDS_NEWER_RELEASE
+from syncpoint.saga.journal import codec, envelopes
+from syncpoint.saga.journal.schedules import list_schedules
+from syncpoint.saga.journal.store import ENTRIES_PER_READ
+from syncpoint.saga.replay.context_variables import DECIMAL_CONTEXT
+
+from .locks import list_held_locks
+from .sagas import SagaReader, iter_runs
+
+_FINISH = "let them end, or end them with `syncpoint sagas cancel`"
+_RECOVER = "run `syncpoint recover` until it exits with 0"
+_RULES = {
+    "0.3.0": {
+        "enqueued": ("Sagas enqueued by name or for a later time", _FINISH),
+        "child-call": ("Sagas whose function called another saga", _FINISH),
+        "decimal-context": ("Sagas with a changed decimal context", _FINISH),
+        "deferred-cancellation": ("Sagas that were interrupted during a step", _FINISH),
+        "undelivered-events": ("Undelivered events of transactions", "keep a worker running"),
+        "schedule": ("Active schedules", "run `syncpoint schedules pause`, and use another timer"),
+        "unreadable": ("Sagas that this check cannot read", "set their `payload_codec`, if any"),
+    },
+    "0.2.0": {
+        "encoded": ("Sagas that use a payload codec", _FINISH),
+        "context-variable": ("Sagas with declared context variables", _FINISH),
+        "journal-format": ("Sagas with exact values or a timeout before their pivot", _FINISH),
+        "marked": ("Sagas with a step that an operator marked", _FINISH),
+        "recorded-result": (
+            "Idempotency keys with an encoded or exact result, whose repeated calls would raise",
+            "stop recording such results, and wait for `key_retention`",
+        ),
+        "mysql": ("MySQL participants", f"{_RECOVER}, then remove them from the configuration"),
+        "mysql-branch": ("Unfinished transactions with a MySQL branch", _RECOVER),
+    },
+    "0.1.0": {
+        "log": ("Logs other than SQLite and etcd", "move the log with `syncpoint log copy`"),
+        "event": ("Sagas that have waited for an event", _FINISH),
+        "lra": ("Long running actions", "close or cancel them"),
+        "lock": ("Held locks", "let their holders finish"),
+        "saga-lock": ("Sagas that have asked for a lock", _FINISH),
+    },
+}
+"""The problem and fix of each kind of blocker, under the latest release that it blocks."""
+
+
+class Blocker(msgspec.Struct):
+    """All items of one kind that block a rollback. `example` identifies one of them."""
+
+    kind: str
+    problem: str
+    fix: str
+    example: str
+    count: int = 0
+
+
+def parse_release(text: str) -> str:
+    """Return the earlier release that `text` names, such as v0.3. Raises `ConfigurationError`."""
+    number = text.strip().lower().removeprefix("v")
+    for release in _RULES:
+        if release in (number, f"{number}.0"):
+            return release
+    raise ConfigurationError(f"{text!r} is not an earlier release: give one of {', '.join(_RULES)}")
+
+
+async def find_blockers(coordinator: Coordinator, release: str) -> list[Blocker]:
+    """Return the blockers of a rollback to `release`, without joining or changing the log."""
+    order = list(_RULES)
+    rules = {k: v for name in order[: order.index(release) + 1] for k, v in _RULES[name].items()}
+    found: dict[str, Blocker] = {}
+    async with open_existing_log(coordinator.log_url) as log:
+        if log is None:
+            raise ConfigurationError("the decision log does not exist: check the `log` setting")
+        async for kind, example in _iter_features(coordinator, log, release):
+            if kind in rules:
+                found.setdefault(kind, Blocker(kind, *rules[kind], example)).count += 1
+    return [found[kind] for kind in rules if kind in found]
+
+
+async def _iter_features(
+    coordinator: Coordinator, log: Log, release: str
+) -> AsyncIterator[tuple[str, str]]:
+    """Yield the kind and the id of each item that blocks some release."""
+    if isinstance(log, Journal):
+        async for run in iter_runs(SagaReader(log, {}), include_ended=False):
+            for kind in await _read_saga_features(log, coordinator.payloads, run.start):
+                yield kind, run.start.saga
+    for name, schedule in (await list_schedules(log)).items():
+        if not schedule.paused:
+            yield "schedule", name
+    if release == "0.3.0":  # it supports the rest, which takes a read for each idempotency key
+        return
+    after = ""
+    while keys := list(await log.attempts(KEY_SPACE, after, PAGE_SIZE)):
+        for after in keys:
+            state = await log.read_key(Claim(KEY_SPACE, after))
+            if state.holder and state.attachment.startswith((EXACT, PREFIX)):
+                yield "recorded-result", state.holder
+    mysql = {each.name for each in await log.resources() if each.identity.startswith("mysql:")}
+    for participant in coordinator.participants:
+        if participant.name in mysql:
+            yield "mysql", participant.name
+    async for record in scan_all_records(log):
+        branches = record.decision.named if isinstance(record, DecisionRecord) else ()
+        if any(branch.participant in mysql for branch in branches):
+            yield "mysql-branch", record.transaction
+    if (scheme := coordinator.log_url.partition(":")[0]) not in ("sqlite", "etcd", "etcds"):
+        yield "log", scheme
+    for lock in await list_held_locks(log, open_log(coordinator.log_url)[1]):
+        yield "lock", lock.name
+
+
+async def _read_saga_features(journal: Journal, payloads: Payloads, start: SagaStart) -> set[str]:
+    if codec.is_lra(start):
+        return {"lra"}
+    if start.definition == codec.DELIVERY_FUNCTION:
+        return {"undelivered-events"}
+    kinds, number = {"encoded"} if is_encoded(start.body) else set(), 0
+    try:
+        kinds.update(_classify_start(envelopes.decode_start(payloads, start)))
+        while page := await journal.entries(start.run, number, ENTRIES_PER_READ):
+            for stored in page:
+                if is_encoded(stored):
+                    kinds.add("encoded")
+                data = envelopes.decode_entry(payloads, stored)
+                for event in codec.decode_entry(data, run=start.run, number=number).events:
+                    kinds.update(_classify_event(event))
+                if data[0] >= codec.EXACT_VALUES_VERSION:
+                    kinds.add("journal-format")
+                number += 1
+    except ValueError:
+        kinds.add("unreadable")
+    return kinds
+
+
+def _classify_start(start: SagaStart) -> Iterator[str]:
+    body = codec.decode_start(start.body, run=start.run)
+    if start.body[0] >= codec.QUEUED_START_VERSION:
+        yield "enqueued"
+    if body.arguments.startswith(EXACT):
+        yield "journal-format"
+    for name in body.context:
+        yield "decimal-context" if name == DECIMAL_CONTEXT else "context-variable"
+
+
+def _classify_event(event: model.JournalEvent) -> Iterator[str]:
+    match event:
+        case model.StepStarted():
+            if event.name.startswith(model.CHILD_STEP_PREFIX):
+                yield "child-call"
+            if event.name == model.LOCK_STEP:
+                yield "saga-lock"
+            if DECIMAL_CONTEXT.encode() in event.context:
+                yield "decimal-context"
+        case model.CancellationRaised():
+            yield "deferred-cancellation"
+        case model.FormatMarker():
+            yield "journal-format"
+        case model.VersionChosen(name=text) | model.SagaParked(reason=text):
+            if text == NEEDS_NEWER_RELEASE:
+                yield "marked"
+        case model.EventAwaited() | model.EventReceived():
+            yield "event"
