@@ -42,9 +42,9 @@ async def wait_for_tenant(name: str) -> None:
 async def wait_for_limit(name: str) -> None:
     await wait(name)
 
-hold = sagas.step(harmless=True)(wait)
-hold_for_tenant = with_tenant.step(harmless=True)(wait_for_tenant)
-hold_limit = sagas.step(harmless=True, **limit)(wait_for_limit)
+hold = sagas.step(pivot=True)(wait)
+hold_for_tenant = with_tenant.step(pivot=True)(wait_for_tenant)
+hold_limit = sagas.step(pivot=True, **limit)(wait_for_limit)
 
 @sagas.step(harmless=True, retriable=True)
 async def look_up() -> None: ...
@@ -55,7 +55,6 @@ async def read_time() -> datetime:
 
 @sagas.step(harmless=True, retriable=True)
 async def fail() -> None:
-    held.add("failed")
     raise ConnectionError
 
 @sagas.saga
@@ -109,21 +108,22 @@ async def leave(name):
         await sagas.send(name, "go")
     elif name == "marked":
         from syncpoint._operations.admin.interventions import Intervention, apply_intervention
-        await until(lambda: "failed" in held)
-        await apply_intervention(coordinator.engine().log, name, Intervention("succeed", "a", "b"))
+        mark = Intervention("succeed", "ada", "done by hand")
+        while not (await apply_intervention(coordinator.engine().log, name, mark)).event:
+            await asyncio.sleep(0.02)
     await until(lambda: name in held)
 
 async def has_stopped(name):
     '''Return whether the release has finished a saga, parked it or refused it.'''
     run = await coordinator.engine().log.find_saga(name)
     if run.ended_ms:
-        if await sagas.handle(name).status() == "COMPLETED":
+        if name in held:  # it has run the last step
             results.add(name)
         return True
     return any(name in line.replace(":", " ").split() or run.start.run in line for line in lines)
 
 lines, handler = [], logging.Handler(logging.WARNING)
-handler.emit = lambda record: (lines.append(record.getMessage()), print(lines[-1], file=sys.stderr))
+handler.emit = lambda record: lines.append(record.getMessage())
 logging.getLogger().addHandler(handler)
 
 async def main():

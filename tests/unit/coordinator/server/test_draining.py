@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import tomllib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -14,7 +15,9 @@ from syncpoint._operations.server.api import members
 from syncpoint.coordinator.engine.engine import DrainState
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
+from syncpoint.coordinator.metrics import Metrics
 from syncpoint.coordinator.model import MemberId
+from tests.repository.docs.pages import ROOT
 from tests.support.coordinator.dashboard import DashboardHarness
 from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import virtual_clock
@@ -105,6 +108,24 @@ async def test_member_is_drained_and_resumed_from_dashboard(
         assert place.coordinator.is_drained is drained
     (_, line) = (await place.get("/audit", limit=2)).json()["entries"]
     assert (line["action"], line["target"]) == ("resume-member", member)
+
+
+async def test_release_is_shown_in_api_pages_and_metrics(place: DashboardHarness) -> None:
+    release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    await place.look()
+    browser = await place.house.browser(Role.READER)
+    path = f"/members/{place.coordinator.engine().member}"
+    assert (await place.get(path)).json()["release"] == release
+    assert f'"Release">{release}<' in (await browser.get("/members")).text
+    assert f"<dd>{release}</dd>" in (await browser.get(path)).text
+    samples = {
+        sample.name: sample.value
+        for family in Metrics(place.coordinator).collect()
+        for sample in family.samples
+        if sample.labels == {"release": release}
+    }
+    assert samples == {"syncpoint_build_info": 1, "syncpoint_cluster_members": 1}
+    assert Heartbeat(clock_ms=0, count=0).describe_release() == "unknown"
 
 
 async def test_daemon_and_unknown_member_cannot_be_drained(place: DashboardHarness) -> None:
