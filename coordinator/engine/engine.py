@@ -713,12 +713,11 @@ class TransactionEngine:
                 driver.post(Published())
             branches = tuple(branch.participant for branch in driver.core.branches)
             remaining = max(driver.deadline - now, 0.0)
-            phase = driver.core.phase.value
             in_flight.append(
                 InFlightTransaction(
                     driver.core.id,
                     remaining,
-                    phase,
+                    driver.core.phase.value,
                     branches,
                     driver.locks,
                     description=driver.encode_description(),

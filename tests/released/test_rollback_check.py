@@ -114,13 +114,14 @@ async def leave(name):
     await until(lambda: name in held)
 
 async def has_stopped(name):
-    '''Return whether the release has finished a saga, parked it or refused it.'''
+    '''Return whether the release has finished a saga, or refused one that `action` lacks.'''
     run = await coordinator.engine().log.find_saga(name)
     if run.ended_ms:
         if name in held:  # it has run the last step
             results.add(name)
         return True
-    return any(name in line.replace(":", " ").split() or run.start.run in line for line in lines)
+    marks = () if name in action.split() else (f"saga {name}", run.start.run)
+    return any(mark in line for mark in marks for line in lines)
 
 lines, handler = [], logging.Handler(logging.WARNING)
 handler.emit = lambda record: lines.append(record.getMessage())
@@ -177,7 +178,8 @@ def test_release_finishes_exactly_the_sagas_that_pass(
     assert {kind: (each["count"], each["example"]) for kind, each in blockers.items()} == {
         name: (1, name) for name in blocking
     }
-    assert set(json.loads(shop(release, "finish", *names))) == {*names} - {*blocking}
+    passed = sorted({*names} - {*blocking})
+    assert json.loads(shop(release, " ".join(passed), *names)) == passed
 
 
 def test_decimal_context_that_a_function_changed_stops_0_3_0(shop, third, present, tmp_path):
