@@ -13,14 +13,8 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import (
-    KEY_SPACE,
-    PAGE_SIZE,
-    DecisionRecord,
-    Log,
-    scan_all_records,
-)
+from syncpoint.coordinator.log import base, open_log
+from syncpoint.coordinator.log.base import KEY_SPACE, PAGE_SIZE, DecisionRecord, Log
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.model import Claim, SagaStart
@@ -38,6 +32,7 @@ from .sagas import SagaReader, iter_runs
 
 _FINISH = "let them end, or end them with `syncpoint sagas cancel`"
 _RECOVER = "run `syncpoint recover` until it exits with 0"
+_EXPIRE = "stop recording such results, and wait for `key_retention`, or repeated calls will raise"
 _RULES = {
     "0.3.0": {
         "enqueued": ("Sagas enqueued by name or for a later time", _FINISH),
@@ -53,10 +48,7 @@ _RULES = {
         "context-variable": ("Sagas with declared context variables", _FINISH),
         "journal-format": ("Sagas with exact values or a timeout before their pivot", _FINISH),
         "marked": ("Sagas with a step that an operator marked", _FINISH),
-        "recorded-result": (
-            "Idempotency keys with an encoded or exact result, whose repeated calls would raise",
-            "stop recording such results, and wait for `key_retention`",
-        ),
+        "recorded-result": ("Keys with an encoded or exact result", _EXPIRE),
         "mysql": ("MySQL participants", f"{_RECOVER}, then remove them from the configuration"),
         "mysql-branch": ("Unfinished transactions with a MySQL branch", _RECOVER),
     },
@@ -127,7 +119,7 @@ async def _iter_features(
     for participant in coordinator.participants:
         if participant.name in mysql:
             yield "mysql", participant.name
-    async for record in scan_all_records(log):
+    async for record in base.scan_all_records(log):
         branches = record.decision.named if isinstance(record, DecisionRecord) else ()
         if any(branch.participant in mysql for branch in branches):
             yield "mysql-branch", record.transaction

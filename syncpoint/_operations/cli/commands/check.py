@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import msgspec
 from rich import box
@@ -33,11 +32,16 @@ def run_check(coordinator: Coordinator, serve_config: ServerConfig, *, as_json: 
     report = asyncio.run(run_checks(coordinator))
     if findings := list(check_serve_config(serve_config)):
         report = msgspec.structs.replace(report, daemon=CheckResult("daemon", findings))
+    problems, notes = report.count(Level.MUST_CHANGE), report.count(Level.NOTE)
+    code = ExitCode.INVALID if problems else ExitCode.OK
     if as_json:
-        print_json(_to_json(report, coordinator.cluster))
+        totals = {"must_change": problems, "notes": notes, "exit_code": code}
+        print_json({"cluster": coordinator.cluster, **totals, **msgspec.to_builtins(report)})
     else:
         _print_report(report, stdout_console())
-    return _exit_code(report)
+        verdict = f"{problems} must change" if problems else "Healthy: nothing must change"
+        print_line(f"{verdict}, {notes} note{'' if notes == 1 else 's'}.")
+    return code
 
 
 def run_rollback_check(coordinator: Coordinator, text: str, *, as_json: bool) -> int:
@@ -71,10 +75,6 @@ def show_role_sql(coordinator: Coordinator, *, as_json: bool) -> int:
     return ExitCode.OK
 
 
-def _exit_code(report: CheckReport) -> int:
-    return ExitCode.INVALID if report.count(Level.MUST_CHANGE) else ExitCode.OK
-
-
 def _print_report(report: CheckReport, console: Console) -> None:
     for checked in report.all:
         table = Table(
@@ -91,23 +91,3 @@ def _print_report(report: CheckReport, console: Console) -> None:
                 cell = Group(finding.message, fix)
             table.add_row(_LEVEL_SYMBOLS[finding.level], finding.subject, cell)
         console.print(table)
-    console.print(_format_summary(report), soft_wrap=True)
-
-
-def _format_summary(report: CheckReport) -> str:
-    problems, notes = report.count(Level.MUST_CHANGE), report.count(Level.NOTE)
-    notes_text = f"{notes} note{'' if notes == 1 else 's'}"
-    if problems:
-        return f"{problems} must change, {notes_text}."
-    return f"Healthy: nothing must change, {notes_text}."
-
-
-def _to_json(report: CheckReport, cluster: str) -> dict[str, Any]:
-    document: dict[str, Any] = {
-        "cluster": cluster,
-        "must_change": report.count(Level.MUST_CHANGE),
-        "notes": report.count(Level.NOTE),
-        "exit_code": _exit_code(report),
-    }
-    document.update(msgspec.to_builtins(report))
-    return document

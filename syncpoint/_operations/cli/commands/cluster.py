@@ -6,7 +6,6 @@ These commands do not open the participants.
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import msgspec
 from rich import box
@@ -25,7 +24,14 @@ from ..loader import open_only_log
 
 def list_members(coordinator: Coordinator, *, as_json: bool) -> int:
     """Print the members and return the exit code, which is always 0."""
-    members = asyncio.run(_read_members(coordinator))
+    alive = asyncio.run(open_log(coordinator.log_url)[1].alive())
+    fields = "service", "host", "process", "working"
+    members = [
+        {"member": member}
+        | {field: getattr(beat, field) for field in fields}
+        | {"release": beat.describe_release()}
+        for member, beat in sorted(alive.items(), key=lambda item: (item[1].service, item[0]))
+    ]
     if as_json:
         print_json({"members": members})
     elif not members:
@@ -38,22 +44,6 @@ def list_members(coordinator: Coordinator, *, as_json: bool) -> int:
             table.add_row(*map(str, member.values()))
         stdout_console().print(table)
     return ExitCode.OK
-
-
-async def _read_members(coordinator: Coordinator) -> list[dict[str, Any]]:
-    _, membership = open_log(coordinator.log_url)
-    alive = await membership.alive()
-    return [
-        {
-            "member": member,
-            "service": heartbeat.service,
-            "host": heartbeat.host,
-            "process": heartbeat.process,
-            "working": heartbeat.working,
-            "release": heartbeat.describe_release(),
-        }
-        for member, heartbeat in sorted(alive.items(), key=lambda item: (item[1].service, item[0]))
-    ]
 
 
 def print_locks(coordinator: Coordinator, *, as_json: bool) -> int:
