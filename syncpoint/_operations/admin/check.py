@@ -49,6 +49,7 @@ _NEEDS_PREPARE = (
     "writes to another database that cannot prepare"
 )
 _AVOID_PREPARE = "use a saga or the outbox, or raise max_prepared_transactions"
+_MOVE_LOG = f"{MOVE_LOG}, with a postgresql:// URL"  # being a member of a Paxos log is not enough
 _MAX_LISTED = 5
 
 
@@ -158,7 +159,7 @@ async def _compare_identities(
             if isinstance(participant, OptionalPrepare) and not participant.can_prepare:
                 unable[participant.name] = has_log
                 findings[participant.name] += await _list_without_prepare(
-                    participant, log_location if has_log else None
+                    participant, log_check, has_log
                 )
             elif log_location and has_log and isinstance(participant, LoggingLastResource):
                 findings[participant.name].append(
@@ -170,16 +171,20 @@ async def _compare_identities(
 
 
 async def _list_without_prepare(
-    participant: Participant, log_location: LogLocation | None
+    participant: Participant, log_check: LogCheck, has_log: bool
 ) -> list[Finding]:
     """List the work that a database without prepared transactions supports, given the log there."""
-    if log_location is None or not isinstance(participant, LoggingLastResource):
+    if not (log_check.home and has_log and isinstance(participant, LoggingLastResource)):
+        if not log_check.home and any(f.level is Level.MUST_CHANGE for f in log_check.findings):
+            return []  # a log that could not be inspected may be in this database
         return [
             Finding("available", Level.OK, _ALWAYS_AVAILABLE),
-            Finding("unavailable", Level.NOTE, f"writes here with {_NEEDS_LOG}", MOVE_LOG),
+            Finding("unavailable", Level.NOTE, f"writes here with {_NEEDS_LOG}", _MOVE_LOG),
             Finding("unavailable", Level.NOTE, _NEEDS_PREPARE, _AVOID_PREPARE),
         ]
-    access = await _check_colocated_log(participant, log_location)
+    access = Finding("decision log", Level.OK, "the decision log's URL names this database")
+    if log_check.log:  # rights need an existing log
+        access = await _check_colocated_log(participant, log_check.home)
     if access.level is not Level.OK:
         message = "the decision log is in this database, but the role may not record decisions"
         return [Finding(access.subject, Level.MUST_CHANGE, message, access.fix)]

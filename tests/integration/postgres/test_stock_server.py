@@ -480,6 +480,21 @@ async def test_check_lists_available_work(
         ]
 
 
+async def test_check_does_not_move_a_new_or_unreachable_log_to_its_own_database(
+    log: str, stock_database: str
+) -> None:
+    async def list_subjects(url: str) -> list[str]:
+        participants = [PostgreSQL("ledger", stock_database)]
+        report = await run_checks(Coordinator(url, cluster="bank", participants=participants))
+        findings = report.participants[0].findings
+        assert not [item for item in findings if "keep the decision log" in item.fix]
+        return [item.subject for item in findings if "idempotency keys" in item.message]
+
+    other_spelling = log.replace("127.0.0.1", "localhost").replace("postgresql:", "postgres:")
+    assert await list_subjects(log) == await list_subjects(other_spelling) == ["available"]
+    assert await list_subjects(log.replace("://", "://unknown_")) == []
+
+
 @pytest.mark.long
 async def test_restart_with_another_setting_takes_effect(tmp_path: Path, database: str) -> None:
     with PrivateServer(max_prepared_transactions=0) as server:
