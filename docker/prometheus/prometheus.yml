@@ -2,6 +2,8 @@
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
+  # The base URL of the alerts' runbook links, without a final slash:
+  # external_labels: {syncpoint_manual: "https://docs.example/syncpoint"}
 
 rule_files: [syncpoint.rules.yaml]
 

@@ -9,6 +9,7 @@ import pytest
 
 from syncpoint.coordinator.log.incidents import incident_kind, promotion_incident, restore_incident
 from syncpoint.coordinator.metrics import FAMILIES, PREFIX
+from tests.support.servers.promtool import RULES as RULES_FILE
 from tests.support.servers.promtool import check_alerts, promtool
 from tests.support.tools import ROOT
 
@@ -84,6 +85,7 @@ CAUSES = {
     "SyncpointSlots": ("prepared_slots_used", "81x10", "80x10"),
     "SyncpointLogSlow": ('log_failures_total{work="decide"}', "0+1x10", "3x10"),
     "SyncpointNoSweep": ("sweep_seconds_count", "7x10", "0+1x10"),
+    "SyncpointScrapeFailed": ('up{job="syncpoint"}', "1 0x9", "1x6 0x3"),
     "SyncpointStalled": ("stalled", "3 0 3 3 0 3 3 3 3 3 3", "2x7 9 2 2"),
     "SyncpointSaturated": ("gate_wait_seconds", "5x10", "4x7 20 4 4"),
     "SyncpointAborts": ("transaction_failures_total", "0+101x10", "0+99x10"),
@@ -106,7 +108,7 @@ def test_each_alert_fires_only_for_its_cause(tmp_path):
     base, cases = HEALTHY | {"syncpoint_prepared_slots": "100x10"}, []
     base['syncpoint_transactions_total{outcome="aborted"}'] = "0+1000x10"
     for alert, (series, firing, quiet) in CAUSES.items():
-        name = f"{PREFIX}_{series}"
+        name = series if series.startswith("up{") else f"{PREFIX}_{series}"
         cases += [(base | {name: firing}, [alert]), (base | {name: quiet}, [])]
     assert check_alerts(tmp_path, *cases) == ""
     assert "SyncpointInDoubt" in check_alerts(tmp_path, (HEALTHY, ["SyncpointInDoubt"]))
@@ -159,6 +161,33 @@ def test_bug_alert_fires_once_from_a_service_or_a_daemon(tmp_path):
     cases = [(HEALTHY | each, ["SyncpointSagaBug"]) for each in (service, daemon, service | daemon)]
     restarted = dict.fromkeys(daemon, "3x5 0x5")
     assert check_alerts(tmp_path, *cases, (HEALTHY | restarted, [])) == ""
+
+
+def test_scrape_alert_finds_daemons_of_any_job_and_no_other_target(tmp_path):
+    down = HEALTHY | {'up{job="pods",instance="a"}': "1 1 0x8"}
+    daemon, other = (
+        {f'syncpoint_cluster_stalled{{job="pods",instance="{i}"}}': "0 0"} for i in "ab"
+    )
+    cases = (down | daemon, ["SyncpointScrapeFailed"]), (down | other, [])
+    assert check_alerts(tmp_path, *cases) == ""
+
+
+def test_runbook_url_starts_with_the_configured_base(tmp_path):
+    def expect(labels, base):
+        annotations = {
+            "summary": "No coordinator sweeps",
+            "description": re.search("description: (Transactions that crashes.*)", RULES)[1],
+            "runbook": f"{RUNBOOKS}#syncpointnosweep",
+            "runbook_url": f"{base}/operations/troubleshooting/#syncpointnosweep",
+        }
+        alert = {"exp_labels": {"severity": "critical"}, "exp_annotations": annotations}
+        test = {"eval_time": "5m", "alertname": "SyncpointNoSweep", "exp_alerts": [alert]}
+        return {"interval": "1m", "external_labels": labels, "alert_rule_test": [test]}
+
+    base, file = "https://docs.example/syncpoint", tmp_path / "links.yaml"
+    tests = [expect({"syncpoint_manual": base}, base), expect({}, "http://127.0.0.1:8000")]
+    file.write_text(json.dumps({"rule_files": [str(RULES_FILE)], "tests": tests}))
+    assert promtool("test", "rules", file) == ""
 
 
 def test_prometheus_configurations_are_valid():

@@ -72,6 +72,15 @@ def test_rendered_links_resolve(site: dict[str, str]) -> None:
     assert broken == set()
 
 
+def test_runbook_links_of_alerts_resolve(site: dict[str, str]) -> None:
+    rules = (ROOT / "docker/prometheus/syncpoint.rules.yaml").read_text("utf-8")
+    links = re.findall(
+        r"runbook_url: '{{ or \$externalLabels.syncpoint_manual .*}}(.+)#(.+)'", rules
+    )
+    assert [anchor for _, anchor in links] == re.findall(r"- alert: (\w+)", rules.lower())
+    assert [link for link in links if f'id="{link[1]}"' not in site[link[0]]] == []
+
+
 def test_pages_load_nothing_from_other_hosts(site: dict[str, str]) -> None:
     # The theme fetches Mermaid from a CDN if a page has such a diagram.
     remote = re.compile(r'<(?:script|link|img)\b[^>]*"(?:https?:)?//[^>]*|class="mermaid"')
