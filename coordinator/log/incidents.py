@@ -4,9 +4,9 @@ A restore of the log is stored as an ordinary incident whose gid is not an xid, 
 can read. A promotion with no evidence of loss is stored with the server's timeline in the log's
 metadata instead, so that it is shown without counting as a failure.
 
-`log restore` and `log restored` record no incident; they print the consequences. Up to 1,000
-commits that a promoted participant has lost are reported as heuristic hazards. A commit is not
-found if the server has reused its xid or its decision has expired.
+Only a restore that a manifest has verified records no incident. Up to 1,000 commits that a promoted
+participant has lost are reported as heuristic hazards. A commit is not found if the server has
+reused its xid or its decision has expired.
 """
 
 from __future__ import annotations

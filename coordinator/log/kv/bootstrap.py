@@ -51,6 +51,11 @@ MOVED_FORMAT = 1000
 UNKNOWN_RESTORE_COUNTER = -(1 << 62)
 """A counter below any real one, so that every release compares only the cluster id."""
 
+_OTHER_ORIGIN = (
+    "the decision log {} was restored from a backup, or is on another timeline or server than "
+    "before"
+)
+
 
 class LogLabel(msgspec.Struct, frozen=True):
     """The JSON value of the key `log`: the identity of the log and of its store."""
@@ -81,10 +86,7 @@ async def open_store(
             former_ms = await read_former_horizon(client, layout)
             identity = LogIdentity(LogId(label.id), label.created_ms, former_ms)
             return LogStore(client, layout, identity, label_pair)
-        cause = (
-            f"the decision log {location} was restored from a backup, or is on another timeline or "
-            "server than before"
-        )
+        cause = _OTHER_ORIGIN.format(location)
         await _raise_after_restore(client, layout, location, label_pair, origin, cause)
 
 
@@ -140,8 +142,13 @@ async def _describe_restore(
         for pair in pairs
         if is_readable(pair, RegisteredResource)
     ]
-    since_ms = max(min(sweeps, default=0), label.created_ms)
-    return restore_incident(cause, min(since_ms, present_ms), present_ms)
+    # A time from a clock that was ahead proves nothing.
+    known = [ms for ms in (min(sweeps, default=0), label.created_ms) if ms <= present_ms]
+    return restore_incident(cause, max(known, default=0), present_ms)
+
+
+def _put_incident(layout: Keyspace, incident: Incident) -> Put:
+    return Put(layout.incidents.key(incident.gid.encode()), msgspec.json.encode(incident))
 
 
 async def _fence(
@@ -157,8 +164,7 @@ async def _fence(
         Put(layout.identity, msgspec.json.encode(raised)),
     ]
     if incident is not None:
-        key = layout.incidents.key(incident.gid.encode())
-        changes.append(Put(key, msgspec.json.encode(incident)))
+        changes.append(_put_incident(layout, incident))
     outcome = await client.perform(KVTransaction(unchanged, tuple(changes)))
     if outcome.succeeded and incident is not None:
         log_event(
@@ -173,11 +179,11 @@ async def _fence(
 
 
 async def record_manual_restore(
-    client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
+    client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity, cause: str
 ) -> None:
-    """Raise the horizon after an operator has reported a restore that could not be detected."""
+    """Raise the horizon after an operator has reported a restore; a `cause` becomes an incident."""
     label_pair = await _find_or_create(client, layout, location, origin)
-    await _raise_after_restore(client, layout, location, label_pair, origin)
+    await _raise_after_restore(client, layout, location, label_pair, origin, cause)
 
 
 async def _find_or_create(
@@ -247,7 +253,7 @@ async def _raise_after_restore(
     location: object,
     label_pair: KeyValue,
     origin: StoreIdentity,
-    cause: str = "",
+    cause: str,
 ) -> None:
     """Keep decisions made after the backup from being made again; a `cause` becomes an incident."""
     present_ms = now_ms() + 1  # ids of the current millisecond may be in use
@@ -258,15 +264,16 @@ async def _raise_after_restore(
     horizon, later = (answer for answer in answers if isinstance(answer, GetResult))
     before = parse_horizon(horizon.pairs[0] if horizon.pairs else None)
     is_ahead = any(is_id(layout.records.name(pair.key)) for pair in later.pairs)
+    label = read_label(label_pair, location)
+    incident = await _describe_restore(client, layout, label, cause, present_ms) if cause else None
     if is_ahead or id_time_ms(before) >= present_ms:
+        if incident is not None and label.matches(origin):  # `lower_horizon` could not detect it
+            await client.perform(KVTransaction(then=(_put_incident(layout, incident),)))
         raise ConfigurationError(
             f"the decision log {location} was restored from a backup, and this machine's clock is "
             "behind the log's newest entries: set the clock right, then start again. If this clock "
             "is right and another was ahead, run `syncpoint log restored --clock-was-ahead`"
         )
-    label, incident = read_label(label_pair, location), None
-    if cause:
-        incident = await _describe_restore(client, layout, label, cause, present_ms)
     # If another process was faster, this fails and `open_store` reads the label again.
     unchanged = is_unchanged(layout.identity, label_pair)
     await _fence(client, layout, (unchanged,), stamp_label(label, origin, present_ms), incident)
@@ -446,14 +453,18 @@ async def lower_horizon(
             return False
         # A new value gives a new tag, which closes the ids of an earlier repair too.
         former_ms = max(ahead_ms, await read_former_horizon(client, layout)) + 1
-        await _reset_sweeps(client, layout, present_ms)
-        changes = (
+        changes = [
             Put(layout.metadata.key(METADATA_NAME.encode()), str(former_ms).encode()),
             Put(layout.horizon, pack_transaction(id_floor(present_ms))),
             Put(layout.identity, msgspec.json.encode(stamp_label(label, origin, present_ms))),
-        )
+        ]
+        if not label.matches(origin):  # the new label removes the evidence
+            cause = _OTHER_ORIGIN.format(location)
+            incident = await _describe_restore(client, layout, label, cause, present_ms)
+            changes.append(_put_incident(layout, incident))
+        await _reset_sweeps(client, layout, present_ms)
         unchanged = tuple(is_unchanged(pair.key, pair) for pair in (*labels, *horizons))
-        if (await client.perform(KVTransaction(unchanged, changes))).succeeded:
+        if (await client.perform(KVTransaction(unchanged, tuple(changes)))).succeeded:
             return True
 
 

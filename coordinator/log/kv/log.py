@@ -268,11 +268,12 @@ class KeyValueLog(ABC):
             pairs = (await client.get(Get(self._layout.metadata.key(name.encode())))).pairs
             return pairs[0].value.decode(errors="replace") if pairs else ""
 
-    async def mark_restored(self) -> None:
-        """Raise the horizon after a restore, so that lost decisions cannot be made again."""
+    async def mark_restored(self, *, is_verified: bool = False) -> None:
+        """Raise the horizon, and record an incident unless a manifest has verified the restore."""
+        cause = "" if is_verified else f"the decision log {self.location} was marked as restored"
         async with opened(self._connect()) as client:
             await record_manual_restore(
-                client, self.location, self._layout, await self._read_origin(client)
+                client, self.location, self._layout, await self._read_origin(client), cause
             )
 
     async def lower_horizon(self) -> bool:
@@ -306,6 +307,9 @@ class KeyValueLog(ABC):
         """
         async with opened(self._connect()) as client:
             exporter = KeyValueExporter(client, self.location, self._layout)
+            if await exporter.is_in_service():  # only opening detects a restore; a copy hides it
+                await self.open()
+                await self.close()
             start = await exporter.fence()
             try:
                 yield start, exporter.iter_keys(layout)

@@ -100,14 +100,19 @@ class KeyValueExporter:
         self._client = client
         self._location = location
         self._layout = layout
-        self._label_pair: KeyValue | None = None
+
+    async def is_in_service(self) -> bool:
+        """Return whether the log exists, and no earlier copy has fenced it."""
+        pairs = (await self._client.get(Get(self._layout.identity))).pairs
+        return any(
+            msgspec.json.decode(pair.value, type=LogLabel).format == FORMAT for pair in pairs
+        )
 
     async def fence(self) -> tuple[LogIdentity, bytes]:
         """Block all further writes, and return the log's identity and horizon. Idempotent."""
         pairs = (await self._client.get(Get(self._layout.identity))).pairs
         if not pairs:
             raise ConfigurationError(f"there is no log at {self._location}: name the one to copy")
-        self._label_pair = pairs[0]
         label = msgspec.json.decode(pairs[0].value, type=LogLabel)
         if label.format != MOVED_FORMAT:
             label = read_label(pairs[0], self._location)

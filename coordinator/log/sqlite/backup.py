@@ -23,6 +23,7 @@ from ...runtime.posix import fsync_path
 from ...runtime.scheduling import now_ms
 from ...time_format import format_clock
 from ..codec import pack_transaction, unpack_transaction
+from ..incidents import restore_incident
 from . import schema
 from .file import (
     BUSY_TIMEOUT_MS,
@@ -38,6 +39,7 @@ from .file import (
     translate_error,
     unusable_log_error,
 )
+from .store import SQLiteStore
 
 LOCK_TIMEOUT_SECONDS = 5.0
 PAGES_PER_STEP = 1_000
@@ -296,7 +298,7 @@ def restore(
     *,
     force: bool,
     progress: PageCopyProgress,
-    metadata: Mapping[str, str] = {},
+    verified: Mapping[str, str] = {},
 ) -> RestoreResult:
     """Restore the backup `source` to `path`. An existing log is replaced only with `force`.
 
@@ -306,7 +308,10 @@ def restore(
     The backup lacks later decisions. A still prepared branch of such a transaction would be rolled
     back as undecided, so no decision may ever be recorded for it. The horizon is therefore raised
     in a temporary file before that file becomes the log. If the restore is killed, the path holds
-    the old log, the restored log with its new horizon and `metadata`, or nothing.
+    the old log, the restored log with its new horizon, or nothing.
+
+    The restored log has an incident, or else `verified`: the metadata of a restore that a manifest
+    has verified.
 
     Raises:
         ConfigurationError: The backup or the path cannot be used.
@@ -326,7 +331,7 @@ def restore(
         with temporary_sibling(path) as temporary:
             with _open_backup(source) as backup, translate_write_errors(str(path)):
                 copy_pages(backup, temporary, progress)
-            summary = _verify_and_raise_horizon(temporary, source, replaced, metadata)
+            summary = _verify_and_raise_horizon(temporary, source, replaced, verified)
             with translate_write_errors(str(path)):
                 if path.exists():
                     _copy_ownership(path, temporary)
@@ -399,7 +404,7 @@ def _open_backup(source: Path) -> Iterator[apsw.Connection]:
 
 
 def _verify_and_raise_horizon(
-    copied: Path, source: Path, replaced: _ReplacedLog, metadata: Mapping[str, str]
+    copied: Path, source: Path, replaced: _ReplacedLog, verified: Mapping[str, str]
 ) -> LogFileSummary:
     """Verify the copy, raise its horizon, and return its summary."""
     connection = apsw.Connection(os.fspath(copied), flags=apsw.SQLITE_OPEN_READWRITE)
@@ -428,8 +433,12 @@ def _verify_and_raise_horizon(
             "UPDATE log SET horizon = ?, created_ms = ?",
             (pack_transaction(id_floor(present_ms)), present_ms),
         )
-        for entry in metadata.items():
-            connection.execute("INSERT OR REPLACE INTO past VALUES (?, ?)", entry)
+        store = SQLiteStore(connection, summary.log)
+        for name, value in verified.items():
+            store.set_metadata(name, value)
+        if not verified:
+            cause = f"the decision log was restored from the backup {source}"
+            store.report(restore_incident(cause, summary.newest_ms, present_ms))
         connection.pragma("journal_mode", "wal")
         return summary
     except apsw.Error as error:

@@ -223,9 +223,7 @@ def open_file(path: Path, noted: str = "") -> tuple[apsw.Connection, LogIdentity
             statementcachesize=MAX_PREPARED_STATEMENTS,
         )
         identity = _prepare(connection, path)
-        horizon = unpack_transaction(connection.execute("SELECT horizon FROM log").get)
-        if is_stale_copy(identity.id, horizon, applicable_note(path, noted)):
-            raise unusable_log_error(path, STALE_COPY_MESSAGE, stale_copy_hint(path))
+        reject_stale_copy(connection, path, identity.id, noted)
     except BaseException as error:
         system_errno = 0
         if connection is not None:
@@ -244,6 +242,13 @@ STALE_COPY_MESSAGE = (
     "it is an older copy of the log that was here, and lacks the decisions made since: they could "
     "be made again, and differently"
 )
+
+
+def reject_stale_copy(connection: apsw.Connection, path: Path, log: LogId, noted: str) -> None:
+    """Raise `ConfigurationError` if the lock file's note proves that the file is an older copy."""
+    horizon = unpack_transaction(connection.execute("SELECT horizon FROM log").get)
+    if is_stale_copy(log, horizon, applicable_note(path, noted)):
+        raise unusable_log_error(path, STALE_COPY_MESSAGE, stale_copy_hint(path))
 
 
 def stale_copy_hint(path: Path) -> str:

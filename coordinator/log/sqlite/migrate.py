@@ -14,6 +14,7 @@ from pathlib import Path
 import apsw
 import msgspec
 
+from ...errors import ConfigurationError
 from ...model import Claim, LogId, id_floor
 from ...runtime.posix import fsync_path
 from ...runtime.scheduling import now_ms
@@ -26,6 +27,7 @@ from ..base import (
     RegisteredResource,
 )
 from ..codec import TRANSACTION_BYTES, pack_transaction
+from ..incidents import restore_incident
 from ..kv import claims, journals, tombstones
 from ..kv.store import (
     UNRESOLVED,
@@ -62,13 +64,15 @@ def open_for_export(path: Path) -> Iterator[apsw.Connection]:
     if not path.exists():
         raise unusable_log_error(path, "it does not exist", "name the log that is to be copied")
     connection: apsw.Connection | None = None
-    with hold_file_lock(path):
+    with hold_file_lock(path) as lock:
         try:
             connection = apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)
             # Leaving WAL mode succeeds only for the sole connection.
             connection.pragma("journal_mode", "delete")
             if connection.pragma("user_version") != schema.MOVED_VERSION:
                 read_schema_version(connection, path)
+                log = read_identity(connection, path).id
+                file.reject_stale_copy(connection, path, log, lock.read_note())
             connection.pragma("user_version", schema.MOVED_VERSION)
             try:
                 yield connection
@@ -342,6 +346,11 @@ def lower_horizon(path: Path) -> bool:
         if ahead_ms < present_ms:
             return False
         identity, present = file.read_identity(connection, path), id_floor(present_ms)
+        try:
+            file.reject_stale_copy(connection, path, identity.id, lock.read_note())
+        except ConfigurationError:  # `log restore` rejects it too, and the new note hides it
+            cause = f"the decision log {path} was replaced by an older copy"
+            SQLiteStore(connection, identity.id).report(restore_incident(cause, 0, present_ms))
         former_ms = max(ahead_ms, identity.former_horizon_ms) + 1
         values = pack_transaction(present), present_ms
         connection.execute("UPDATE log SET horizon = ?, created_ms = ?", values)

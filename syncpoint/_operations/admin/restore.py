@@ -134,7 +134,7 @@ async def complete_restore(
                 )
             report(f"All databases are from backup {manifest.id}.")
             if isinstance(log, PostgreSQLLog):
-                await log.mark_restored()
+                await log.mark_restored(is_verified=True)
             elif stage != _INSTALLED:  # services may have used the installed log since
                 report(_install_file(log.path, directory / log_part.file, log_part, manifest))
             await log.open()
@@ -222,7 +222,7 @@ def _install_file(path: Path, copy: Path, part: BackupPart, manifest: BackupMani
             f"{manifest.id}: put that backup's copy of the log there. Nothing was changed"
         )
     stage = {_STAGE: f"{manifest.id} {_INSTALLED}"}
-    done = sqlite_backup.restore(path, copy, force=True, progress=lambda *_: None, metadata=stage)
+    done = sqlite_backup.restore(path, copy, force=True, progress=lambda *_: None, verified=stage)
     kept = f" The previous log is kept as {done.replaced_path}." if done.replaced_path else ""
     return f"Restored the decision log to {path}.{kept}"
 

@@ -10,6 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from syncpoint._console import ExitCode, notify
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError
@@ -22,8 +24,10 @@ from ..server.audit import AuditEntry, AuditLog, build_entry
 from ..server.shared_audit import ClusterAuditLog
 from .identity import AuditedAction, Recording, acting_as, command_source, terminal_principal
 from .loader import (
+    find_state_directory,
     load_coordinator,
     load_default_serve_config,
+    load_for_copy,
     load_for_serving,
     loading_once,
     run_with_log,
@@ -113,7 +117,10 @@ def run_audited(
             coordinator, serve = load_for_serving(options["config"], options["application"])
             url_before = url_after = coordinator.log_url
         else:  # `log copy` takes URLs instead of a configuration
-            serve, url_before, url_after = ServerConfig(), options["source"], options["target"]
+            url_before, url_after = options["source"], options["target"]
+            serve, directory = load_for_copy(url_before, url_after)
+            folder = find_state_directory(url_before, serve, directory)
+            serve = msgspec.structs.replace(serve, folder=folder)
         has_file = "config" in options and (options["config"] or not options["application"])
         is_required = (serve if has_file else load_default_serve_config()).require_cli_token
         principal = authorize(token, action, serve, url_before, is_required=is_required)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import logging
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -17,6 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
+from syncpoint._console import notify
 from syncpoint.coordinator.config import ServerConfig, load, load_serve
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
@@ -27,6 +29,7 @@ from syncpoint.coordinator.members.base import Membership
 from syncpoint.coordinator.passwords import is_secret_address
 
 from ..server.access.replication import SharedAccess, read_shared_access
+from ..server.access.state_dir import StateDirectory
 
 DEFAULT_FILE = Path("syncpoint.toml")
 DEFAULT_TIMEOUT = 5.0
@@ -47,11 +50,53 @@ def loading_once() -> Iterator[None]:
         _cache.reset(previous)
 
 
+def _default_file() -> Path:
+    return Path(os.environ.get("SYNCPOINT_CONFIG") or DEFAULT_FILE)
+
+
 def load_default_serve_config() -> ServerConfig:
     """Return the `[serve]` table of the default file, or the defaults if it cannot be read."""
     with suppress(ConfigurationError):
-        return load_serve(Path(os.environ.get("SYNCPOINT_CONFIG") or DEFAULT_FILE))
+        return load_serve(_default_file())
     return ServerConfig()
+
+
+def load_for_copy(source: str, target: str) -> tuple[ServerConfig, Path | None]:
+    """Return the default file's `[serve]` table and directory, if it names one of these logs."""
+    with suppress(ConfigurationError):
+        parsed = load(_default_file())
+        own, *others = (
+            str(get_log_file(url) or getattr(open_log(url)[0], "location", url))
+            for url in (parsed.log, source, target)
+        )
+        if own in others:
+            return parsed.serve, parsed.path.parent
+    return ServerConfig(), None
+
+
+def find_state_directory(url: str, serve: ServerConfig, config_directory: Path | None) -> str:
+    """Return the directory for tokens and the audit log, or an empty string if it is unknown."""
+    file = get_log_file(url)
+    beside_config = "" if config_directory is None else str(config_directory / "syncpoint.access")
+    return serve.folder or (beside_config if file is None else f"{file}.access")
+
+
+def move_state_directory(source: str, target: str) -> None:
+    """Move the state directory to where the daemon will look for it after `log copy`."""
+    configured = load_for_copy(source, target)
+    old, new = (find_state_directory(url, *configured) for url in (source, target))
+    if old == new or (old and not os.path.isdir(old)):
+        return
+    if old and new:
+        StateDirectory(Path(old)).move(Path(new))
+        notify(f"the daemon's tokens and audit log are in {new} now", logging.INFO)
+        return
+    default = "syncpoint.access next to the daemon's syncpoint.toml"
+    notify(
+        f"{_default_file()} does not name this log, so the daemon's tokens were not moved: unless "
+        f"[serve] sets `folder`, move {old or default} to {new or default}",
+        logging.WARNING,
+    )
 
 
 def load_coordinator(config: Path | None, application: str | None) -> Coordinator:
@@ -94,7 +139,7 @@ def load_for_serving(
 
 def _load(config: Path | None, application: str | None) -> _Loaded:
     if application is None:
-        parsed = load(Path(config or os.environ.get("SYNCPOINT_CONFIG") or DEFAULT_FILE))
+        parsed = load(Path(config or _default_file()))
         return _with_state_directory(
             Coordinator.from_config(parsed), parsed.serve, parsed.path.parent
         )
@@ -123,12 +168,8 @@ def _load(config: Path | None, application: str | None) -> _Loaded:
 def _with_state_directory(
     coordinator: Coordinator, serve: ServerConfig, config_directory: Path
 ) -> tuple[Coordinator, ServerConfig]:
-    """Set the default directory for tokens and the audit log: next to the log, if it is a file."""
-    if serve.folder:
-        return coordinator, serve
-    file = get_log_file(coordinator.log_url)
-    directory = config_directory / "syncpoint.access" if file is None else f"{file}.access"
-    return coordinator, msgspec.structs.replace(serve, folder=str(directory))
+    folder = serve.folder or find_state_directory(coordinator.log_url, serve, config_directory)
+    return coordinator, msgspec.structs.replace(serve, folder=folder)
 
 
 def _import_application(application: str, module_name: str, sets_up_django: bool = False) -> object:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import asdict
 
 from syncpoint._console import (
     ExitCode,
@@ -42,6 +43,10 @@ if TYPE_CHECKING:
 
 
 _TIMEOUT = 10.0
+_INCIDENT = (
+    "`syncpoint list` shows an incident with the period that may be missing: compare the "
+    "databases, then acknowledge it with `syncpoint forget`."
+)
 
 
 def create(
@@ -132,11 +137,16 @@ def copy(
     Stop every process that uses the log, copy it, and restart them with the new URL. The log keeps
     its identity, so they finish the transactions that started earlier. The old log rejects all use
     afterwards. If a copy is interrupted, run the same command again.
+
+    The daemon's tokens, sessions and audit file move to their default directory for the new log.
+    Unless both logs are files, that needs `./syncpoint.toml` or `SYNCPOINT_CONFIG`.
     """
     from syncpoint.coordinator.log import open_log
     from syncpoint.coordinator.log.kv.log import KeyValueLog
     from syncpoint.coordinator.log.sqlite import SQLiteLog
     from syncpoint.coordinator.log.sqlite.migrate import check_target
+
+    from .loader import move_state_directory
 
     old, members = open_log(source)
     new, _ = open_log(target)
@@ -149,6 +159,7 @@ def copy(
     if isinstance(new, SQLiteLog):
         check_target(new.path)
     _require_no_members(members, "the log")
+    move_state_directory(source, target)  # first, because a finished copy cannot be repeated
     with progress_bar(stderr_console()) as bar:
         task = bar.add_task("copying the log", total=None)
         count = asyncio.run(_copy_log(old, new, lambda done: bar.update(task, completed=done)))
@@ -210,11 +221,11 @@ def restored(
     Run this after restoring the database or cluster that holds the log, and before any service
     starts: not every restore can be detected automatically. The horizon is raised to the present,
     so that no later transaction is presumed aborted. Branches that are still prepared are
-    quarantined for an operator.
+    quarantined for an operator, and an incident names the period that may be missing.
 
     With --manifest, it verifies that every database is from that backup, restores an SQLite log
-    from the copy next to the manifest, and rolls back the transactions that were undecided. No
-    operator is needed afterwards. The command can be repeated.
+    from the copy next to the manifest, and rolls back the transactions that were undecided. It
+    records no incident. The command can be repeated.
 
     It also repairs a log whose horizon a wrong clock has moved into the future, if the log's
     servers confirm this machine's time or you give --clock-was-ahead, which works for a file too.
@@ -242,12 +253,11 @@ def restored(
     if clock_was_ahead:
         return _report_lowering(log.location, asyncio.run(log.lower_horizon()))
     if asyncio.run(_mark_restored(log)):
-        return _report_lowering(log.location, True)
+        _report_lowering(log.location, True)
     print_line(
-        f"The decision log {log.location} is marked as restored. Branches of transactions "
-        "after the "
-        "backup that are still prepared are never presumed aborted: `syncpoint recover` "
-        "quarantines them, and `syncpoint list` shows them."
+        f"The decision log {log.location} is marked as restored. Branches of transactions after "
+        "the backup that are still prepared are never presumed aborted: `syncpoint recover` "
+        f"quarantines them. {_INCIDENT}"
     )
     return ExitCode.OK
 
@@ -313,7 +323,7 @@ def backup(
     with _page_progress("copying the log") as progress:
         contents = back_up(path, file, force=force, progress=progress)
     if json:
-        print_json({"file": str(file), **_to_json(contents)})
+        print_json({"file": str(file), **asdict(contents)})
         return ExitCode.OK
     print_line(f"Backed up {_describe_contents(contents)} to {file}.")
     print_line(
@@ -353,7 +363,7 @@ def restore(
         done = sqlite_backup.restore(path, file, force=force, progress=progress)
     kept = None if done.replaced_path is None else str(done.replaced_path)
     if json:
-        print_json({"file": str(path), "kept": kept, **_to_json(done.summary)})
+        print_json({"file": str(path), "kept": kept, **asdict(done.summary)})
         return ExitCode.OK
     print_line(f"Restored {_describe_contents(done.summary)} to {path}.")
     if kept is not None:
@@ -365,6 +375,7 @@ def restore(
         "have compared the databases.",
         _describe_unfinished(done.summary),
         "Idempotency keys used after the backup are free again: a repeated request runs once more.",
+        _INCIDENT,
     ):
         print_line(line)
     return ExitCode.OK
@@ -439,16 +450,6 @@ def _describe_unfinished(contents: LogFileSummary) -> str:
         "service, "
         "completes them again, which is safe even if they had already completed."
     )
-
-
-def _to_json(contents: LogFileSummary) -> dict[str, object]:
-    return {
-        "log": contents.log,
-        "version": contents.version,
-        "records": contents.records,
-        "unfinished": contents.unfinished,
-        "newest_ms": contents.newest_ms,
-    }
 
 
 log_app = typer.Typer(

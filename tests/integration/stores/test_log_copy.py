@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import shutil
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -10,6 +12,7 @@ from random import Random
 
 import pytest
 
+from syncpoint import Coordinator
 from syncpoint._operations import cli
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.log import open_log
@@ -21,6 +24,7 @@ from tests.integration.conformance import journal_calls, log_calls
 from tests.integration.conformance.journal_suite import create_running_saga, open_with_journal
 from tests.integration.conformance.journal_suite_due import NOW, list_runnable
 from tests.integration.conformance.log_suite import LogHarness
+from tests.support.marks import long_except
 from tests.support.servers.paxos import Servers
 from tests.support.servers.paxos import new_log as new_paxos_log
 from tests.support.servers.postgres import new_log
@@ -90,6 +94,66 @@ def test_failed_log_copy_leaves_source_unchanged(
     assert cli.main(["log", "copy", file, taken]) == 2
     assert cli.main(["log", "copy", file, file]) == 2
     assert asyncio.run(open_and_read(file, generator, log_calls)) == before
+
+
+def is_directory(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
+
+
+def configure(url: str, serve: str = "") -> None:
+    Path("syncpoint.toml").write_text(f'cluster = "shop"\nlog = "{url}"\n[serve]\n{serve}\n')
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    """Return a function that runs a command in a directory with a log, and returns its output."""
+    monkeypatch.chdir(tmp_path)
+    with Coordinator("sqlite:///log.db", cluster="shop").blocking:
+        configure("sqlite:///log.db")
+
+    def run(*arguments, code=0):
+        result, output = cli.main(arguments), capsys.readouterr()
+        assert result == code, output
+        return output
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "setting", long_except(["", 'folder = "state"', f'shared_secret = "{"ab12" * 16}"'], "")
+)
+def test_log_copy_keeps_tokens_revocations_and_audit(run, postgres_server, setting):
+    file, serve = "sqlite:///log.db", f"require_cli_token = true\n{setting}"
+    configure(file, serve)
+    token = "--token", run("token", "create", "ann", "--role", "admin").out.strip()
+    revoked = run("token", "create", "eve", "--role", "admin", *token).out.strip()
+    run("token", "revoke", "eve", *token)
+    urls = [file, new_log(postgres_server), f"{file}2", f"{file}3", new_log(postgres_server)]
+    for number, (old, new) in enumerate(pairwise(urls)):
+        if number % 2:  # the configuration may be changed before or after the copy
+            configure(new, serve)
+        run("log", "copy", old, new, *token)
+        configure(new, serve)
+        for leftover in Path().glob(f"{old.rpartition('/')[2]}*"):  # as by `rm -r log.db*`
+            shutil.rmtree(leftover) if is_directory(leftover) else leftover.unlink()
+        run("recover", *token)
+        assert "revoked" in run("recover", "--token", revoked, code=2).err
+    assert "revoke token" in [
+        row["action"] for row in json.loads(run("audit", "list", "--json").out)
+    ]
+    run("audit", "verify")
+
+
+def test_log_copy_leaves_the_tokens_of_another_log_alone(run, postgres_server):
+    run("token", "create", "ann", "--role", "admin")
+    target = new_log(postgres_server)
+    Path("syncpoint.access").mkdir()
+    Path("syncpoint.access/tokens.json").write_text("[]")
+    assert "`folder = " in run("log", "copy", "sqlite:///log.db", target, code=2).err
+    configure(new_log(postgres_server))
+    assert "tokens were not moved" in run("log", "copy", "sqlite:///log.db", target).err
+    assert Path("syncpoint.access/tokens.json").read_text() == "[]"
+    assert not Path("log.db.access").is_symlink()
 
 
 def test_log_copy_keeps_due_times(tmp_path: Path, postgres_server: EmbeddedServer) -> None:

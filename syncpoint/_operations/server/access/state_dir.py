@@ -6,6 +6,7 @@ machine that use the same log share it.
 
 from __future__ import annotations
 
+import errno
 import secrets
 import stat
 from pathlib import Path
@@ -48,6 +49,26 @@ class StateDirectory:
                 f"other users may write in {self.path}, and could give themselves access: `chmod "
                 f"go-w {self.path}`"
             )
+
+    def move(self, target: Path) -> None:
+        """Rename the directory and leave a link, so that both names have the same revocations.
+
+        On another file system, `target` becomes the link. This can be repeated.
+        """
+        real = self.path.resolve()
+        try:
+            if target.is_symlink() and (target.resolve() == real or not target.exists()):
+                target.unlink()  # left by an earlier move
+            real.rename(target)
+            if not real.exists():
+                real.symlink_to(target.absolute())
+        except OSError as error:
+            if error.errno in (errno.EXDEV, errno.EBUSY) and not target.exists():
+                return target.symlink_to(real)
+            raise ConfigurationError(
+                f"the tokens in {self.path} cannot be moved to {target}: {error.strerror}; correct "
+                f'that, or set `folder = "{real}"` in the table [serve]. The log was not copied'
+            ) from error
 
     def create_token(
         self, by: Principal, name: str, role: Role, days: float
