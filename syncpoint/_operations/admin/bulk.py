@@ -24,10 +24,9 @@ from syncpoint.coordinator.errors import (
     TransactionError,
     one_line,
 )
-from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.log.journal import SagaRun, get_run
 from syncpoint.coordinator.model import RunId
 from syncpoint.saga.core.interventions import InterventionResult
-from syncpoint.saga.journal import store
 from syncpoint.saga.journal.listing import SagaSelection
 
 from .interventions import Intervention, apply_intervention
@@ -210,7 +209,7 @@ async def iter_run_targets(
     """Yield the sagas with these run ids. One that was purged is named by its run."""
     for start in range(0, len(runs), MAX_CONCURRENCY):
         ids = runs[start : start + MAX_CONCURRENCY]
-        found = await asyncio.gather(*(store.get_run(reader.journal, RunId(item)) for item in ids))
+        found = await asyncio.gather(*(get_run(reader.journal, RunId(item)) for item in ids))
         for run_id, run in zip(ids, found, strict=True):
             act = partial(_intervene, reader, request, run or run_id, None)
             yield BulkTarget(run.start.saga if run else run_id, run_id, act)
