@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import runpy
 import secrets
 import shlex
 import socket
@@ -20,6 +21,7 @@ import psycopg
 import pytest
 from sqlalchemy import make_url
 
+from syncpoint.kafka import Relay
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.howto import page
@@ -43,7 +45,7 @@ class Reader:
     def set_up(self, brokers: Brokers, topic: str) -> None:
         self.servers, self.topic = brokers.bootstrap_servers, topic
         names = [re.split("[ =]", line)[1] for line in EXPORTS]
-        self.environment = os.environ | dict(zip(names, (self.url, self.servers), strict=True))
+        self.variables = dict(zip(names, (self.url, self.servers), strict=True))
         [(file, code)] = page.snippets(TEXT)
         (self.directory / file).write_text(code.replace('send("orders"', f'send("{topic}"'))
         with psycopg.connect(self.url) as conn:
@@ -54,7 +56,7 @@ class Reader:
         process = subprocess.Popen(
             [Path(sys.executable).with_name(program), *words, *arguments],
             cwd=self.directory,
-            env=self.environment,
+            env=os.environ | self.variables,
             pass_fds=[self.listener.fileno()],
         )
         self.stack.callback(kill_all, process)
@@ -97,12 +99,15 @@ def test_install_command_names_existing_extras() -> None:
 
 
 async def test_order_commits_with_its_record_or_not_at_all(
-    reader: Reader, broker: Brokers, topic: str
+    reader: Reader, broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Only the service is a process here, to save time. The long test runs every command."""
     reader.set_up(broker, topic)
-    assert reader.start(SETUP[0]).wait(TIMEOUT) == 0
+    for name, value in reader.variables.items():
+        monkeypatch.setenv(name, value)
+    shop = runpy.run_path(str(reader.directory / "shop.py"))
+    await shop["events"].outbox.create()
     web = reader.start_web()
-    reader.start(RELAY)
     for _ in range(2):
         assert (await reader.order("a", 3)).json() == {"order": "a"}
     assert (await reader.order("b", 0)).status_code == 500
@@ -115,6 +120,8 @@ async def test_order_commits_with_its_record_or_not_at_all(
         kill_all(web)
         with pytest.raises(httpx.TransportError):
             await request
+    async with shop["lifespan"](shop["app"]):
+        await Relay(shop["coordinator"], shop["events"]).once()
     await reader.assert_orders(a=3)
 
 
@@ -128,6 +135,7 @@ async def test_service_and_relay_survive_kills_on_default_broker(
         assert reader.start(command).wait(TIMEOUT) == 0
     web = reader.start_web()
     assert (await reader.order("a", 3)).status_code == 200
+    assert (await reader.order("b", 0)).status_code == 500
     kill_all(web)
 
     # The relay dies after it has published the record, and before it deletes the row.
