@@ -412,7 +412,8 @@ class Outbox:
 
     async def _create_if_missing(self) -> bool:
         async with self._admin_connection() as connection:
-            if await _fetch_value(connection, EXISTS):
+            ((exists,),) = await fetch_rows(connection, EXISTS, {})
+            if exists:
                 return False
             with self.translate_errors():
                 await connection.execute(CREATE)
@@ -474,11 +475,6 @@ async def fetch_rows(connection: Any, statement: str, parameters: Mapping[str, A
         await cursor.execute(statement, parameters, binary=True)
         rows: list[Any] = await cursor.fetchall()
         return rows
-
-
-async def _fetch_value(connection: Any, statement: str) -> Any:
-    ((value,),) = await fetch_rows(connection, statement, {})
-    return value
 
 
 @contextmanager

@@ -26,7 +26,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 from urllib.parse import quote
 
 from syncpoint.coordinator.embedded import downloads
@@ -47,9 +47,6 @@ START_TIMEOUT = 60.0
 STOP_TIMEOUT = 30.0
 _POLL_SECONDS = 0.01
 _STOP_SIGNALS = {"smart": "SIGTERM", "fast": "SIGINT", "immediate": "SIGQUIT"}
-
-with suppress(ImportError):  # POSIX only
-    import pwd
 
 NEWEST_MAJOR = 18
 OLDEST_MAJOR = 13
@@ -298,10 +295,7 @@ class EmbeddedServer(ServerProcess, Startable):
             [self._bin_dir / program, *arguments],
             capture_output=True,
             cwd=self._directory,
-            env=_environment(),
-            user=server_user(),
-            group=_server_group(),
-            extra_groups=_no_groups(),
+            **_process_options(),
             check=False,
         )
         if finished.returncode != 0:
@@ -323,12 +317,9 @@ class EmbeddedServer(ServerProcess, Startable):
                 stdout=log,
                 stderr=log,
                 cwd=self._directory,
-                env=_environment(),
                 start_new_session=True,
                 pass_fds=(inherited,),
-                user=server_user(),
-                group=_server_group(),
-                extra_groups=_no_groups(),
+                **_process_options(),
             )  # fmt: skip
         os.close(inherited)
         self._exit_pipe = exit_pipe
@@ -375,24 +366,19 @@ class EmbeddedServer(ServerProcess, Startable):
         self._process = None
 
 
-def _environment() -> dict[str, str]:
-    return {"PATH": os.defpath, "LC_ALL": "C", "TZ": "UTC"}
-
-
-def _server_group() -> int | None:
-    return pwd.getpwnam("nobody").pw_gid if os.getuid() == 0 else None
-
-
-def _no_groups() -> list[int] | None:
-    return [] if os.getuid() == 0 else None
+def _process_options() -> dict[str, Any]:
+    """Return the options of `Popen` with which a program runs as the server's user."""
+    options: dict[str, Any] = {"env": {"PATH": os.defpath, "LC_ALL": "C", "TZ": "UTC"}}
+    if (user := server_user()) is not None:
+        options.update(user=user, group=pwd.getpwnam("nobody").pw_gid, extra_groups=[])
+    return options
 
 
 def chown_to_server_user(*paths: Path) -> None:
     """Make the server's user the owner of the files."""
-    user, group = server_user(), _server_group()
-    if user is not None and group is not None:
+    if (user := server_user()) is not None:
         for path in paths:
-            os.chown(path, user, group)
+            os.chown(path, user, pwd.getpwnam("nobody").pw_gid)
 
 
 def _create_server_directory() -> Path:

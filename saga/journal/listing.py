@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from typing import Protocol, TypeVar
@@ -21,12 +20,11 @@ from msgspec.structs import astuple, replace
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
-    PayloadCodecError,
     TransactionError,
 )
 from syncpoint.coordinator.log.journal import ID_LIMIT, Journal, RunSearch, SagaRun, id_to_number
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms, parse_transaction_id
-from syncpoint.coordinator.runtime.payloads import PREFIX, is_encoded
+from syncpoint.coordinator.runtime.payloads import PREFIX
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ..core.failing import UNREADABLE, FailureKind, FailureThreshold
@@ -35,7 +33,7 @@ from ..core.service import ServiceIdentity
 from ..core.timeline import ENCODED_NOTICE, Timeline, read_timeline
 from . import store
 from .codec import DELIVERY_FUNCTION
-from .store import get_service, outline_timeline
+from .store import get_service
 
 # Times, as operators type them.
 
@@ -415,16 +413,9 @@ async def list_summaries(
     return summaries
 
 
-async def _read_timeline(journal: Journal, run: SagaRun) -> Timeline:
-    with suppress(PayloadCodecError):
-        if not is_encoded(run.start.body):
-            return read_timeline(await store.read_entries(journal, run.start.run))
-    return outline_timeline(await store.read_outline(journal, run.start.run), ENCODED_NOTICE)
-
-
 async def _summarize(journal: Journal, threshold: FailureThreshold, run: SagaRun) -> ListedSaga:
     try:
-        timeline = await _read_timeline(journal, run)
+        timeline = await store.read_summary(journal, run, ENCODED_NOTICE)
     except LogUnavailable:
         raise
     except (ValueError, TransactionError) as error:

@@ -289,12 +289,12 @@ async def wake_parent(journal: Journal, child: SagaStart) -> str:
 # Timelines, as far as they are readable without the payload codec.
 
 
-async def read_summary(journal: Journal, run: SagaRun) -> Timeline:
-    """Return a saga's timeline for counting; raise `ValueError` if it is unreadable."""
+async def read_summary(journal: Journal, run: SagaRun, parked_notice: str = "parked") -> Timeline:
+    """Return a saga's timeline for lists and counts; raise `ValueError` if it is unreadable."""
     with suppress(PayloadCodecError):
         if not is_encoded(run.start.body):
             return read_timeline(await read_entries(journal, run.start.run))
-    return outline_timeline(await read_outline(journal, run.start.run), "parked")
+    return outline_timeline(await read_outline(journal, run.start.run), parked_notice)
 
 
 def note_enqueued(timeline: Timeline, run: SagaRun) -> Timeline:
