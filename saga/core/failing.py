@@ -12,6 +12,18 @@ from syncpoint.coordinator.config import Settings
 _DEFAULTS = Settings()
 
 
+class FailureKind(msgspec.Struct, frozen=True):
+    """What the sagas that fail in the same way have in common. It holds no message or id.
+
+    `error` is an exception's class, or a reason for parking such as `changed function`. `step` is
+    a step's name or an LRA participant's host. It and `operation` are empty if no step is at fault.
+    """
+
+    step: str = ""
+    error: str = ""
+    operation: str = ""
+
+
 class FailingOperation(msgspec.Struct, frozen=True):
     """A step, compensation or LRA callback that has failed and has not ended.
 
@@ -31,6 +43,12 @@ class FailingOperation(msgspec.Struct, frozen=True):
     is_exact: bool = True
 
     @property
+    def kind(self) -> FailureKind:
+        """The failure without its message, and without a URL's path, which may hold an id."""
+        name = self.name if self.is_exact else self.name.partition("//")[2].partition("/")[0]
+        return FailureKind(name, self.error.partition(": ")[0], str(self.operation))
+
+    @property
     def summary(self) -> str:
         """The operation and its failure count, such as "step charge failed 30 times"."""
         subjects = {"step": "step", "compensation": "the compensation of"}
@@ -38,18 +56,6 @@ class FailingOperation(msgspec.Struct, frozen=True):
         count = "once" if self.attempts == 1 else f"{self.attempts:,} times"
         label = f"{subject} {self.name}" if self.name else f"a {self.operation}"
         return f"{label} failed {count if self.is_exact else f'at least {count}'}"
-
-
-class FailureKind(msgspec.Struct, frozen=True):
-    """What the sagas that fail in the same way have in common. It holds no message or id.
-
-    `error` is an exception's class, or a reason for parking such as `changed function`. `step` is
-    a step's name or an LRA participant's host. It and `operation` are empty if no step is at fault.
-    """
-
-    step: str = ""
-    error: str = ""
-    operation: str = ""
 
 
 UNREADABLE = "unreadable journal"
@@ -67,15 +73,8 @@ def classify_failures(parked: str, retrying: Sequence[FailingOperation]) -> list
     for pattern, error in _PARKED_BY.items():
         if match := re.match(pattern, parked):
             return [FailureKind(error=match.expand(error))]
-    kinds = [
-        FailureKind(
-            item.name if item.is_exact else item.name.partition("//")[2].partition("/")[0],
-            item.error.partition(": ")[0],
-            str(item.operation),
-        )
-        for item in retrying
-    ]
-    return list(dict.fromkeys(kinds)) or ([FailureKind(error="other reason")] if parked else [])
+    kinds = list(dict.fromkeys(operation.kind for operation in retrying))
+    return [FailureKind(error="other reason")] if parked and not kinds else kinds
 
 
 class FailureThreshold(msgspec.Struct, frozen=True):

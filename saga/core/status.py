@@ -53,6 +53,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
     activity: SagaActivity = SagaActivity.RUNNING
     owner: str = ""
     parked: str = ""
+    parked_ms: int | None = None
     is_compensating: bool = False
     due_ms: int | None = None
     operations: tuple[OpenOperation, ...] = ()
@@ -85,6 +86,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
             is_queued=timeline.queued_ms is not None,
             owner=timeline.owner,
             parked=timeline.parked,
+            parked_ms=timeline.parked_ms if timeline.parked else None,
             is_compensating=is_compensating,
             due_ms=due_ms,
             operations=tuple(operations),

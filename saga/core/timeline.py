@@ -325,8 +325,9 @@ class _TimelineBuilder:
                 self._finish(event, clock_ms)
             case SagaCompensating(cause):
                 self.timeline.cause = _format_cause(cause)
-            case SagaParked(reason, str()):
-                self.timeline.parked = reason
+            case SagaParked(reason, step):
+                self.timeline.parked = reason if step else self.timeline.parked
+                self.timeline.parked_ms = clock_ms
             case _:
                 self._apply_external(event, clock_ms)
 

@@ -100,8 +100,6 @@ class _FailureReader:
                 self._reschedule(clock_ms, restarts_backoff=True)
             case SagaResumed():
                 self._reschedule(clock_ms, restarts_backoff=False)
-        if isinstance(event, SagaParked):
-            self._timeline.parked_ms = clock_ms
 
     def _format(self, recorded: RecordedTraceback | None, last_line: str = "") -> str:
         if recorded is None or recorded.id not in self._texts:

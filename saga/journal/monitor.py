@@ -16,10 +16,12 @@ from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
 from ..core.failing import FailingOperation, FailureThreshold
 from ..core.status import SagaActivity, SagaStatus
 from ..core.timeline import Timeline
-from .store import get_service, note_enqueued
+from .store import DUE_AT_EVENT, get_service, note_enqueued
 
 RUN_PAGE_SIZE = 500
 MAX_CONCURRENT_READS = 20
+MAX_REREADS = 500
+"""The journals of sagas that are known to keep failing which one refresh reads again."""
 
 StatusReader = Callable[[SagaRun], Awaitable[SagaStatus]]
 
@@ -42,14 +44,21 @@ async def read_status(
         raise
     except (ValueError, TransactionError) as error:
         timeline = Timeline(parked=f"its journal cannot be read: {error}")
-    start = run.start
-    began_ms = id_time_ms(TransactionId(start.run))
-    status = SagaStatus(
-        saga=start.saga, run=start.run, function=start.definition, began_ms=began_ms, is_lra=is_lra
+    return _create_status(run, is_lra=is_lra).with_timeline(note_enqueued(timeline, run))
+
+
+def _create_status(run: SagaRun, *, is_lra: bool = False) -> SagaStatus:
+    """Return the status of a waiting run, which needs no journal."""
+    start, service = run.start, get_service(run)
+    return SagaStatus(
+        saga=start.saga,
+        run=start.run,
+        function=start.definition,
+        began_ms=id_time_ms(TransactionId(start.run)),
+        is_lra=is_lra,
+        service=service.name if service else "",
+        activity=SagaActivity.WAITING,
     )
-    if service := get_service(run):
-        status = msgspec.structs.replace(status, service=service.name)
-    return status.with_timeline(note_enqueued(timeline, run))
 
 
 class SagaMonitor:
@@ -57,6 +66,8 @@ class SagaMonitor:
 
     def __init__(self) -> None:
         self._cache: dict[RunId, tuple[int, SagaStatus]] = {}
+        """Each status with the number of entries that were read for it, or -1."""
+        self._reread_after = ""
 
     @property
     def statuses(self) -> list[SagaStatus]:
@@ -73,25 +84,45 @@ class SagaMonitor:
         """The number of sagas that are not parked, by owner."""
         return Counter(status.owner for status in self.statuses if not status.parked)
 
-    async def refresh(self, journal: Journal, read: StatusReader) -> None:
-        """List the unfinished runs, and read those that have changed. Raises `LogUnavailable`."""
-        await self.track(_iter_unfinished(journal), read)
+    async def track(
+        self,
+        pages: AsyncIterator[Sequence[SagaRun]],
+        read: StatusReader,
+        now_ms: int,
+        keeps_failing: Callable[[SagaStatus], bool] = lambda status: False,
+    ) -> None:
+        """Keep the status of exactly these runs. Raises `LogUnavailable`.
 
-    async def track(self, pages: AsyncIterator[Sequence[SagaRun]], read: StatusReader) -> None:
-        """Keep the status of exactly these runs. Raises `LogUnavailable`."""
-        listed: list[RunId] = []
-        cache = dict(self._cache)
-        async for runs in pages:
-            listed += [run.start.run for run in runs]
-            changed = [run for run in runs if cache.get(run.start.run, (-1,))[0] != run.entries]
-            for first in range(0, len(changed), MAX_CONCURRENT_READS):
-                batch = changed[first : first + MAX_CONCURRENT_READS]
+        The journal of an unloaded saga is not read until it is due. Each retry changes a journal,
+        so the sagas for which `keeps_failing` holds are read in turns.
+        """
+        cache, failing = dict[RunId, tuple[int, SagaStatus]](), list[SagaRun]()
+
+        async def update(runs: Sequence[SagaRun]) -> None:
+            for first in range(0, len(runs), MAX_CONCURRENT_READS):
+                batch = runs[first : first + MAX_CONCURRENT_READS]
                 for run, status in zip(batch, await asyncio.gather(*map(read, batch)), strict=True):
                     cache[run.start.run] = run.entries, status
-        self._cache = {run: cache[run] for run in listed}
+
+        async for page in pages:
+            changed = []
+            for run in page:
+                known = self._cache.get(run.start.run) or (-1, _create_status(run))
+                cache[run.start.run] = known
+                if known[0] == run.entries:
+                    continue
+                if not (run.entries and now_ms < run.due_ms <= DUE_AT_EVENT):
+                    (failing if keeps_failing(known[1]) else changed).append(run)
+                elif known[0] >= 0:
+                    cache[run.start.run] = -1, _create_status(run)
+            await update(changed)
+        failing.sort(key=lambda run: run.start.run <= self._reread_after)
+        await update(turn := failing[:MAX_REREADS])
+        self._cache, self._reread_after = cache, turn[-1].start.run if turn else ""
 
 
-async def _iter_unfinished(journal: Journal) -> AsyncIterator[Sequence[SagaRun]]:
+async def iter_unfinished(journal: Journal) -> AsyncIterator[Sequence[SagaRun]]:
+    """Yield the unfinished runs in pages, oldest first."""
     after = None
     while True:
         page = await journal.sagas(after, RUN_PAGE_SIZE, unended_only=True)

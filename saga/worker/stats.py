@@ -174,7 +174,7 @@ async def run_census(host: SagaEngine, functions: Collection[str]) -> None:
                         waiting = await count_unloaded(later, SagaActivity.WAITING)
                         recount_at = clock() + (clock() - started) * RECOUNT_DELAY_FACTOR
                         started = clock()
-                    await monitor.track(pages(0, at_ms), read)
+                    await monitor.track(pages(0, at_ms), read, at_ms)
                     stopped = pages(DUE_AT_DEPLOY, DUE_AT_INTERVENTION)
                     unloaded = waiting + await count_unloaded(stopped, SagaActivity.PARKED)
                     statuses, at_ms = monitor.statuses, host.clock.now_ms()

@@ -117,10 +117,11 @@ def run_showcase(
             orphan, _ = leaving.result()
         (slow,) = _wait_for_items(running, "/transactions", "transactions", text="close_month")
         (aborted, *_) = _wait_for_items(running, "/transactions?state=aborted", "transactions")
-        _wait_for_items(running, "/needs", "needs", 5)
+        _wait_for_items(running, "/needs", "needs", 5 + shop.UNSENT_INVOICES)
+        (invoices,) = _wait_for_items(running, "/needs", "groups", text="send_invoice")
         for account in (shop.ORPHAN_ACCOUNT, shop.SLOW_ACCOUNT, shop.SLOW_ACCOUNT):
             stack.enter_context(_blocked_session(accounts, account))
-        yield Showcase(running, _list_paths(orphan.transaction, slow, aborted))
+        yield Showcase(running, _list_paths(orphan.transaction, slow, aborted, invoices["id"]))
 
 
 def _roll_back_prepared(environment: DemoEnvironment) -> None:
@@ -129,7 +130,7 @@ def _roll_back_prepared(environment: DemoEnvironment) -> None:
             resolve_manually(database.url, "ROLLBACK", gid)
 
 
-def _list_paths(orphan: str, slow: dict, aborted: dict) -> dict[str, str]:
+def _list_paths(orphan: str, slow: dict, aborted: dict, group: str) -> dict[str, str]:
     return {
         "overview": "/",
         "transactions": "/transactions",
@@ -139,6 +140,8 @@ def _list_paths(orphan: str, slow: dict, aborted: dict) -> dict[str, str]:
         "member": f"/members/{slow['owner']}",
         "transaction-aborted": f"/transactions/{aborted['transaction']}",
         "needs": "/needs",
+        "needs-group": f"/needs?group={group}&limit=3",
+        "sagas-failing": "/sagas?state=failing&limit=6",
         "sagas": "/sagas?ended=true&order=oldest&limit=10",
         "saga": f"/sagas/{shop.FAILING_PIVOT}",
         "saga-compensating": f"/sagas/{shop.FAILING_COMPENSATION}",

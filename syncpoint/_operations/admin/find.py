@@ -8,9 +8,10 @@ from __future__ import annotations
 import asyncio
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 from uuid import UUID
 
 import msgspec
@@ -19,7 +20,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import TransactionDescription, decode_description
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import KEY_SPACE, RecordUnreadable
-from syncpoint.coordinator.log.journal import Journal, RunSearch, SagaRun, get_run
+from syncpoint.coordinator.log.journal import Journal, RunSearch, SagaRun, get_run, id_to_number
 from syncpoint.coordinator.model import (
     LOCKS,
     Claim,
@@ -30,13 +31,15 @@ from syncpoint.coordinator.model import (
     id_time_ms,
     parse_transaction_id,
 )
+from syncpoint.saga.core.failing import classify_failures
 from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.listing import get_service_label
+from syncpoint.saga.journal.monitor import SagaMonitor
 
 from ..lra.journal import extract_lra_id
 from .locks import list_held_locks
-from .sagas import SagaReader, build_saga_view
+from .sagas import SagaReader, SagaSurvey, build_saga_view, survey_sagas
 from .snapshot import TransactionView, TransactionViewState, iter_finished_records, view_from_record
 
 MAX_SEARCH_BYTES = 2000
@@ -50,6 +53,7 @@ _PUNCTUATION = ".,;:()[]{}|"
 _TRACE_ID = re.compile("([0-9a-f]{32})|[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-[0-9a-f]{2}")
 _SHORT_ID = re.compile("[0-9a-f]{16}")
 _UUID_PREFIX = re.compile("[0-9a-f]{8}(-[0-9a-f]{0,12}){0,4}")
+_BY_PREFIX = "beginning of the id"
 
 
 class SearchTerms(msgspec.Struct, frozen=True):
@@ -60,6 +64,7 @@ class SearchTerms(msgspec.Struct, frozen=True):
         spellings: The forms to look up as a name or key, which may itself have quotes or spaces.
         prefix: The form to look up as the beginning of a saga id.
         uuid: A transaction or run id, also from a gid or the URL of a long running action.
+        id_digits: The first digits of such an id, at least eight.
         short_id: A branch or member id.
         trace_id: A trace id, also from a `traceparent` header.
     """
@@ -69,6 +74,7 @@ class SearchTerms(msgspec.Struct, frozen=True):
     prefix: str
     uuid: str
     is_gid: bool
+    id_digits: str
     short_id: str
     trace_id: str
 
@@ -94,6 +100,7 @@ def parse_search(typed: str) -> SearchTerms:
         prefix=bare if _UUID_PREFIX.fullmatch(bare) and "-" in bare else text,
         uuid=uuid,
         is_gid=xid is not None,
+        id_digits=bare.replace("-", "")[:32] if _UUID_PREFIX.fullmatch(bare) and not uuid else "",
         short_id=bare if _SHORT_ID.fullmatch(bare) else "",
         trace_id=(trace[1] or trace[2]) if trace else "",
     )
@@ -107,8 +114,10 @@ def _strip(text: str, characters: str) -> str:
 
 
 SEARCHED = (
-    "transactions by id, branch id, gid, idempotency key, trace id, label and function",
-    "sagas by id, the beginning of the id and run id",
+    "transactions by id, its beginning, branch id, gid, idempotency key, trace id, label and "
+    "function",
+    "sagas by id, run id, the beginning of either, and function",
+    "unfinished sagas by their current step and error class",
     "long running actions by id and URL",
     "held locks by name",
     "live members by id",
@@ -116,7 +125,7 @@ SEARCHED = (
 
 
 class SearchMatch(msgspec.Struct, frozen=True):
-    """A transaction, saga, action, lock or member that a search found.
+    """A transaction, saga, action, lock or member that a search found, or a list of sagas.
 
     `matched` names the field that matched. `page` is its path in the dashboard and under
     `/api/v1`, or empty if the log has purged its details.
@@ -153,13 +162,15 @@ async def find(
     text: str,
     views: Sequence[TransactionView],
     gaps: Sequence[str] = (),
+    survey: SagaSurvey | None = None,
     *,
     reveals_encoded: bool = True,
 ) -> SearchResult:
     """Search an open coordinator's log, and the unfinished transactions in `views`.
 
     `gaps` explains why `views` may be incomplete. Labels that are stored through a payload codec
-    are searched and shown only with `reveals_encoded`.
+    are searched and shown only with `reveals_encoded`. Without `survey`, the unfinished sagas
+    are read if necessary.
 
     Raises:
         ConfigurationError: The text is too long.
@@ -171,9 +182,10 @@ async def find(
     search = _Search(coordinator, terms, views, reveals_encoded=reveals_encoded)
     await search.find_sagas()
     await search.find_locks_and_members()
+    lists = [] if search.matches or terms.uuid else await search.find_saga_lists(survey)
     await search.find_transactions()
     await search.find_saga_prefix()
-    matches = list(search.matches.values())
+    matches = [*lists, *search.matches.values()]
     incomplete = [*gaps, *search.gaps]
     more = len(matches) > MAX_MATCHES
     return SearchResult(terms.text, matches[:MAX_MATCHES], more, SEARCHED, incomplete)
@@ -197,7 +209,7 @@ class _Search:
     ) -> None:
         self.matches: dict[tuple[str, str], SearchMatch] = {}
         self.gaps: list[str] = []
-        self._engine = coordinator.engine()
+        self._coordinator, self._engine = coordinator, coordinator.engine()
         self._configured = {participant.name for participant in coordinator.participants}
         self._terms = terms
         self._views = {view.transaction: view for view in views}
@@ -224,12 +236,49 @@ class _Search:
     async def find_saga_prefix(self) -> None:
         """Add the sagas of other services with the same id or, failing all else, by prefix."""
         log = self._engine.log
-        if not isinstance(log, Journal) or (self.matches and self._terms.uuid):
+        has_exact = any(match.matched != _BY_PREFIX for match in self.matches.values())
+        if not isinstance(log, Journal) or (has_exact and self._terms.uuid):
             return
-        prefix = f"{self._terms.text}@" if self.matches else self._terms.prefix
-        runs = await log.search_sagas(RunSearch(prefix=prefix, newest_first=True), MAX_MATCHES + 1)
-        for run in runs:
-            await self._add_saga(log, run, "beginning of the id")
+        prefix = f"{self._terms.text}@" if has_exact else self._terms.prefix
+        searches = [RunSearch(prefix=prefix, newest_first=True)]
+        if digits := self._terms.id_digits:
+            low, high = (id_to_number(digits.ljust(32, digit)) for digit in "0f")
+            searches.append(RunSearch(low=low, high=high, newest_first=True))
+        for search in searches:
+            for run in await log.search_sagas(search, MAX_MATCHES + 1):
+                await self._add_saga(log, run, _BY_PREFIX)
+
+    async def find_saga_lists(self, survey: SagaSurvey | None) -> list[SearchMatch]:
+        """Return a list of sagas for each function, failing step and error class of this name."""
+        log, text = self._engine.log, self._terms.text
+        if not isinstance(log, Journal):
+            return []
+        lists = []
+        if await log.search_sagas(RunSearch(definition=text, newest_first=True), 1):
+            page = f"/sagas?{urlencode({'function': text, 'ended': 'true', 'order': 'newest'})}"
+            lists.append(SearchMatch("function", text, "name", "all of its sagas", page))
+        survey = survey or await survey_sagas(self._coordinator, SagaMonitor(), {})
+        counts = Counter(
+            match
+            for status in survey.statuses
+            for match in {
+                (field, name)
+                for failure in classify_failures(status.parked, status.retrying)
+                for field, name in (("step", failure.step), ("error", failure.error))
+                if f".{name.lower()}".endswith(f".{text.lower()}")
+            }
+        )
+        for (field, name), count in sorted(counts.items()):
+            summary = f"{count:,} failing or parked saga{'s' * (count > 1)}"
+            page = f"/sagas?{urlencode({field: name})}"
+            lists.append(SearchMatch(field, name, "name", summary, page))
+        return lists or [
+            SearchMatch(
+                "saga", s.saga, "step", s.function, get_saga_page(s.saga, s.run), s.began_ms
+            )
+            for s in survey.statuses
+            if any(operation.name == text for operation in s.operations)
+        ]
 
     async def _add_saga(self, log: Journal, run: SagaRun, matched: str) -> None:
         reader = SagaReader(with_payload_codec(log, self._engine.payloads), {})
@@ -266,7 +315,7 @@ class _Search:
         is_member = ("member", terms.short_id) in self.matches
         for view in self._views.values():
             branches = [branch.branch for branch in view.branches]
-            if matched := self._match(view.description, branches):
+            if matched := self._match(view.transaction, view.description, branches):
                 self._add_transaction(view, matched)
             elif terms.short_id and view.owner == terms.short_id and not is_member:
                 self._add_transaction(view, "owner")
@@ -314,16 +363,19 @@ class _Search:
                 return
             scanned += 1
             description = decode_description(record.description, payloads.decode)
-            if matched := self._match(description, [b.id for b in record.decision.named]):
+            branches = [branch.id for branch in record.decision.named]
+            if matched := self._match(record.transaction, description, branches):
                 view = view_from_record(record, self._configured, {}, payloads)
                 self._add_transaction(view, matched)
             if scanned % 500 == 0:
                 await asyncio.sleep(0)  # let the daemon serve other requests
 
-    def _match(self, description: TransactionDescription, branches: Sequence[str]) -> str:
+    def _match(self, id: str, description: TransactionDescription, branches: Sequence[str]) -> str:
         """Return the field by which a transaction matches, or an empty string."""
         if self._terms.short_id and self._terms.short_id in branches:
             return "branch id"
+        if self._terms.id_digits and id.replace("-", "").startswith(self._terms.id_digits):
+            return _BY_PREFIX
         description = self._visible(description)
         fields = map(description.matches, (*self._terms.spellings, self._terms.trace_id))
         # The saga's own page shows its steps.

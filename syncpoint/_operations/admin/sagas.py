@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, cast
 
 import msgspec
@@ -51,6 +51,9 @@ from syncpoint.saga.journal import codec, store
 from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec, without_payload_codec
 from syncpoint.saga.journal.listing import (
+    ALL_LRAS,
+    FAILING,
+    PARKED,
     SagaSelection,
     event_tag,
     get_service_label,
@@ -60,6 +63,7 @@ from syncpoint.saga.journal.monitor import (
     SagaMonitor,
     StuckSaga,
     find_stuck,
+    iter_unfinished,
     read_status,
     take_census,
 )
@@ -539,29 +543,75 @@ async def iter_selected_sagas(
 # The sagas and long running actions that need an operator.
 
 
-class SagaSurvey(msgspec.Struct, frozen=True):
-    """The counts of the unfinished sagas and LRAs of a log, and the stuck ones, oldest first."""
+class SagaGroup(msgspec.Struct):
+    """The stuck sagas of one function that fail in the same way, oldest first."""
+
+    kind: str
+    function: str
+    failure: FailureKind
+    first_ms: int
+    last_ms: int
+    sagas: list[StuckSaga] = []
+
+    @property
+    def filter(self) -> dict[str, str]:
+        """The filter that selects these sagas; empty if they only lack a process."""
+        if self.sagas[0].is_unowned and not self.sagas[0].failing:
+            return {}
+        state = PARKED if self.sagas[0].status.parked else FAILING
+        fields = {"state": state, "function": self.function, **msgspec.structs.asdict(self.failure)}
+        return {name: value for name, value in fields.items() if value}
+
+
+class SagaSurvey(msgspec.Struct, frozen=True, dict=True):
+    """The unfinished sagas and LRAs of a log, their counts, and the stuck ones, oldest first."""
 
     census: SagaCensus = msgspec.field(default_factory=SagaCensus)
     stuck: Sequence[StuckSaga] = []
+    statuses: Sequence[SagaStatus] = []
+
+    @cached_property
+    def groups(self) -> list[SagaGroup]:
+        """All stuck sagas by failure. One with several failures is in the group of each."""
+        groups: dict[object, SagaGroup] = {}
+        for saga in self.stuck:
+            status, kind = saga.status, classify_stuck(saga)
+            function = ALL_LRAS if status.is_lra else status.function
+            at_ms = status.parked_ms or status.due_ms or status.began_ms
+            failures = classify_failures(status.parked, status.retrying)
+            for failure in failures if status.parked or saga.failing else [FailureKind()]:
+                own = [item for item in status.retrying if item.kind == failure]
+                first_ms = min((item.since_ms for item in own), default=at_ms)
+                last_ms = max((item.last_ms for item in own), default=at_ms)
+                if not (status.parked or saga.is_unowned or status.is_lra):
+                    kind = f"failing {failure.operation}"
+                if (group := groups.get(key := (kind, function, failure))) is None:
+                    group = groups[key] = SagaGroup(kind, function, failure, first_ms, last_ms)
+                group.first_ms = min(group.first_ms, first_ms)
+                group.last_ms = max(group.last_ms, last_ms)
+                group.sagas.append(saga)
+        return sorted(groups.values(), key=lambda group: group.first_ms)
 
 
 async def survey_sagas(
     coordinator: Coordinator, monitor: SagaMonitor, alive: Mapping[MemberId, Heartbeat]
 ) -> SagaSurvey:
     """Refresh `monitor` from the log of an open coordinator; raises `LogUnavailable`."""
-    engine = coordinator.engine()
+    engine, threshold = coordinator.engine(), FailureThreshold.from_settings(coordinator.settings)
     if isinstance(engine.log, Journal):
         reader = SagaReader(with_payload_codec(engine.log, engine.payloads), alive)
 
         async def read(run: SagaRun) -> SagaStatus:
             return await read_status(run, reader.line, is_lra=is_lra(run.start))
 
-        await monitor.refresh(reader.journal, read)
+        def keeps_failing(status: SagaStatus) -> bool:
+            is_retried = status.owner in alive and not status.parked
+            return is_retried and bool(threshold.select(status.retrying, now_ms()))
+
+        await monitor.track(iter_unfinished(reader.journal), read, now_ms(), keeps_failing)
     statuses, at_ms = monitor.statuses, now_ms()
-    threshold = FailureThreshold.from_settings(coordinator.settings)
     stuck = find_stuck(statuses, threshold, alive, at_ms)
-    return SagaSurvey(take_census(statuses, stuck, at_ms), stuck)
+    return SagaSurvey(take_census(statuses, stuck, at_ms), stuck, statuses)
 
 
 async def list_locks_by_run(coordinator: Coordinator) -> dict[str, list[str]]:

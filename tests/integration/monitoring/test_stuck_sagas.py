@@ -212,13 +212,17 @@ async def test_failing_compensation_and_parked_saga_are_listed_by_the_command(sh
     ]
 
 
-async def test_needs_page_limits_the_sagas_that_it_lists(shop):
+async def test_needs_page_limits_the_sagas_of_one_group(shop):
     await shop.order.with_id("order-1").start("bug")
     await shop.until_sample('sagas_unfinished{function="order",state="parked"}', 1)
     await shop.poll()
     shop.daemon.desk.poller.latest.survey.stuck[:] *= 150
-    page = (await shop.get("/needs")).text
-    assert page.count("Holds locks") == 100 and "The oldest 100 of 150 sagas" in page
+    shop.daemon.desk.poller.latest.survey.__dict__.pop("groups")
+    found = (await shop.get("/api/v1/needs")).json()
+    assert len(found["needs"]) == found["groups"][0]["count"] == 150
+    assert (await shop.get("/needs")).text.count("Holds locks") == 1
+    page = (await shop.get(f"/needs?group={found['groups'][0]['id']}")).text
+    assert page.count("Holds locks") == 100 and "The oldest 100" in page
 
 
 async def test_waiting_sagas_are_stuck_only_when_due_without_a_worker(shop, monkeypatch):

@@ -12,7 +12,7 @@ from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.api.endpoints import QUERY_ENDPOINTS
 from tests.integration.server.pages import start_session
 from tests.support.browser import browser, log_in, open_page
-from tests.support.saga.showcase_shop import FAILING_PIVOT
+from tests.support.saga.showcase_shop import FAILING_PIVOT, UNSENT_INVOICES
 from tests.support.showcase import run_showcase
 
 __all__ = ["browser"]
@@ -39,6 +39,14 @@ LOW_CONTRAST = """() => {
         })
         .map(element => element.textContent);
 }"""
+
+
+# Returns the links in running text that only their color marks (WCAG 1.4.1).
+UNMARKED_LINKS = """() => [...document.querySelectorAll("main a")]
+    .filter(link => link.checkVisibility() && !link.closest("td")
+        && getComputedStyle(link).textDecorationLine === "none"
+        && [...link.parentNode.childNodes].some(node => node.nodeType === 3 && node.data.trim()))
+    .map(link => link.textContent)"""
 
 
 @pytest.fixture(scope="module")
@@ -87,6 +95,7 @@ def test_pages_fit_both_widths_and_have_contrast_in_both_schemes(showcase, brows
                 if overflow := page.evaluate(OVERFLOW):
                     problems.append(f"{name} is {overflow} pixels wider than {width}")
                 problems += [f"{name}, {scheme}: {text}" for text in page.evaluate(LOW_CONTRAST)]
+            problems += [f"{name}, link: {text}" for text in page.evaluate(UNMARKED_LINKS)]
         assert problems == []
         page.evaluate("document.querySelector('h1').style.cssText = 'width: 500px; color: #555'")
         assert page.evaluate(OVERFLOW) and page.evaluate(LOW_CONTRAST), "planted faults"
@@ -109,6 +118,6 @@ def test_overview_links_to_sagas_and_shows_chart_values_without_javascript(showc
         expect(readout).to_contain_text("failed attempts")
         samples.nth(1).hover()
         expect(readout).to_contain_text("no data")
-        expect(page.locator("#sagas").get_by_role("link", name=FAILING_PIVOT)).to_be_visible()
+        expect(page.locator("#needs").get_by_role("link", name=FAILING_PIVOT)).to_be_visible()
         page.locator("#sagas .tiles a", has_text="Failing").click()
-        expect(page.locator("tbody tr")).to_have_count(2)
+        expect(page.locator("tbody tr")).to_have_count(2 + UNSENT_INVOICES)

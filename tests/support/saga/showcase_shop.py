@@ -26,6 +26,7 @@ COMPLETED, COMPENSATED, WAITING = "order-1038", "order-1039", "refund-88"
 LONG_ID = "order-marketplace-import-" + "7f3a9c1e" * 8
 SAGA_LOCK, PROCESS_LOCK = "stock/desk", "reports/month-end"
 ORPHAN_ACCOUNT, SLOW_ACCOUNT = 1, 2
+UNSENT_INVOICES = 37
 
 
 class CardDeclined(Exception):
@@ -105,8 +106,21 @@ def define_booking(sagas):
     return book_delivery, approve_refund
 
 
+def define_invoice(sagas):
+    @sagas.step(retriable=True, backoff=0.3)
+    async def render_pdf(invoice: str) -> None:
+        raise FileNotFoundError(f"no template for {invoice}")
+
+    @sagas.saga
+    async def send_invoice(invoice: str) -> None:
+        await render_pdf(invoice)
+
+    return send_invoice
+
+
 async def run_orders(coordinator):
     sagas = Sagas(coordinator)
+    send_invoice = define_invoice(sagas)
     place_order, (book_delivery, approve_refund) = define_order(sagas), define_booking(sagas)
     async with coordinator:
         for order, sku, card in (
@@ -119,6 +133,8 @@ async def run_orders(coordinator):
             await place_order.with_id(order).start(order, sku, card, 24_900)
         await book_delivery.with_id(PARKED).start("Friday")
         await approve_refund.with_id(WAITING).start("order-0977", 4_200)
+        for number in range(5200, 5200 + UNSENT_INVOICES):
+            await send_invoice.with_id(f"invoice-{number}").start(f"invoice-{number}")
         for number in itertools.count(1043):
             await asyncio.sleep(random.expovariate(0.5))  # timing: paces the workload
             order, card = f"order-{number}", random.choice(["visa"] * 6 + ["expired"])

@@ -479,7 +479,8 @@ def _describe_state(view: SagaView) -> str:
 def _describe_activity(view: SagaView) -> list[str]:
     waits = [f"waiting for a process of {view.waits_for}"] if view.waits_for else []
     progress = [] if view.progress is None else [format_progress(view.progress)]
-    return [view.parked] if view.parked else waits + (view.doing or [view.cause]) + progress
+    doing = [*(view.doing or [view.cause]), *filter(None, [one_line(view.error)[:200]])]
+    return [view.parked] if view.parked else waits + doing + progress
 
 
 def _describe_owner(view: SagaView) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import textwrap
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 
 import msgspec
 from rich import box
@@ -28,8 +28,8 @@ from syncpoint.coordinator.model import Status, TransactionId
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import escape_text, shell_quote
 from syncpoint.coordinator.time_format import format_age
-from syncpoint.saga.core.failing import FailingOperation
-from syncpoint.saga.journal.monitor import SagaMonitor
+from syncpoint.saga.core.failing import FailingOperation, FailureKind
+from syncpoint.saga.journal.monitor import SagaMonitor, StuckSaga
 
 from ...admin.collect import take_snapshot
 from ...admin.detail import (
@@ -82,39 +82,70 @@ class StuckSagaRow(msgspec.Struct, frozen=True):
     locks: Sequence[str]
 
 
+class StuckGroupRow(msgspec.Struct, frozen=True):
+    """The stuck sagas with one function and failure, as `--json` prints them."""
+
+    kind: str
+    function: str
+    failure: FailureKind
+    count: int
+    first_ms: int
+    last_ms: int
+    filter: Mapping[str, str]
+    example: StuckSagaRow
+
+
 async def list_stuck_sagas(
     coordinator: Coordinator, snapshot: ClusterSnapshot
-) -> list[StuckSagaRow]:
-    """Return the stuck sagas in the log of an open coordinator, oldest first."""
-    stuck = (await survey_sagas(coordinator, SagaMonitor(), snapshot.members)).stuck
-    locks = await list_locks_by_run(coordinator) if stuck else {}
-    return [
-        StuckSagaRow(
-            saga.status.saga,
-            saga.status.function,
-            classify_stuck(saga),
-            explain_stuck(saga),
-            saga.failing,
-            locks.get(saga.status.run, ()),
+) -> tuple[list[StuckSagaRow], list[StuckGroupRow]]:
+    """Return the stuck sagas in the log of an open coordinator and their groups, oldest first."""
+    survey = await survey_sagas(coordinator, SagaMonitor(), snapshot.members)
+    locks = await list_locks_by_run(coordinator) if survey.stuck else {}
+
+    def describe(saga: StuckSaga) -> StuckSagaRow:
+        status, why = saga.status, (classify_stuck(saga), explain_stuck(saga), saga.failing)
+        return StuckSagaRow(status.saga, status.function, *why, locks.get(status.run, ()))
+
+    return list(map(describe, survey.stuck)), [
+        StuckGroupRow(
+            group.kind, group.function, group.failure, len(group.sagas), group.first_ms,
+            group.last_ms, group.filter, describe(group.sagas[0]),
         )
-        for saga in stuck
-    ]
+        for group in survey.groups
+    ]  # fmt: skip
 
 
-def print_stuck_sagas(rows: Sequence[StuckSagaRow], console: Console) -> None:
-    """Print each saga with its evidence and the command that shows the available actions."""
-    for row in rows[:MAX_ROWS]:
-        lines = [f"saga {row.saga} ({row.function}): {row.kind}", f"  {one_line(row.evidence)}"]
-        if row.failing:
-            since_ms = min(operation.since_ms for operation in row.failing)
-            lines.append(f"  first failure: {format_age(max(now_ms() - since_ms, 0) / 1000)} ago")
+def print_stuck_sagas(groups: Sequence[StuckGroupRow], console: Console) -> None:
+    """Print every group with an example, and the commands that lead to the available actions."""
+    for group in groups:
+        row, times = group.example, (group.first_ms, group.last_ms)
+        first, last = (format_age(max(now_ms() - at_ms, 0) / 1000) for at_ms in times)
+        subject = f"{group.count:,} sagas, such as" if group.count > 1 else "saga"
+        lines = [
+            f"{subject} {row.saga} ({group.function}): {group.kind}",
+            f"  {one_line(row.evidence)}",
+            f"  first: {first} ago, last: {last} ago",
+        ]
         if row.locks:
             lines.append(f"  holds locks: {', '.join(row.locks)}")
         lines.append(f"  run: syncpoint sagas show {shell_quote(row.saga)}")
+        if group.count > 1:
+            fields = group.filter or {"function": group.function}
+            options = (f"--{name} {shell_quote(value)}" for name, value in fields.items())
+            lines.append(f"  list: syncpoint sagas list {' '.join(options)}")
         for line in lines:
             console.print(escape_text(line), soft_wrap=True, markup=False)
-    if len(rows) > MAX_ROWS:
-        console.print(f"... and {len(rows) - MAX_ROWS} more sagas; --json shows them all")
+
+
+def _print_incident_counts(snapshot: ClusterSnapshot, console: Console) -> None:
+    """Count the incidents of each kind, with an example, if the table may have omitted some."""
+    groups: dict[str, list[str]] = {}
+    for transaction, incidents in snapshot.incidents.items():
+        for incident in incidents:
+            kind = f"{incident.kind or 'quarantined'} in {incident.participant}"
+            groups.setdefault(kind, []).append(transaction)
+    for kind, ids in groups.items() if len(snapshot.views) > MAX_ROWS else ():
+        console.print(f"{len(ids):,} {kind}, such as {min(ids)}", soft_wrap=True)
 
 
 # `syncpoint list`
@@ -155,7 +186,7 @@ async def _print_transactions(
         limit = None if as_json else MAX_ROWS + 1
         actions = [] if state else await sagas.list_unfinished_lras(coordinator, limit)
         has_sagas = state in (None, StateFilter.NEEDS_PERSON)
-        stuck = await list_stuck_sagas(coordinator, snapshot) if has_sagas else []
+        stuck, groups = await list_stuck_sagas(coordinator, snapshot) if has_sagas else ([], [])
         views = _iterate_async(snapshot.views)
         if finished_too:
             log = coordinator.engine().log
@@ -169,6 +200,7 @@ async def _print_transactions(
                 rest["incidents"] = list(map(server_incident_json, snapshot.server_incidents))
             if stuck:
                 rest["stuck_sagas"] = msgspec.to_builtins(stuck)
+                rest["stuck_groups"] = msgspec.to_builtins(groups)
             await print_json_list("transactions", rows, **rest)
         else:
             others = "older" if newest_first else "younger"
@@ -177,7 +209,9 @@ async def _print_transactions(
                 stdout_console().print("This covers only the log and the reachable participants.")
             for incident in snapshot.server_incidents:
                 print_server_incident(incident, stdout_console())
-            print_stuck_sagas(stuck, stdout_console())
+            if has_sagas:
+                _print_incident_counts(snapshot, stdout_console())
+            print_stuck_sagas(groups, stdout_console())
     if actions and not as_json:
         sagas.print_sagas(actions, stdout_console())
     return snapshot
@@ -471,6 +505,9 @@ def _print_matches(result: SearchResult) -> None:
 
 
 def _format_command(match: SearchMatch) -> str:
+    if match.kind in ("function", "step", "error"):
+        everything = " --all" if match.kind == "function" else ""
+        return f"syncpoint sagas list{everything} --{match.kind} {shell_quote(match.id)}"
     if match.kind not in _COMMANDS or not match.page:
         return ""
     return f"syncpoint {_COMMANDS[match.kind]} {shell_quote(match.id)}"

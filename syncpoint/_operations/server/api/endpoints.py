@@ -23,7 +23,7 @@ from ..monitor.poller import ClusterPoller
 from ..shared_audit import DaemonAuditLog
 from . import schemas, starts
 from .members import list_members, send_drain_order, show_member
-from .overview import CheckCache, build_overview, list_attention_items
+from .overview import AttentionQuery, CheckCache, build_overview, list_attention_items
 from .sagas import (
     BulkSagaRequest,
     SagaActionRequest,
@@ -91,6 +91,7 @@ class QueryEndpoint(msgspec.Struct, frozen=True):
     """A read-only endpoint.
 
     `name` is its template name and operation id. The handler receives the `target` path parameter.
+    `page_defaults` are the query parameters in which the page differs from the API.
     """
 
     path: str
@@ -100,6 +101,7 @@ class QueryEndpoint(msgspec.Struct, frozen=True):
     response_type: type[msgspec.Struct]
     handler: Callable[[APIContext, str, Any], Awaitable[Any]]
     role: Role = Role.READER
+    page_defaults: dict[str, str] = {}
 
 
 class ActionEndpoint(msgspec.Struct, frozen=True):
@@ -119,7 +121,9 @@ class ActionEndpoint(msgspec.Struct, frozen=True):
 
 
 async def _overview(context: APIContext, target: str, request: EmptyQuery) -> schemas.Overview:
-    return build_overview(context.coordinator, context.poller, context.health.unready_reason)
+    overview = build_overview(context.coordinator, context.poller, context.health.unready_reason)
+    groups = list_attention_items(context.poller.latest, AttentionQuery(limit=0)).groups
+    return msgspec.structs.replace(overview, groups=groups)
 
 
 async def _transactions(
@@ -159,9 +163,9 @@ async def _member(context: APIContext, target: str, request: EmptyQuery) -> sche
 
 
 async def _attention_items(
-    context: APIContext, target: str, request: EmptyQuery
+    context: APIContext, target: str, request: AttentionQuery
 ) -> schemas.AttentionList:
-    return list_attention_items(context.poller.latest)
+    return list_attention_items(context.poller.latest, request)
 
 
 async def _sagas(context: APIContext, target: str, request: SagaQuery) -> schemas.SagaListResponse:
@@ -218,9 +222,10 @@ QUERY_ENDPOINTS = (
         "/needs",
         "needs",
         "Items that need attention",
-        EmptyQuery,
+        AttentionQuery,
         schemas.AttentionList,
         _attention_items,
+        page_defaults={"limit": "100"},
     ),
     QueryEndpoint(
         "/sagas",

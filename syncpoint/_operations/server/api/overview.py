@@ -8,8 +8,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
+from hashlib import blake2s
 from urllib.parse import quote, urlencode
+
+import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import TransactionEngine
@@ -31,6 +34,7 @@ from .members import list_members
 from .saga_overview import FailingSaga, build_saga_overview
 from .schemas import (
     Alert,
+    AttentionGroup,
     AttentionItem,
     AttentionList,
     CheckReportResponse,
@@ -68,13 +72,63 @@ _SAGA_NEXT_STEPS = {
 }
 
 
-def list_attention_items(poll: PollResult) -> AttentionList:
+class AttentionQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Query for the items of one `group`, or of all. `limit` does not affect the groups."""
+
+    group: str = ""
+    limit: int | None = None
+
+
+_EVERYTHING = AttentionQuery()
+
+
+def list_attention_items(poll: PollResult, query: AttentionQuery = _EVERYTHING) -> AttentionList:
     """List quarantined branches, heuristic outcomes, unreadable records and stuck sagas."""
-    items = [] if poll.snapshot is None else list(_transaction_items(poll.snapshot))
-    items += [
-        _saga_item(saga, poll.saga_locks.get(saga.status.run, ())) for saga in poll.survey.stuck
-    ]
-    return AttentionList(sorted(items, key=lambda item: item.since_ms))
+    others: dict[str, list[AttentionItem]] = {}
+    for item in () if poll.snapshot is None else _transaction_items(poll.snapshot):
+        function = item.description.name if item.description else ""
+        others.setdefault(_identify_group(item.kind, item.where, function), []).append(item)
+    groups, items = list[AttentionGroup](), list[AttentionItem]()
+    for id, members in others.items():
+        first = min(members, key=lambda item: item.since_ms)
+        groups.append(
+            AttentionGroup(
+                id=id,
+                kind=first.kind,
+                function=first.description.name if first.description else "",
+                count=len(members),
+                first_ms=first.since_ms,
+                last_ms=max(item.since_ms for item in members),
+                example=first,
+                participant=first.where,
+            )
+        )
+        items += members if query.group in ("", id) else ()
+    sagas = () if query.group else poll.survey.stuck
+    for group in poll.survey.groups:
+        id = _identify_group(group.kind, group.function, group.failure)
+        groups.append(
+            AttentionGroup(
+                id=id,
+                kind=group.kind,
+                function=group.function,
+                count=len(group.sagas),
+                first_ms=group.first_ms,
+                last_ms=group.last_ms,
+                example=_saga_item(group.sagas[0], poll),
+                failure=group.failure,
+                filter=group.filter,
+            )
+        )
+        sagas = group.sagas if query.group == id else sagas
+    limit = query.limit and max(query.limit, 0)
+    items += [_saga_item(saga, poll) for saga in sagas[:limit]]
+    items.sort(key=lambda item: item.since_ms)
+    return AttentionList(items[:limit], sorted(groups, key=lambda group: group.first_ms))
+
+
+def _identify_group(*key: object) -> str:
+    return blake2s(msgspec.json.encode(key), digest_size=6).hexdigest()
 
 
 def _transaction_items(snapshot: ClusterSnapshot) -> Iterator[AttentionItem]:
@@ -117,7 +171,7 @@ def _transaction_items(snapshot: ClusterSnapshot) -> Iterator[AttentionItem]:
             )
 
 
-def _saga_item(saga: StuckSaga, locks: Sequence[str]) -> AttentionItem:
+def _saga_item(saga: StuckSaga, poll: PollResult) -> AttentionItem:
     status, kind = saga.status, classify_stuck(saga)
     since_ms = (status.due_ms if saga.is_unowned else None) or status.began_ms
     return AttentionItem(
@@ -129,7 +183,7 @@ def _saga_item(saga: StuckSaga, locks: Sequence[str]) -> AttentionItem:
         next=_SAGA_NEXT_STEPS.get(kind, _PARKED_NEXT_STEP),
         page=saga_page(status.saga),
         failing=saga.failing,
-        locks=locks,
+        locks=poll.saga_locks.get(status.run, ()),
     )
 
 
@@ -281,7 +335,7 @@ def _transaction_alerts(poll: PollResult) -> Iterator[Alert]:
         (sum(bool(saga.status.parked) for saga in poll.survey.stuck), "saga"),
     ):
         if count:
-            text = f"{count} {noun}{'s need' if count > 1 else ' needs'} attention"
+            text = f"{count:,} {noun}{'s need' if count > 1 else ' needs'} attention"
             yield Alert("needs a person", text, "/needs", grave=True)
     oldest = poll.oldest_in_doubt
     if oldest is not None and oldest.age_seconds > IN_DOUBT_ALERT_SECONDS:

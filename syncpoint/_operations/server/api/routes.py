@@ -128,10 +128,10 @@ async def _await_or_503(context: APIContext, awaitable: Awaitable[T]) -> T:
 
 
 async def _run_query(
-    context: APIContext, query_endpoint: QueryEndpoint, request: Request
+    context: APIContext, query_endpoint: QueryEndpoint, request: Request, **defaults: str
 ) -> tuple[object, object]:
     """Run a query and return its result, redacted for the caller's role, and its parameters."""
-    params = _parse_request(_query_params(request), query_endpoint.request_type)
+    params = _parse_request(defaults | _query_params(request), query_endpoint.request_type)
     await context.poller.ensure_fresh()
     result = await _await_or_503(context, query_endpoint.handler(context, _target(request), params))
     return result if require_principal(request).may(Role.OPERATOR) else redact(result), params
@@ -150,7 +150,8 @@ def _page_handler(
     context: APIContext, dashboard: Dashboard, query_endpoint: QueryEndpoint
 ) -> Callable[[Request], Any]:
     async def endpoint(request: Request) -> Response:
-        result, params = await _run_query(context, query_endpoint, request)
+        defaults = query_endpoint.page_defaults
+        result, params = await _run_query(context, query_endpoint, request, **defaults)
         if isinstance(result, SearchResult) and result.only_page:
             return RedirectResponse(f"{get_root_path(request)}{result.only_page}", 303)
         return dashboard.render_query(request, query_endpoint.name, result, params)

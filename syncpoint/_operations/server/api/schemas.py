@@ -19,7 +19,7 @@ from syncpoint.coordinator.description import UNNAMED, AbortCause, TransactionDe
 from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.members.base import DrainOrder
 from syncpoint.coordinator.participant import Finding
-from syncpoint.saga.core.failing import FailingOperation
+from syncpoint.saga.core.failing import FailingOperation, FailureKind
 from syncpoint.saga.core.timeline import StepLine, Timeline, Work
 from syncpoint.saga.journal.relatives import Relative
 
@@ -229,6 +229,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     failing_sagas: Sequence[FailingSaga] = ()
     stale: str = ""
     unreachable: Sequence[str] = ()
+    groups: Sequence[AttentionGroup] = ()
 
 
 class CheckResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -284,10 +285,30 @@ class AttentionItem(msgspec.Struct, frozen=True, kw_only=True):
     """The names of the locks that a saga holds."""
 
 
+class AttentionGroup(msgspec.Struct, frozen=True, kw_only=True):
+    """All items of one kind that have the same function and failure, with the oldest as `example`.
+
+    `/needs?group=ID` lists them. `filter` selects their sagas in `/sagas` and its bulk actions; it
+    is empty for other items, and for sagas that only lack a process.
+    """
+
+    id: str
+    kind: str
+    function: str
+    count: int
+    first_ms: int
+    last_ms: int
+    example: AttentionItem
+    participant: str = ""
+    failure: FailureKind = FailureKind()
+    filter: Mapping[str, str] = {}
+
+
 class AttentionList(msgspec.Struct, frozen=True):
-    """Items that need attention, oldest first."""
+    """Items that need attention, oldest first, and the groups of all such items."""
 
     needs: Sequence[AttentionItem]
+    groups: Sequence[AttentionGroup] = ()
 
 
 class SagaListResponse(msgspec.Struct, frozen=True):
@@ -382,6 +403,7 @@ def _(response: Overview) -> Overview:
     return replace(
         response,
         longest=list(map(_redact_summary, response.longest)),
+        groups=list(map(_redact_group, response.groups)),
         oldest_in_doubt=response.oldest_in_doubt and _redact_summary(response.oldest_in_doubt),
     )
 
@@ -427,7 +449,12 @@ def _(response: SagaListResponse) -> SagaListResponse:
 
 @redact.register
 def _(response: AttentionList) -> AttentionList:
-    return replace(response, needs=[_redact_attention_item(item) for item in response.needs])
+    needs = list(map(_redact_attention_item, response.needs))
+    return AttentionList(needs, list(map(_redact_group, response.groups)))
+
+
+def _redact_group(group: AttentionGroup) -> AttentionGroup:
+    return replace(group, example=_redact_attention_item(group.example))
 
 
 def _strip_message(text: str) -> str:

@@ -536,4 +536,4 @@ async def search(coordinator: Coordinator, poll: PollResult, query: SearchQuery)
         parse_search(query.q)
     except ConfigurationError as error:
         raise HTTPProblem(400, str(error), "shorten the search") from error
-    return await find(coordinator, query.q, poll.views, gaps, reveals_encoded=False)
+    return await find(coordinator, query.q, poll.views, gaps, poll.survey, reveals_encoded=False)
