@@ -40,7 +40,7 @@ async def main(config: Path, directory: Path, total: int) -> None:
         if not (directory / REPAIRED).exists():
             fail(KeyError if error == "KeyError" else ValueError, saga)
 
-    @sagas.step(retriable=True)
+    @sagas.step(pivot=True)
     async def render(saga: str) -> None:
         fail(OSError, saga)
 

@@ -107,13 +107,13 @@ def define_booking(sagas):
 
 
 def define_invoice(sagas):
-    @sagas.step(retriable=True, backoff=0.3)
-    async def render_pdf(invoice: str) -> None:
-        raise FileNotFoundError(f"no template for {invoice}")
+    @sagas.step(pivot=True, backoff=0.3)
+    async def mail_invoice(invoice: str) -> None:
+        raise KeyError(f"no template for {invoice}")
 
     @sagas.saga
     async def send_invoice(invoice: str) -> None:
-        await render_pdf(invoice)
+        await mail_invoice(invoice)
 
     return send_invoice
 

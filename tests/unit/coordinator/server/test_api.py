@@ -154,6 +154,29 @@ async def test_bulk_retry_matches_its_preview(place: DashboardHarness) -> None:
     assert set(announced.targets) == in_doubt == set(ended.targets) and ended.outcome == "20 of 20"
 
 
+async def test_incidents_are_grouped_by_kind_and_participant(place: DashboardHarness) -> None:
+    kind = BranchOutcomeKind.HEURISTIC_ROLLBACK
+    for at_ms, participant in enumerate([place.stock] * 3 + [place.bins], now_ms()):
+        place.leave(participant)
+        gid = participant.prepared.popitem()[0]
+        await place.coordinator.engine().log.report(
+            Incident(gid, participant.name, kind, gid, at_ms)
+        )
+    await place.look()
+    groups = (await place.get("/overview")).json()["groups"]
+    found = [(g["participant"], g["count"], g["last_ms"] - g["first_ms"]) for g in groups]
+    assert found == [("stock", 3, 2), ("bins", 1, 0)]
+    needs = (await place.get("/needs", group=groups[0]["id"])).json()["needs"]
+    assert len(needs) == 3 and needs[0] == groups[0]["example"]
+
+
+async def test_search_finds_transaction_by_id_prefix(place: DashboardHarness) -> None:
+    transaction, _ = (place.leave(place.stock, ago_ms=hours * 3_600_000) for hours in (1, 2))
+    await place.look()
+    matches = (await place.get("/search", q=transaction[:13])).json()["matches"]
+    assert [match["id"] for match in matches] == [transaction]
+
+
 async def test_heuristic_outcome_is_reported_and_acknowledged(place: DashboardHarness) -> None:
     transaction = place.leave(place.stock)
     gid = place.stock.prepared.popitem()[0]
