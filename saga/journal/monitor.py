@@ -105,7 +105,7 @@ class SagaMonitor:
                     cache[run.start.run] = run.entries, status
 
         async for page in pages:
-            changed = []
+            changed = list[SagaRun]()
             for run in page:
                 known = self._cache.get(run.start.run) or (-1, _create_status(run))
                 cache[run.start.run] = known
