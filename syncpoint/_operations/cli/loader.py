@@ -66,7 +66,7 @@ def load_for_copy(source: str, target: str) -> tuple[ServerConfig, Path | None]:
     with suppress(ConfigurationError):
         parsed = load(_default_file())
         own, *others = (
-            str(get_log_file(url) or getattr(open_log(url)[0], "location", url))
+            str(get_log_file(url) or getattr(open_log(url)[0], "location", None) or url)
             for url in (parsed.log, source, target)
         )
         if own in others:
