@@ -33,6 +33,13 @@ UnenlistedPolicy = Literal["warn", "refuse", "allow"]
 MAX_SECONDS = 946_080_000
 MAX_PORT = 65_535
 MIN_SECRET_LENGTH = 32
+MAX_SESSION_HOURS = 12
+OIDC_CALLBACK_PATH = "/login/oidc/callback"
+_ROLES = ("admin", "resolver", "operator", "app", "reader")
+_SECRET_FIELDS = ("shared_secret", "client_secret")
+_PROTECTED_URL = re.compile(
+    r"(https://[^\s/?#@]+|http://(localhost|127(\.\d+){3}|\[::1\])(:\d+)?)([/?]\S*)?"
+)
 _DETECTION_SETTINGS = ("detect_missing_await", "detect_saga_io")
 _COUNT_SETTINGS = {
     "max_concurrency": "transactions",
@@ -268,6 +275,73 @@ class ParticipantConfig(msgspec.Struct, frozen=True):
         return f"<ParticipantConfig {self.name}: kind {redacted_repr(self.kind)}, with {options}>"
 
 
+def is_protected_url(url: str) -> bool:
+    """Return whether a URL has no credentials, and either uses TLS or names this machine."""
+    return _PROTECTED_URL.fullmatch(url) is not None
+
+
+def _repr_without_secrets(table: msgspec.Struct) -> str:
+    fields = (
+        f"{name}={value and MASK if name in _SECRET_FIELDS else value!r}"
+        for name, value in msgspec.structs.asdict(table).items()
+    )
+    return f"{type(table).__name__}({', '.join(fields)})"
+
+
+class OIDCConfig(msgspec.Struct, frozen=True):
+    """The `[serve.oidc]` table: single sign-on with OpenID Connect."""
+
+    issuer: str = ""
+    """The provider's issuer URL, exactly as in its ID tokens."""
+    client_id: str = ""
+    """The daemon's client id at the provider."""
+    client_secret: str = ""
+    """The client's secret, as `${NAME}` or `file:PATH`. Empty for a public client."""
+    redirect_url: str = ""
+    """The dashboard's public URL followed by `/login/oidc/callback`."""
+    scopes: tuple[str, ...] = ("profile", "email")
+    """The scopes to request in addition to `openid`."""
+    groups_claim: str = "groups"
+    """The claim with the user's groups. Dots select a nested one: `realm_access.roles`."""
+    roles: dict[str, tuple[str, ...]] = {}
+    """The groups of each role. A user gets the highest role that matches."""
+    session_hours: float = 8.0
+    """The lifetime of a session, at most 12."""
+
+    __repr__ = _repr_without_secrets
+
+    def rank_groups(self) -> dict[str, str]:
+        """Return the highest role of each group, beginning with the highest."""
+        ranked: dict[str, str] = {}
+        for role in _ROLES:
+            ranked |= {group: role for group in self.roles.get(role, ()) if group not in ranked}
+        return ranked
+
+    def _validate(self, path: str) -> OIDCConfig:
+        callback = path + OIDC_CALLBACK_PATH
+        is_callback = self.redirect_url.split("/", 3)[3:] == [callback[1:]]
+        _reject_unknown_keys("serve.oidc.roles.", self.roles, _ROLES)
+        for field, is_valid, fix in (
+            ("issuer", is_protected_url(self.issuer), "the provider's URL, with https"),
+            ("client_id", self.client_id, "the id that the provider shows for this client"),
+            (
+                "redirect_url",
+                is_protected_url(self.redirect_url) and is_callback,
+                f"the daemon's public address, such as 'https://sync.example{callback}'",
+            ),
+            ("roles", self.rank_groups(), 'the groups of a role, such as operator = ["on-call"]'),
+            (
+                "session_hours",
+                0 < self.session_hours <= MAX_SESSION_HOURS,
+                f"a number above 0, up to {MAX_SESSION_HOURS}",
+            ),
+        ):
+            if not is_valid:
+                shown = redacted_repr(getattr(self, field))
+                raise ConfigurationError(f"serve.oidc.{field} is {shown}: give {fix}")
+        return msgspec.structs.replace(self, client_secret=self.client_secret.strip())
+
+
 class ServerConfig(msgspec.Struct, frozen=True):
     """The `[serve]` table: the daemon's HTTP address and access rules."""
 
@@ -313,10 +387,10 @@ class ServerConfig(msgspec.Struct, frozen=True):
     """At least 32 random characters, with which replicas share tokens and sessions."""
     require_cli_token: bool = False
     """Whether commands that change state need a token."""
+    oidc: OIDCConfig | None = None
+    """The table `[serve.oidc]`, which enables single sign-on."""
 
-    def __repr__(self) -> str:
-        shown = msgspec.structs.asdict(self) | {"shared_secret": self.shared_secret and MASK}
-        return f"ServerConfig({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
+    __repr__ = _repr_without_secrets
 
     def validate(self) -> ServerConfig:
         """Check the fields.
@@ -355,7 +429,10 @@ class ServerConfig(msgspec.Struct, frozen=True):
                 f"serve.path is {self.path!r}: give the path alone, such as '/syncpoint', of "
                 "letters, digits and any of . _ ~ -"
             )
-        return msgspec.structs.replace(self, path=path, lra_url=lra_url, shared_secret=secret)
+        oidc = self.oidc and self.oidc._validate(path)
+        return msgspec.structs.replace(
+            self, path=path, lra_url=lra_url, shared_secret=secret, oidc=oidc
+        )
 
     def located(self, beside: Path) -> ServerConfig:
         """Resolve the relative file paths of the table.
@@ -434,6 +511,7 @@ _TYPE_HINTS = {
     "float": "a number",
     "str": "text in quotes",
     "bool": "true or false",
+    "object": "a table",
     "array": 'a list such as ["one", "another"]',
 }
 
@@ -540,6 +618,8 @@ def _parse_settings(raw: dict[str, Any]) -> Settings:
 
 
 def _parse_serve(path: Path, raw: dict[str, Any]) -> ServerConfig:
+    if isinstance(serve := raw.get("serve"), dict):  # first, so that errors name the nested field
+        _parse_table("serve.oidc", {"serve.oidc": serve.get("oidc", {})}, OIDCConfig)
     return _parse_table("serve", raw, ServerConfig).located(path.parent).validate()
 
 
@@ -592,7 +672,7 @@ def _parse_table(name: str, raw: dict[str, Any], kind: type[_Table]) -> _Table:
             if expected
             else f"one of {', '.join(choices)}"
         )
-    shown = MASK if field == "shared_secret" else redacted_repr(table[field])
+    shown = MASK if field in _SECRET_FIELDS else redacted_repr(table[field])
     raise ConfigurationError(f"{name}.{field} is {shown}: give {hint}")
 
 
@@ -607,9 +687,11 @@ def _misplaced_key_hint(prefix: str, key: str, value: object) -> str:
     """Return a hint for a valid key in the wrong table, or an empty string."""
     if prefix and key in (*_REQUIRED_STRINGS, "payload_codec", "service"):
         return "write it above the first [table]"
+    if not prefix and key == "oidc":
+        return "the table is called [serve.oidc]"
     if not prefix and isinstance(value, dict) and "kind" in value:
         return f"the table of a participant is called [participants.{key}]"
-    sections = {"settings": Settings, "serve": ServerConfig}
+    sections = {"settings": Settings, "serve": ServerConfig, "serve.oidc": OIDCConfig}
     for name, kind in sections.items() if prefix.rstrip(".") in ("", *sections) else ():
         if key in kind.__struct_fields__:
             return f"it belongs to the table [{name}]"

@@ -13,7 +13,7 @@ import griffe
 
 from docgen.markdown import details, table
 from syncpoint import Coordinator, Sagas, Settings
-from syncpoint.coordinator.config import FORMER_SETTING_NAMES, ServerConfig
+from syncpoint.coordinator.config import FORMER_SETTING_NAMES, OIDCConfig, ServerConfig
 from syncpoint.coordinator.runtime import process_hooks
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
@@ -40,6 +40,7 @@ def render() -> str:
         "Services": ('A participant with `kind = "http"`.', _arguments(Services)),
         "Sagas": ("Available only in code.", _arguments(Sagas)),
         "[serve]": ("The table that `syncpoint serve` reads.", _fields(ServerConfig)),
+        "[serve.oidc]": ("Single sign-on for the dashboard.", _fields(OIDCConfig)),
     }
     parts = ["[Configuration](configuration.md) describes the file, URLs and variables."]
     for title, (introduction, rows) in sections.items():
@@ -79,7 +80,7 @@ def _attribute_docstrings(cls: type) -> Iterator[tuple[str, str]]:
 def _default(value: Any) -> str:
     if value is inspect.Parameter.empty:
         return "required"
-    if value in (None, "", ()):
+    if value in (None, "", (), {}):
         return ""
     text = value if isinstance(value, str) else json.dumps(value).removesuffix(".0")
     return f"`{text}`"

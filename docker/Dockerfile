@@ -5,7 +5,7 @@ FROM python:3.13-slim AS build
 RUN python -m venv /opt/syncpoint
 WORKDIR /source
 COPY . .
-RUN /opt/syncpoint/bin/pip install --no-cache-dir '.[serve,postgres,kafka,etcd]'
+RUN /opt/syncpoint/bin/pip install --no-cache-dir '.[serve,oidc,postgres,kafka,etcd]'
 
 FROM python:3.13-slim
 COPY --from=build /opt/syncpoint /opt/syncpoint

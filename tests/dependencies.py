@@ -40,6 +40,7 @@ DRIVER_TESTS = (
     "tests/integration/sqlite/test_sqlite_log.py",
     "tests/integration/services",
     "tests/integration/server/test_serve.py",
+    "tests/integration/server/test_single_sign_on.py",
     "tests/integration/commands/test_cli.py",
     "tests/unit",
 )

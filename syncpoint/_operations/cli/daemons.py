@@ -70,21 +70,12 @@ def serve(
     log_serve_warnings(serve_config)
     is_secure = context is not None or serve_config.behind_tls_proxy
     with listen(serve_config.host, serve_config.port, secure=is_secure) as listener:
+        state_dir, loopback = StateDirectory(Path(serve_config.folder)), is_loopback(listener)
         authenticator = Authenticator(
-            StateDirectory(Path(serve_config.folder)),
-            loopback=is_loopback(listener),
-            secure=context is not None,
-            hosts=serve_config.hosts,
-            proxies=serve_config.proxies,
-            path=serve_config.path,
-            open_metrics=serve_config.open_metrics,
-            open_lra=serve_config.open_lra,
-            per_second=serve_config.requests_per_second,
-            behind_tls_proxy=serve_config.behind_tls_proxy,
-            shared_secret=serve_config.shared_secret,
+            state_dir, serve_config, loopback=loopback, secure=context is not None
         )
         lra = LRACoordinatorAPI(
-            authenticator.state_dir.audit,
+            state_dir.audit,
             callbacks=serve_config.lra_callbacks,
             url=serve_config.lra_url,
             is_open=serve_config.open_lra,

@@ -57,7 +57,9 @@ def create_app(
         routes=[
             route("/healthz", alive, role=None),
             route("/readyz", ready, role=None),
-            route("/metrics", metrics, role=None if authenticator.open_metrics else Role.READER),
+            route(
+                "/metrics", metrics, role=None if authenticator.config.open_metrics else Role.READER
+            ),
             *login_routes(authenticator),
             *(lra.routes() if lra else ()),
             *build_routes(context),
@@ -66,7 +68,7 @@ def create_app(
         exception_handlers={HTTPException: error_response},
     )
     app.router.redirect_slashes = False  # the redirect's origin is wrong behind a proxy
-    _check_root_path(app, authenticator.path)
+    _check_root_path(app, authenticator.config.path)
     return app
 
 

@@ -68,7 +68,9 @@ async def run(
     """
     health = HealthMonitor(coordinator)
     context = APIContext(coordinator, health, authenticator.state_dir.audit)
-    keep_alive = PROXY_KEEP_ALIVE_SECONDS if authenticator.behind_tls_proxy else KEEP_ALIVE_SECONDS
+    keep_alive = (
+        PROXY_KEEP_ALIVE_SECONDS if authenticator.config.behind_tls_proxy else KEEP_ALIVE_SECONDS
+    )
     server = DaemonHTTPServer(create_app(context, authenticator, lra), tls, keep_alive)
     serving = asyncio.create_task(server.serve(sockets=[listener]))
     background = [
@@ -123,7 +125,7 @@ def _announce(
         # Print to the terminal only: logs are retained and may be read by others.
         link = f"{url}{authenticator.create_login_link(terminal_user)}"
         print(f"To log in, open {link} (it works once, for ten minutes)", file=sys.stderr)
-    elif not (authenticator.state_dir.tokens.all() or authenticator.is_replicated):
+    elif not (authenticator.state_dir.tokens.all() or authenticator.config.shared_secret):
         message = (
             "no login token exists yet: create one with `syncpoint token create NAME --role "
             "operator`"

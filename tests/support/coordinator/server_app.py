@@ -14,6 +14,7 @@ from syncpoint._operations.server.access.tokens import Principal, Role
 from syncpoint._operations.server.api.endpoints import APIContext
 from syncpoint._operations.server.app import create_app
 from syncpoint._operations.server.health import HealthMonitor
+from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.coordinator import Coordinator
 
 TERMINAL = Principal("tests", Role.ADMIN, "terminal")
@@ -23,10 +24,18 @@ class ServerHarness:
     """The daemon's application and its access state, over a coordinator that is not open."""
 
     def __init__(
-        self, directory: Path, coordinator: Coordinator | None = None, **options: Any
+        self,
+        directory: Path,
+        coordinator: Coordinator | None = None,
+        *,
+        loopback: bool = True,
+        secure: bool = False,
+        per_second: float = 100,
+        **options: Any,
     ) -> None:
         self.folder = StateDirectory(directory / "access")
-        self.entrance = Authenticator(self.folder, **options)
+        config = ServerConfig(requests_per_second=per_second, **options)
+        self.entrance = Authenticator(self.folder, config, loopback=loopback, secure=secure)
         self.coordinator = coordinator or Coordinator("memory:", cluster="shop")
         self.desk = APIContext(self.coordinator, HealthMonitor(self.coordinator), self.folder.audit)
         self.app: Starlette = create_app(self.desk, self.entrance)

@@ -19,6 +19,7 @@ from itsdangerous import BadSignature, URLSafeTimedSerializer
 from starlette.datastructures import Headers
 from starlette.requests import cookie_parser
 
+from syncpoint.coordinator.config import OIDCConfig, ServerConfig
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.runtime.log_setup import log_event
@@ -35,7 +36,37 @@ from .origins import (
 )
 from .replication import AccessReplicator, derive_key
 from .state_dir import StateDirectory
-from .tokens import MAX_SESSION_SECONDS, AccessToken, AuthMethod, Principal, TokenStore, hash_secret
+from .tokens import (
+    MAX_SESSION_SECONDS,
+    AccessToken,
+    AuthMethod,
+    Principal,
+    Role,
+    TokenStore,
+    hash_secret,
+    store_logouts,
+)
+
+LOGIN_SECONDS = 600
+"""How long a user may take at the identity provider."""
+
+
+class PendingLogin(msgspec.Struct, frozen=True):
+    """A single sign-on in progress. The browser holds it, so any replica can finish it."""
+
+    state: str
+    nonce: str
+    verifier: str
+    target: str
+
+
+class User(msgspec.Struct, frozen=True):
+    """A person who used single sign-on. `id` is the provider's subject; `groups` had roles then."""
+
+    id: str
+    name: str
+    role: Role
+    groups: list[str]
 
 
 class BrowserSession(msgspec.Struct, frozen=True):
@@ -43,7 +74,7 @@ class BrowserSession(msgspec.Struct, frozen=True):
 
     cookie: str
     id: str
-    token: AccessToken
+    token: AccessToken | User
     csrf: str
 
 
@@ -55,25 +86,56 @@ class SessionManager:
 
     A cookie contains the token's id but not its secret, so a session ends at the latest when its
     token expires or is revoked. Sessions and logouts both survive a restart of the daemon.
+
+    A user's cookie contains groups instead, and each request maps them to a role. Its signature
+    depends on the provider, so daemons with another one, or without single sign-on, reject it.
     """
 
-    def __init__(self, key: bytes, tokens: TokenStore, revoked_dir: Path) -> None:
+    def __init__(
+        self, key: bytes, tokens: TokenStore, revoked_dir: Path, oidc: OIDCConfig | None = None
+    ) -> None:
+        oidc = oidc or OIDCConfig()
+        provider = repr((oidc.issuer, oidc.client_id, oidc.groups_claim))
+        self._user_signer = URLSafeTimedSerializer(key, salt=f"user {provider}")
+        self._login_signer = URLSafeTimedSerializer(key, salt=f"login {provider}")
+        self._group_roles = oidc.rank_groups()
+        self._user_seconds = int(oidc.session_hours * 3600)
         self._key = key
         self._tokens = tokens
         self._signer = URLSafeTimedSerializer(key, salt="session")
         self._revoked_dir = revoked_dir
 
-    def create(self, token: AccessToken) -> str:
-        """Return a cookie value for a new session of `token`."""
-        return str(self._signer.dumps([secrets.token_hex(16), token.id]))
+    def create(self, owner: AccessToken | User) -> str:
+        """Return a cookie value for a new session."""
+        id = secrets.token_hex(16)
+        if isinstance(owner, User):
+            return str(self._user_signer.dumps([id, owner.id, owner.name, owner.groups]))
+        return str(self._signer.dumps([id, owner.id]))
+
+    def sign_login(self, login: PendingLogin) -> str:
+        """Return the cookie value for a login in progress."""
+        return str(self._login_signer.dumps(msgspec.structs.astuple(login)))
+
+    def read_login(self, cookie: str) -> PendingLogin | None:
+        """Return the login of a cookie, or None if it is forged or expired."""
+        with suppress(BadSignature):
+            return PendingLogin(*self._login_signer.loads(cookie, max_age=LOGIN_SECONDS))
+        return None
+
+    def _read_owner(self, cookie: str) -> tuple[str, AccessToken | User | None]:
+        with suppress(BadSignature):
+            id, token_id = self._signer.loads(cookie, max_age=MAX_SESSION_SECONDS)
+            return id, self._tokens.get(token_id)
+        with suppress(BadSignature):
+            id, subject, name, groups = self._user_signer.loads(cookie, max_age=self._user_seconds)
+            for group, role in self._group_roles.items():
+                if group in groups:
+                    return id, User(subject, name, Role(role), groups)
+        return "", None
 
     def read(self, cookie: str) -> BrowserSession | None:
         """Return the session of a cookie, or None if it is forged, expired or revoked."""
-        try:
-            id, token_id = self._signer.loads(cookie, max_age=MAX_SESSION_SECONDS)
-        except BadSignature:
-            return None
-        token = self._tokens.get(token_id)
+        id, token = self._read_owner(cookie)
         if token is None or (self._revoked_dir / id).exists():
             return None
         csrf = hmac.new(self._key, f"csrf {id}".encode(), hashlib.sha256).hexdigest()
@@ -87,11 +149,8 @@ class SessionManager:
         """
         try:
             with exclusive_file_lock(self._revoked_dir.with_name("lock")):
-                self._revoked_dir.mkdir(mode=0o700, exist_ok=True)
-                for marker in self._revoked_dir.iterdir():
-                    if marker.stat().st_mtime < time.time() - MAX_SESSION_SECONDS:
-                        marker.unlink()
-                (self._revoked_dir / session.id).touch(mode=0o600)
+                expires_ms = int((time.time() + MAX_SESSION_SECONDS) * 1000)
+                store_logouts(self._revoked_dir, {session.id: expires_ms})
                 fsync_path(self._revoked_dir)
                 fsync_path(self._revoked_dir.parent)
         except OSError as error:
@@ -112,12 +171,14 @@ MAX_PROXY_WARNINGS = 10
 class AuthenticatedClient(msgspec.Struct, frozen=True):
     """A client with a valid token. `session` is None if it sent the token itself."""
 
-    token: AccessToken
+    token: AccessToken | User
     session: BrowserSession | None
 
     def to_principal(self, source: str) -> Principal:
         """Return the client's identity for a request that came from `source`."""
         way: AuthMethod = "token" if self.session is None else "session"
+        if isinstance(self.token, User):  # names can change, and need not be unique
+            source += f", subject {self.token.id}"
         return Principal(self.token.name, self.token.role, way, source)
 
 
@@ -131,52 +192,40 @@ class Authenticator:
     """Authenticates and rate-limits the clients of one daemon.
 
     `loopback` means that only this machine can reach the daemon, and `secure` that browsers connect
-    over TLS. `hosts` are the accepted host names in addition to loopback. The other parameters are
-    the `[serve]` settings of the same name.
+    over TLS. `hosts` are the accepted host names in addition to loopback.
     """
 
     def __init__(
         self,
         state_dir: StateDirectory,
+        config: ServerConfig,
         *,
         loopback: bool = True,
         secure: bool = False,
-        hosts: tuple[str, ...] = (),
-        proxies: tuple[str, ...] = (),
-        path: str = "",
-        open_metrics: bool = False,
-        open_lra: bool = False,
-        per_second: float = 100.0,
-        behind_tls_proxy: bool = False,
-        shared_secret: str = "",
     ) -> None:
         state_dir.create()
         state_dir.tokens.all()  # fail at startup if the token file is unreadable
         self.state_dir = state_dir
+        self.config = config
         self.loopback = loopback
-        self.secure = secure or behind_tls_proxy or bool(hosts)
-        self.behind_tls_proxy = behind_tls_proxy
-        self.authorities = frozenset(filter(None, map(normalize_authority, hosts)))
+        self.secure = secure or config.behind_tls_proxy or bool(config.hosts)
+        self.authorities = frozenset(filter(None, map(normalize_authority, config.hosts)))
         self.hosts = frozenset(map(parse_host_name, self.authorities))
-        self.proxies = TrustedProxies(proxies)
-        self.path = path
-        self.open_metrics = open_metrics
-        self.open_lra = open_lra
-        key = derive_key(shared_secret, "sessions") if shared_secret else state_dir.session_key()
-        self.is_replicated = bool(shared_secret)
-        self._shared_secret = shared_secret
+        self.proxies = TrustedProxies(config.proxies)
+        secret = config.shared_secret
+        key = derive_key(secret, "sessions") if secret else state_dir.session_key()
         self._replicator: AccessReplicator | None = None
-        self.cookie_name = _cookie_name(key, secure=self.secure, path=path)
-        self.sessions = SessionManager(key, state_dir.tokens, state_dir.logouts)
-        self._rate_limiter = RateLimiter(per_second)
+        self.cookie_name = _cookie_name(key, secure=self.secure, path=config.path)
+        self.sessions = SessionManager(key, state_dir.tokens, state_dir.logouts, config.oidc)
+        self._rate_limiter = RateLimiter(config.requests_per_second)
         self._login_throttle = LoginThrottle()
         self._link: _LoginLink | None = None
         self._warned_proxies: set[str] = set()
 
     async def replicate(self, get_log: Callable[[], Log]) -> None:
         """Share tokens and logouts through the log until cancelled, if there is a shared secret."""
-        if self._shared_secret:
-            self._replicator = AccessReplicator(self.state_dir, get_log, self._shared_secret)
+        if secret := self.config.shared_secret:
+            self._replicator = AccessReplicator(self.state_dir, get_log, secret)
             await self._replicator.run()
 
     async def catch_up(self) -> None:
@@ -262,10 +311,7 @@ class Authenticator:
 
     async def _reject_login(self, address: str, reason: str) -> NoReturn:
         wait = self._login_throttle.record_failure(address)
-        message = "a login from %s was refused: %s"
-        log_event(
-            logger, logging.WARNING, "login-refused", message, address, reason, address=address
-        )
+        log_refused_login(address, reason)
         await asyncio.sleep(wait)
         raise HTTPProblem(401, reason, _TOKEN_HINT, headers={"WWW-Authenticate": "Bearer"})
 
@@ -273,7 +319,7 @@ class Authenticator:
         """Return a path that logs in its first visitor as `by`, valid for ten minutes."""
         code = secrets.token_urlsafe(32)
         self._link = _LoginLink(hash_secret(code), time.monotonic() + LINK_SECONDS, by)
-        return f"{self.path}/login?once={code}"
+        return f"{self.config.path}/login?once={code}"
 
     async def redeem_login_link(self, code: str, address: str) -> AccessToken:
         """Exchange a login link's code for a token; raise a 401 problem if used or expired."""
@@ -289,6 +335,12 @@ class Authenticator:
         token, _ = await asyncio.to_thread(create, link.by, name, link.by.role, LINK_TOKEN_DAYS)
         await self.catch_up()
         return token
+
+
+def log_refused_login(address: str, reason: str) -> None:
+    """Report a failed login in the daemon's log."""
+    message = "a login from %s was refused: %s"
+    log_event(logger, logging.WARNING, "login-refused", message, address, reason, address=address)
 
 
 def get_bearer_token(headers: Headers) -> str | None:

@@ -53,16 +53,15 @@ def check_serve_config(config: ServerConfig) -> Iterator[Finding]:
             "all clients behind the proxy count as one client, and share one rate limit",
             'name the proxy in the table [serve], for instance `proxies = ["127.0.0.1"]`',
         )
-    if config.open_metrics and (
-        config.hosts or config.proxies or not is_loopback_host(config.host)
-    ):
+    is_exposed = config.hosts or config.proxies or not is_loopback_host(config.host)
+    if config.open_metrics and is_exposed:
         yield Finding(
             "open_metrics",
             Level.NOTE,
             "everybody that reaches the daemon or its proxy can read /metrics",
             "give Prometheus a token with the reader role, and remove `open_metrics`",
         )
-    if config.open_lra and (config.hosts or config.proxies or not is_loopback_host(config.host)):
+    if config.open_lra and is_exposed:
         yield Finding(
             "open_lra",
             Level.NOTE,

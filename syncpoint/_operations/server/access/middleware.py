@@ -83,7 +83,7 @@ class AccessMiddleware:
         started = False
         client: AuthenticatedClient | None = None
         body = RequestBody(scope, receive)
-        scope = strip_root_path(scope, self._authenticator.path)
+        scope = strip_root_path(scope, self._authenticator.config.path)
 
         async def guarded_send(message: Message) -> None:
             nonlocal started
@@ -116,7 +116,7 @@ class AccessMiddleware:
     async def _check_request(self, scope: Scope) -> AuthenticatedClient | None:
         authenticator, headers = self._authenticator, Headers(scope=scope)
         state = scope.setdefault("state", {})
-        state.update(principal=None, session=None, csrf="", root=authenticator.path)
+        state.update(principal=None, session=None, csrf="", root=authenticator.config.path)
         peer, port = scope.get("client") or ("", 0)
         address = authenticator.client_address(peer, headers)
         scope["client"] = (address, port)
@@ -127,7 +127,7 @@ class AccessMiddleware:
         )
         # Prometheus scrapes each replica by its address, which DNS rebinding cannot produce.
         is_scrape = (
-            authenticator.behind_tls_proxy
+            authenticator.config.behind_tls_proxy
             and scope["path"] == "/metrics"
             and is_ip_address(parse_host_name(", ".join(host_headers)))
         )
@@ -144,7 +144,7 @@ class AccessMiddleware:
             check_origin(scope["method"], headers, authenticator.authorities)
         cookies = not _is_api(scope["path"])
         client = authenticator.authenticate(headers, cookies=cookies)
-        is_counted = not (_is_lra(scope["path"]) and (client or authenticator.open_lra))
+        is_counted = not (_is_lra(scope["path"]) and (client or authenticator.config.open_lra))
         if client is None and is_counted and not is_probe:
             authenticator.check_rate_limit(f"address {address}")
             if authenticator.has_credentials(headers):

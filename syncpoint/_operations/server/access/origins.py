@@ -58,12 +58,7 @@ def _bracket_ipv6(address: str) -> str:
 
 def is_loopback_host(name: str) -> bool:
     """Return whether a host name is `localhost` or a loopback address."""
-    if name == "localhost":
-        return True
-    try:
-        return ip_address(name).is_loopback
-    except ValueError:
-        return False
+    return name == "localhost" or (is_ip_address(name) and ip_address(name).is_loopback)
 
 
 def is_ip_address(name: str) -> bool:

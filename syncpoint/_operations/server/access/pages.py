@@ -16,7 +16,7 @@ from syncpoint.coordinator.sanitize import escape_text
 
 from ..errors import HTTPProblem
 from .csrf import check_csrf_token, get_csrf_token
-from .tokens import Principal, Role
+from .tokens import USER_PREFIX, Principal, Role
 
 STYLESHEET_PATH = "/login.css"
 
@@ -117,7 +117,7 @@ def render_problem_page(request: Request, problem: HTTPProblem) -> Response:
     return response
 
 
-def render_stylesheet() -> Response:
+async def render_stylesheet(request: Request) -> Response:
     """Return the style sheet for the login and error pages."""
     text = _templates.get_template("login.css").render()
     return Response(text, media_type="text/css", headers={"Cache-Control": "max-age=3600"})
@@ -202,10 +202,9 @@ async def _authorize(scope: Scope, receive: Receive, role: Role | None) -> Recei
         await reject()
     principal = require_principal(Request(scope))
     if not principal.may(role):
-        raise HTTPProblem(
-            403,
-            f"this needs the role {role}, and {principal.name} has {principal.role}",
-            "ask an administrator for a token with that role: `syncpoint token create NAME --role "
-            f"{role}`",
-        )
+        remedy = f"a token with that role: `syncpoint token create NAME --role {role}`"
+        if principal.name.startswith(USER_PREFIX):
+            remedy = "a group with that role, and log in again"
+        detail = f"this needs the role {role}, and {principal.name} has {principal.role}"
+        raise HTTPProblem(403, detail, f"ask an administrator for {remedy}")
     return await check_csrf_token(scope, receive)

@@ -21,6 +21,7 @@ from typing import Literal
 
 import msgspec
 
+from syncpoint.coordinator.config import MAX_SESSION_HOURS
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.passwords import TOKEN_PATTERN
 from syncpoint.coordinator.runtime.posix import exclusive_file_lock, replace_file
@@ -71,6 +72,8 @@ class Principal(msgspec.Struct, frozen=True):
 
 
 NAME_PATTERN = re.compile(r"[\w.@+-]{1,64}")
+USER_PREFIX = "oidc:"
+"""Starts the name of a single sign-on user. No token's name has a colon."""
 DAY_MS = 86_400_000
 
 
@@ -192,7 +195,7 @@ def hash_secret(secret: str) -> str:
 
 # The files that mark logged-out sessions
 
-MAX_SESSION_SECONDS = 12 * 3600
+MAX_SESSION_SECONDS = MAX_SESSION_HOURS * 3600
 """Maximum lifetime of a session."""
 
 

@@ -21,6 +21,7 @@ from syncpoint._operations.server.api.endpoints import APIContext
 from syncpoint._operations.server.api.lra import LRACoordinatorAPI
 from syncpoint._operations.server.app import create_app
 from syncpoint._operations.server.health import HealthMonitor
+from syncpoint.coordinator.config import ServerConfig
 
 SETTINGS = Settings(sweep_interval=0.05, beat_interval=0.05)
 BASE = "http://127.0.0.1:7979/lra-coordinator"
@@ -90,7 +91,9 @@ class LRATestClient(httpx.AsyncClient):
         self.coordinator = Coordinator(log, cluster="shop", settings=SETTINGS, payload_codec=codec)
         access = StateDirectory(directory / "access")
         is_open = options.setdefault("is_open", True)
-        authenticator = Authenticator(access, open_lra=is_open, hosts=options.pop("hosts", ()))
+        authenticator = Authenticator(
+            access, ServerConfig(open_lra=is_open, hosts=options.pop("hosts", ()))
+        )
         self.interface = LRACoordinatorAPI(
             access.audit, proxied_hosts=authenticator.hosts, **options
         )

@@ -1,0 +1,219 @@
+"""The OpenID Connect client: discovery, the code flow with PKCE, and ID token validation.
+
+Only a login contacts the provider. It reads the provider's metadata and keys anew, so rotated keys
+need no cache invalidation, and the daemon starts and serves its sessions without the provider.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Mapping
+from typing import Any, TypeVar
+from urllib.parse import quote, urlsplit
+
+import httpx
+import msgspec
+from authlib.oauth2.rfc6749.parameters import prepare_grant_uri
+from authlib.oauth2.rfc7636 import create_s256_code_challenge
+from authlib.oidc.core import CodeIDToken
+from joserfc import jwt
+from joserfc.errors import ExpiredTokenError, JoseError
+from joserfc.jwk import KeySet, KeySetSerialization
+from joserfc.jws import JWSRegistry
+
+from syncpoint.coordinator.config import OIDCConfig, is_protected_url
+
+from ..errors import HTTPProblem
+from .authenticator import PendingLogin, User
+from .origins import is_loopback_host
+from .tokens import USER_PREFIX, Role
+
+_Body = TypeVar("_Body")
+
+PROVIDER_TIMEOUT = 10.0
+MAX_CLOCK_SKEW = 60
+MAX_SESSION_GROUPS = 20
+"""The session cookie keeps this many groups, those with the highest roles, to stay below 4 KiB."""
+_ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)]
+_ISSUER_ALIASES = {"https://accounts.google.com": "accounts.google.com"}
+_FIX_PROVIDER = "compare the table [serve.oidc] with the client's settings at the provider"
+
+
+class _Metadata(msgspec.Struct, frozen=True):
+    issuer: str
+    authorization_endpoint: str
+    token_endpoint: str
+    jwks_uri: str
+    userinfo_endpoint: str | None = None
+    token_endpoint_auth_methods_supported: tuple[str, ...] = ()
+
+
+class _Tokens(msgspec.Struct, frozen=True):
+    id_token: str
+    access_token: str
+
+
+class OIDCClient:
+    """Logs users in at one provider. Its methods raise `HTTPProblem` if that fails."""
+
+    def __init__(self, config: OIDCConfig) -> None:
+        self.config = config
+        self._tls = ssl.create_default_context()
+
+    async def create_authorization_url(self, login: PendingLogin) -> str:
+        """Return the address of the provider's login page."""
+        return prepare_grant_uri(
+            (await self._discover()).authorization_endpoint,
+            self.config.client_id,
+            "code",
+            self.config.redirect_url,
+            " ".join(dict.fromkeys(("openid", *self.config.scopes))),
+            login.state,
+            nonce=login.nonce,
+            code_challenge=create_s256_code_challenge(login.verifier),
+            code_challenge_method="S256",
+        )
+
+    async def identify_user(self, login: PendingLogin, answer: Mapping[str, str]) -> User:
+        """Redeem the code in the provider's answer, and return the user if a group has a role."""
+        if "error" in answer or "code" not in answer:
+            detail = f"the identity provider refused the login: {_describe_error(answer)}"
+            raise HTTPProblem(401, detail, f"try again, or {_FIX_PROVIDER}")
+        metadata = await self._discover()
+        tokens = await self._redeem_code(metadata, answer["code"], login.verifier)
+        keys = await self._request(KeySetSerialization, metadata.jwks_uri)
+        claims = _validate_id_token(self.config, tokens, keys, login.nonce)
+        # In the code flow, Okta leaves the groups out of the ID token.
+        if _find_claim(claims, self.config.groups_claim) is None and metadata.userinfo_endpoint:
+            bearer = {"Authorization": f"Bearer {tokens.access_token}"}
+            more = await self._request(dict[str, Any], metadata.userinfo_endpoint, headers=bearer)
+            if more.get("sub") == claims["sub"]:
+                claims = more | claims
+        return _map_user(self.config, claims)
+
+    async def _discover(self) -> _Metadata:
+        url = f"{self.config.issuer.rstrip('/')}/.well-known/openid-configuration"
+        metadata = await self._request(_Metadata, url)
+        if metadata.issuer != self.config.issuer:
+            raise HTTPProblem(
+                502,
+                f"serve.oidc.issuer is {self.config.issuer!r}, but the identity provider calls "
+                f"itself {metadata.issuer!r}",
+                "set it to exactly that; for Entra ID, with your tenant's id",
+            )
+        _require_tls(metadata.authorization_endpoint)
+        return metadata
+
+    async def _redeem_code(self, metadata: _Metadata, code: str, verifier: str) -> _Tokens:
+        id, secret = self.config.client_id, self.config.client_secret
+        form = {
+            "grant_type": "authorization_code",
+            "code": code,
+            "code_verifier": verifier,
+            "redirect_uri": self.config.redirect_url,
+        }
+        methods, auth = metadata.token_endpoint_auth_methods_supported, None
+        if not secret:
+            form.update(client_id=id)
+        elif "client_secret_post" in methods and "client_secret_basic" not in methods:
+            form.update(client_id=id, client_secret=secret)
+        else:
+            auth = quote(id, safe=""), quote(secret, safe="")  # RFC 6749, section 2.3.1
+        return await self._request(_Tokens, metadata.token_endpoint, "POST", data=form, auth=auth)
+
+    async def _request(
+        self, kind: type[_Body], url: str, method: str = "GET", **options: Any
+    ) -> _Body:
+        _require_tls(url)
+        may_use_proxy = not is_loopback_host(urlsplit(url).hostname or "")
+        try:
+            async with (
+                asyncio.timeout(PROVIDER_TIMEOUT),
+                httpx.AsyncClient(verify=self._tls, timeout=None, trust_env=may_use_proxy) as http,
+            ):
+                response = await http.request(method, url, **options)
+        except (httpx.HTTPError, httpx.InvalidURL, TimeoutError) as error:
+            cause = str(error) or f"no answer within {PROVIDER_TIMEOUT:g} s"
+            fix = "try again later, or log in with a token"
+            if "CERTIFICATE_VERIFY_FAILED" in cause:
+                fix = "name the provider's certificate authority in the daemon's SSL_CERT_FILE"
+            detail = f"the identity provider cannot be reached at {url}: {cause}"
+            raise HTTPProblem(503, detail, fix) from None
+        cause = f"status {response.status_code}"
+        try:
+            if response.is_success:
+                return msgspec.json.decode(response.content, type=kind)
+            cause = _describe_error(msgspec.json.decode(response.content, type=dict[str, Any]))
+        except msgspec.DecodeError as error:
+            cause = str(error) if response.is_success else cause
+        if self.config.client_secret:  # some providers quote the request
+            cause = cause.replace(self.config.client_secret, "***")
+        detail = f"the identity provider's answer from {url} is unusable: {cause}"
+        raise HTTPProblem(502, detail, f"try again, or {_FIX_PROVIDER}")
+
+
+def _require_tls(url: str) -> None:
+    if not is_protected_url(url):
+        detail = f"the identity provider names the address {url!r}, which has no TLS"
+        raise HTTPProblem(502, detail, "configure the provider's public address with https")
+
+
+def _describe_error(answer: Mapping[str, Any]) -> str:
+    parts = (answer.get("error", "no reason given"), answer.get("error_description"))
+    return ", ".join(str(part) for part in parts if part)[:300].rstrip(".")
+
+
+def _validate_id_token(
+    config: OIDCConfig, tokens: _Tokens, keys: KeySetSerialization, nonce: str
+) -> dict[str, Any]:
+    """Return the ID token's claims if it passes section 3.1.3.7 of OpenID Connect Core."""
+    registry = JWSRegistry(algorithms=_ALGORITHMS, strict_check_header=False)
+    expected = {"client_id": config.client_id, "nonce": nonce, "access_token": tokens.access_token}
+    fix = _FIX_PROVIDER
+    try:
+        token = jwt.decode(tokens.id_token, KeySet.import_key_set(keys), registry=registry)
+        issuer, audience = token.claims.get("iss"), token.claims.get("aud")
+        if issuer not in (config.issuer, _ISSUER_ALIASES.get(config.issuer, config.issuer)):
+            cause = f"its issuer is {issuer!r}, not {config.issuer!r}"
+        elif audience not in (config.client_id, [config.client_id]):
+            cause = f"its audience is {audience!r}, not {config.client_id!r}"
+        else:
+            claims = CodeIDToken(token.claims, token.header, {"sub": {"essential": True}}, expected)
+            claims.validate(leeway=MAX_CLOCK_SKEW)
+            return token.claims
+    except ExpiredTokenError:
+        cause, fix = "it has expired", "check the clocks of the daemon and the provider"
+    except (JoseError, ValueError) as error:
+        cause = str(error).rstrip(": ")
+    raise HTTPProblem(401, f"the identity provider's ID token was rejected: {cause}", fix)
+
+
+def _find_claim(claims: Mapping[str, Any], name: str) -> Any:
+    """Return a claim by its name, which may contain dots, or else by a path such as `a.b`."""
+    if name in claims:
+        return claims[name]
+    first, _, rest = name.partition(".")
+    return _find_claim(claims[first], rest) if isinstance(claims.get(first), dict) else None
+
+
+def _map_user(config: OIDCConfig, claims: dict[str, Any]) -> User:
+    """Return the user with the groups that have a role, or raise a 403 problem."""
+    if claims.get("email_verified") in (False, "false"):  # it may be another person's address
+        claims = {key: value for key, value in claims.items() if key != "email"}
+    name = str(claims.get("email") or claims.get("preferred_username") or claims["sub"])[:255]
+    claim = config.groups_claim
+    value = _find_claim(claims, claim)
+    groups = value if isinstance(value, list) else [value]
+    roles = config.rank_groups()
+    if mapped := [group for group in roles if group in groups][:MAX_SESSION_GROUPS]:
+        return User(claims["sub"][:255], USER_PREFIX + name, Role(roles[mapped[0]]), mapped)
+    cause = f"none of the groups in the claim {claim!r} has a role"
+    fix = "ask an administrator to add you to a group that is listed in [serve.oidc.roles]"
+    if value is None and _find_claim(claims, f"_claim_names.{claim}"):
+        cause = "the identity provider left out the groups, because there are too many"
+        fix = 'let it send only the groups of this application, or set `groups_claim = "roles"`'
+    elif value is None:
+        cause = f"the identity provider sent no claim {claim!r}"
+        fix += ", or to check `groups_claim` and `scopes` of the table [serve.oidc]"
+    raise HTTPProblem(403, f"the user {name} has no access: {cause}", fix)
