@@ -24,11 +24,6 @@ _MAX_ELECTION_TIMEOUT_MS = 1000
 """The election timeout with `raft_multiplier = 1`. Consul's default multiplier is 5."""
 
 
-async def check_servers(client: ConsulStore) -> list[Finding]:
-    """Query the servers and the agent, and return the findings."""
-    return list(evaluate_servers(await client.servers(), await client.agent()))
-
-
 def evaluate_servers(servers: Sequence[str], agent: dict[str, Any] | None) -> Iterator[Finding]:
     """Yield findings. `agent` is the response of `/v1/agent/self`, or None if access is denied."""
     if len(servers) < 3:
@@ -72,7 +67,7 @@ class ConsulLog(UnidentifiedStoreLog):
         return ConsulStore(self.location)
 
     async def _check_servers(self, client: ConsulStore) -> list[Finding]:
-        return await check_servers(client)
+        return list(evaluate_servers(await client.servers(), await client.agent()))
 
 
 __all__ = ["ConsulLog"]

@@ -29,13 +29,6 @@ StatusResult = ZooKeeperStatus | str | None
 """A server's status, the reason why it is unreachable, or None if it rejects status queries."""
 
 
-async def check_servers(location: ZooKeeperURL) -> list[Finding]:
-    """Query the status of every server and return the findings."""
-    queries = (_query_status(endpoint, location) for endpoint in location.endpoints)
-    results = await asyncio.gather(*queries)
-    return list(evaluate_statuses(dict(zip(location.endpoints, results, strict=True))))
-
-
 async def _query_status(endpoint: str, location: ZooKeeperURL) -> StatusResult:
     try:
         return await query_status(endpoint, location, _TIMEOUT)
@@ -86,7 +79,9 @@ class ZooKeeperLog(UnidentifiedStoreLog):
         return ZooKeeperStore(self.location)
 
     async def _check_servers(self, client: ZooKeeperStore) -> list[Finding]:
-        return await check_servers(self.location)
+        endpoints = self.location.endpoints
+        results = await asyncio.gather(*(_query_status(each, self.location) for each in endpoints))
+        return list(evaluate_statuses(dict(zip(endpoints, results, strict=True))))
 
 
 __all__ = ["ZooKeeperLog"]

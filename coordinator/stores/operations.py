@@ -130,6 +130,11 @@ class GetResult(msgspec.Struct, frozen=True):
     count: int
     more: bool
 
+    @property
+    def first(self) -> KeyValue | None:
+        """The first pair, or None if no key was found."""
+        return self.pairs[0] if self.pairs else None
+
 
 class DeleteResult(msgspec.Struct, frozen=True):
     """The result of a `Delete`."""

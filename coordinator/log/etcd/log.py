@@ -200,10 +200,8 @@ class EtcdCompactor:
             (result,) = await store.write(step)
             is_ours = result.succeeded
         except LogFull:
-            self._marker_seen_at, is_ours = (
-                now,
-                True,
-            )  # every process compacts then, which is harmless
+            # Every process compacts then, which is harmless.
+            self._marker_seen_at, is_ours = now, True
         if is_ours and pair is not None:
             try:
                 if not await raise_as_unavailable(self._etcd.compact(pair.modified)):
@@ -236,7 +234,6 @@ MAX_CLOCK_SKEW = 5.0
 _FUTURE_REVISION = 1 << 62
 """A revision that is never reached."""
 _MAX_COMPACTION_AGE = 2 * 3600.0
-_MAX_LISTED = 10
 _MAX_POLLS = 3
 _POLL_INTERVAL = 0.2
 
@@ -254,7 +251,7 @@ async def check_log(location: EtcdURL, layout: Keyspace, settings: Settings) -> 
         cluster = first_reachable_member(members, location)
         voters = await count_voters(etcd, members)
         metrics = await _read_all_metrics(location, members)
-        unsynced = await _find_unsynced_members(etcd, location, layout, members, metrics)
+        unsynced = await _find_unsynced_members(etcd, location, members, metrics)
         may_compact = await etcd.compact(_FUTURE_REVISION)
         log, contents = await check_contents(etcd, location, layout, settings, cluster)
     except (ConfigurationError, LogUnavailable) as error:
@@ -385,7 +382,6 @@ def _check_clocks(metrics: Mapping[str, EtcdMetrics]) -> Iterator[Finding]:
 async def _find_unsynced_members(
     etcd: EtcdStore,
     location: EtcdURL,
-    layout: Keyspace,
     members: Sequence[EtcdMemberStatus],
     before: Mapping[str, EtcdMetrics],
 ) -> list[str]:

@@ -24,8 +24,6 @@ from ...runtime.scheduling import now_ms, stop_tasks
 from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack
 from ...stores.operations import (
     Compare,
-    CompareOperator,
-    CompareTarget,
     Get,
     GetResult,
     KeyValue,
@@ -38,7 +36,16 @@ from ..check import TOLERANCE_MS, read_server_clocks
 from ..codec import pack_transaction, unpack_transaction
 from ..incidents import acknowledge_command, restore_incident
 from .metadata import decode_json, is_readable
-from .store import Keyspace, LogStore, is_at_most, is_id, is_unchanged, parse_horizon
+from .store import (
+    Keyspace,
+    LogStore,
+    is_absent,
+    is_at_most,
+    is_id,
+    is_unchanged,
+    parse_horizon,
+    read_snapshot,
+)
 
 logger = logging.getLogger("syncpoint.log")
 
@@ -112,21 +119,19 @@ async def record_rollback(
     have been ahead. Another log in the same place is left alone. Raises `LogUnavailable`.
     """
     while True:
-        step = KVTransaction(then=(Get(layout.identity), Get(layout.horizon)))
-        answers = (await client.perform(step)).results
-        identity, horizon = (answer.pairs for answer in answers if isinstance(answer, GetResult))
-        label = read_label(identity[0], location) if identity else None
+        identity, horizon = await read_snapshot(client, Get(layout.identity), Get(layout.horizon))
+        label = read_label(identity.first, location) if identity.first else None
         if label is None or label.id != opened.id:
             return
         if label.created_ms > max(opened.created_ms, decided_ms):
             return
         # A wrong clock must not keep the finding from being stored.
-        horizon_ms = id_time_ms(parse_horizon(horizon[0] if horizon else None))
+        horizon_ms = id_time_ms(parse_horizon(horizon.first))
         present_ms = max(now_ms(), horizon_ms, opened.created_ms, decided_ms) + 1
         raised = stamp_label(label, origin, present_ms)
         incident = await _describe_restore(client, layout, label, cause, present_ms)
         unchanged = (
-            is_unchanged(layout.identity, identity[0]),
+            is_unchanged(layout.identity, identity.first),
             is_at_most(layout.horizon, pack_transaction(id_floor(present_ms))),
         )
         await _fence(client, layout, unchanged, raised, incident)
@@ -200,19 +205,15 @@ async def _find_or_create(
         created_ms = server_ms  # A horizon in the future would stop every correct clock.
     new = LogLabel("decision log", FORMAT, secrets.token_hex(8), created_ms)
     label = stamp_label(new, origin, created_ms)
-    all_keys = layout.everything
-    is_empty = Compare(
-        all_keys.start, CompareTarget.CREATED, CompareOperator.EQUAL, 0, all_keys.end
-    )
     horizon = pack_transaction(id_floor(created_ms))
     step = KVTransaction(
-        (is_empty,),
+        (is_absent(*layout.everything),),
         (
             Put(layout.identity, msgspec.json.encode(label)),
             Put(layout.horizon, horizon),
             Get(layout.identity),
         ),
-        (Get(layout.identity), Get(*all_keys, limit=1, keys_only=True)),
+        (Get(layout.identity), Get(*layout.everything, limit=1, keys_only=True)),
     )
     answers = (await client.perform(step)).results
     label_pair, *others = (answer for answer in answers if isinstance(answer, GetResult))
@@ -259,10 +260,8 @@ async def _raise_after_restore(
     present_ms = now_ms() + 1  # ids of the current millisecond may be in use
     present = pack_transaction(id_floor(present_ms))
     newer = Get(layout.records.key(present), layout.records.end, limit=PAGE_SIZE, keys_only=True)
-    step = KVTransaction(then=(Get(layout.horizon), newer))
-    answers = (await client.perform(step)).results
-    horizon, later = (answer for answer in answers if isinstance(answer, GetResult))
-    before = parse_horizon(horizon.pairs[0] if horizon.pairs else None)
+    horizon, later = await read_snapshot(client, Get(layout.horizon), newer)
+    before = parse_horizon(horizon.first)
     is_ahead = any(is_id(layout.records.name(pair.key)) for pair in later.pairs)
     label = read_label(label_pair, location)
     incident = await _describe_restore(client, layout, label, cause, present_ms) if cause else None

@@ -7,14 +7,14 @@ from ...model import LogId, id_floor
 from ...participant import Finding, Level
 from ...runtime.scheduling import now_ms
 from ...stores.base import KeyValueStore, StoreIdentity
-from ...stores.operations import Get, GetResult, KVTransaction
+from ...stores.operations import Get
 from ..base import PAGE_SIZE, Incident, OperatorDecision, RegisteredResource
 from ..check import check_clock, check_unfinished, must_change
 from ..codec import pack_transaction, unpack_transaction
 from ..incidents import pending_promotions
 from .bootstrap import read_label
 from .metadata import JsonValueType, decode_json, is_readable
-from .store import KeyRange, Keyspace, is_id, parse_horizon
+from .store import KeyRange, Keyspace, is_id, parse_horizon, read_snapshot
 
 _MAX_LISTED = 10
 
@@ -27,17 +27,14 @@ async def check_contents(
     origin: StoreIdentity,
 ) -> tuple[LogId | None, list[Finding]]:
     """Return the log's id, or None if there is no log, and the findings about its contents."""
-    gets = (
+    label, horizon, pending, stored, metadata_page, anything = await read_snapshot(
+        client,
         Get(layout.identity),
         Get(layout.horizon),
         Get(*layout.pending, limit=1, keys_only=True),
         Get(*layout.incidents),
         Get(*layout.metadata),
         Get(*layout.everything, limit=1, keys_only=True),
-    )
-    answers = (await client.perform(KVTransaction(then=gets))).results
-    label, horizon, pending, stored, metadata_page, anything = (
-        e for e in answers if isinstance(e, GetResult)
     )
     if not label.pairs:
         if anything.pairs:
@@ -70,7 +67,7 @@ async def check_contents(
     return LogId(known.id), [
         summary,
         *await _check_foreign_keys(client, layout),
-        *check_clock(parse_horizon(horizon.pairs[0] if horizon.pairs else None)),
+        *check_clock(parse_horizon(horizon.first)),
         *check_unfinished(pending.count, oldest, incidents, settings),
     ]
 
@@ -88,9 +85,8 @@ async def _check_foreign_keys(client: KeyValueStore, layout: Keyspace) -> list[F
     ahead = (
         Get(key_range.key(present), key_range.end, PAGE_SIZE, keys_only=True) for key_range in by_id
     )
-    step = KVTransaction(then=(*ahead, *(Get(*key_range) for key_range in by_kind)))
-    outcome = await client.perform(step)
-    pages = [result.pairs for result in outcome.results if isinstance(result, GetResult)]
+    results = await read_snapshot(client, *ahead, *(Get(*key_range) for key_range in by_kind))
+    pages = [result.pairs for result in results]
     invalid = [
         pair.key
         for key_range, pairs in zip(by_id, pages, strict=False)

@@ -23,17 +23,7 @@ import msgspec
 
 from ...errors import LogFull
 from ...model import RunId, SagaStart, TransactionId
-from ...stores.operations import (
-    Compare,
-    CompareOperator,
-    CompareTarget,
-    Delete,
-    Get,
-    GetResult,
-    KeyValue,
-    KVTransaction,
-    Put,
-)
+from ...stores.operations import Compare, Delete, Get, GetResult, KeyValue, KVTransaction, Put
 from ..base import PAGE_SIZE
 from ..codec import TRANSACTION_BYTES, unpack_transaction
 from ..journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory, clamp_due
@@ -44,6 +34,7 @@ from .store import (
     KeyRange,
     Keyspace,
     LogStore,
+    has_value,
     is_absent,
     is_id,
     is_present,
@@ -185,7 +176,8 @@ async def append(
 ) -> bytes | None:
     layout, id = store.layout, pack_id(run)
     key = entry_key(id, number, layout)
-    compares = [is_unmarked(layout.active_runs.key(id)), is_absent(key)]
+    is_unmarked = has_value(layout.active_runs.key(id), b"")
+    compares = [is_unmarked, is_absent(key)]
     if number:
         compares.append(is_present(entry_key(id, number - 1, layout)))
     changes: list[Put | Delete] = [Put(key, entry)]
@@ -359,11 +351,6 @@ def decode_mark(value: bytes) -> tuple[int, int]:
     return int.from_bytes(value[:_TIME_BYTES], "big"), int.from_bytes(value[_TIME_BYTES:], "big")
 
 
-def is_unmarked(going: bytes) -> Compare:
-    """Build the condition that the run with this key is in progress, and not marked as waiting."""
-    return Compare(going, CompareTarget.VALUE, CompareOperator.EQUAL, b"")
-
-
 async def mark_waiting(store: LogStore, run: RunId, entries: int, due_ms: int) -> bool:
     layout, id = store.layout, pack_id(run)
     length = [is_absent(entry_key(id, entries, layout))]
@@ -391,8 +378,7 @@ async def claim(store: LogStore, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
             Put(due_key(id, 0, layout), run.start.definition.encode()),
             Delete(due_key(id, run.due_ms, layout)),
         )
-        is_marked = Compare(going, CompareTarget.VALUE, CompareOperator.EQUAL, mark)
-        steps.append(KVTransaction((is_marked,), changes))
+        steps.append(KVTransaction((has_value(going, mark),), changes))
     outcomes = await store.write_all(steps)
     return [run for run, outcome in zip(marked, outcomes, strict=True) if outcome.succeeded]
 

@@ -14,17 +14,7 @@ import msgspec
 
 from ...errors import ConfigurationError, LogFull, ProtocolError, one_line
 from ...model import TransactionId, Xid
-from ...stores.operations import (
-    Compare,
-    CompareOperator,
-    CompareTarget,
-    Delete,
-    Get,
-    GetResult,
-    KeyValue,
-    KVTransaction,
-    Put,
-)
+from ...stores.operations import Delete, Get, GetResult, KeyValue, KVTransaction, Put
 from ..base import (
     CompletionMark,
     Incident,
@@ -36,7 +26,7 @@ from ..base import (
 )
 from ..state import identity_conflict_error
 from . import records
-from .store import KeyRange, LogStore, is_absent, is_unchanged, parse_horizon
+from .store import KeyRange, LogStore, has_value, is_absent, is_unchanged, parse_horizon
 
 JsonValueType = type[RegisteredResource] | type[Incident] | type[OperatorDecision]
 _T = TypeVar("_T", bound=RegisteredResource | Incident | OperatorDecision)
@@ -113,11 +103,7 @@ async def read_metadata(store: LogStore) -> dict[str, str]:
 
 async def exchange(store: LogStore, name: str, value: str, expected: str | None) -> str:
     key = _key(store.layout.metadata, name)
-    is_expected = (
-        is_absent(key)
-        if expected is None
-        else Compare(key, CompareTarget.VALUE, CompareOperator.EQUAL, expected.encode())
-    )
+    is_expected = is_absent(key) if expected is None else has_value(key, expected.encode())
     step = KVTransaction((is_expected,), (Put(key, value.encode()),), (Get(key),))
     (outcome,) = await store.write(step)
     (current,) = outcome.results

@@ -16,19 +16,10 @@ import msgspec
 from ...errors import ConfigurationError
 from ...model import LogId
 from ...stores.base import KeyValueStore, StoreIdentity
-from ...stores.operations import (
-    Compare,
-    CompareOperator,
-    CompareTarget,
-    Delete,
-    Get,
-    KeyValue,
-    KVTransaction,
-    Put,
-)
+from ...stores.operations import Delete, Get, KeyValue, KVTransaction, Put
 from ..base import PAGE_SIZE, LogIdentity
 from .bootstrap import FORMAT, MOVED_FORMAT, LogLabel, read_label, stamp_label
-from .store import Keyspace, is_absent, is_unchanged
+from .store import Keyspace, has_value, is_absent, is_unchanged
 
 KeyCopyProgress = Callable[[int], None]
 """Callback that receives the number of keys copied so far."""
@@ -52,14 +43,8 @@ class KeyValueImporter:
 
     async def begin(self, log: LogId) -> None:
         """Reserve the location, which must be empty or hold an interrupted copy of the same log."""
-        everything = self._layout.everything
-        is_empty = Compare(
-            everything.start, CompareTarget.CREATED, CompareOperator.EQUAL, 0, everything.end
-        )
-        mark = Put(self._marker, log.encode())
-        is_same_log = Compare(
-            self._marker, CompareTarget.VALUE, CompareOperator.EQUAL, log.encode()
-        )
+        is_empty, mark = is_absent(*self._layout.everything), Put(self._marker, log.encode())
+        is_same_log = has_value(self._marker, log.encode())
         resume = KVTransaction((is_same_log, is_absent(self._layout.identity)), (mark,))
         first = await self._client.perform(KVTransaction((is_empty,), (mark,)))
         if not first.succeeded and not (await self._client.perform(resume)).succeeded:

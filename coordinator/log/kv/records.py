@@ -36,6 +36,7 @@ from .store import (
     LogStore,
     decode_record,
     foreign_key_message,
+    has_value,
     is_absent,
     is_id,
     is_unchanged,
@@ -149,7 +150,7 @@ async def record_answer(
         )
         if not records.pairs:
             return None
-        record, pending = records.pairs[0], next(iter(pending_pairs.pairs), None)
+        record, pending = records.pairs[0], pending_pairs.first
         stored = require_record(id, record, pending, store.identity.id)
         if stored.decision.verdict is not Verdict.DELEGATED:
             raise ProtocolError(
@@ -190,8 +191,7 @@ async def finish(store: LogStore, marks: Sequence[CompletionMark]) -> None:
     steps = {}
     for id, branches in ended.items():
         key = store.layout.pending.key(id)
-        value = b"".join(sorted(branches))
-        is_all_pending = Compare(key, CompareTarget.VALUE, CompareOperator.EQUAL, value)
+        is_all_pending = has_value(key, b"".join(sorted(branches)))
         steps[id] = KVTransaction((is_all_pending,), (Delete(key),), (Get(key),))
     adds = False
     while steps:
@@ -281,13 +281,7 @@ async def _delete_ranges(store: LogStore, runs: Sequence[Sequence[bytes]], limit
         run, limit = run[:limit], limit - len(run[:limit])
         if run:
             first, end = run[0], run[-1] + b"\0"
-            none_pending = Compare(
-                layout.pending.key(first),
-                CompareTarget.CREATED,
-                CompareOperator.EQUAL,
-                0,
-                layout.pending.key(end),
-            )
+            none_pending = is_absent(layout.pending.key(first), layout.pending.key(end))
             has_passed = Compare(
                 layout.horizon, CompareTarget.VALUE, CompareOperator.GREATER, run[-1]
             )

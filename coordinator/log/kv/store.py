@@ -89,7 +89,6 @@ class Keyspace:
         self.everything = prefix_range(prefix + b"/")
         self.identity = prefix + b"/log"
         self.horizon = prefix + b"/horizon"
-        self.compaction = prefix + b"/compaction"
         self.id_count = prefix + b"/id-count"
         self.records = prefix_range(prefix + b"/record/")
         self.pending = prefix_range(prefix + b"/left/")
@@ -143,9 +142,14 @@ def claim_name(claim: Claim) -> bytes:
     return f"{claim.space}\0{claim.key}".encode()
 
 
-def is_absent(key: bytes) -> Compare:
-    """Build the condition that the key does not exist."""
-    return Compare(key, CompareTarget.CREATED, CompareOperator.EQUAL, 0)
+def is_absent(key: bytes, end: bytes = b"") -> Compare:
+    """Build the condition that the key does not exist, or with `end` that no key up to it does."""
+    return Compare(key, CompareTarget.CREATED, CompareOperator.EQUAL, 0, end)
+
+
+def has_value(key: bytes, value: bytes) -> Compare:
+    """Build the condition that the key exists and has this value."""
+    return Compare(key, CompareTarget.VALUE, CompareOperator.EQUAL, value)
 
 
 def is_present(key: bytes) -> Compare:
@@ -249,6 +253,12 @@ logger = logging.getLogger("syncpoint.log")
 _Result = TypeVar("_Result")
 
 
+async def read_snapshot(client: KeyValueStore, *gets: Get) -> tuple[GetResult, ...]:
+    """Perform several reads on one snapshot, without an open log."""
+    outcome = await client.perform(KVTransaction(then=gets))
+    return tuple(result for result in outcome.results if isinstance(result, GetResult))
+
+
 class HorizonPassed(Exception):
     """The horizon is above a transaction id that was to be written."""
 
@@ -282,8 +292,7 @@ class LogStore:
 
     async def read(self, *gets: Get) -> tuple[GetResult, ...]:
         """Perform several reads on one snapshot."""
-        outcome = await raise_as_unavailable(self._client.perform(KVTransaction(then=gets)))
-        return tuple(result for result in outcome.results if isinstance(result, GetResult))
+        return await raise_as_unavailable(read_snapshot(self._client, *gets))
 
     async def read_range(self, get: Get) -> GetResult:
         """Perform one read. Only this kind of request makes use of `Get.containing`."""
@@ -291,8 +300,7 @@ class LogStore:
 
     async def read_keys(self, *keys: bytes) -> list[KeyValue | None]:
         """Read single keys on one snapshot. The result has None for each missing key."""
-        results = await self.read(*(Get(key) for key in keys))
-        return [result.pairs[0] if result.pairs else None for result in results]
+        return [result.first for result in await self.read(*map(Get, keys))]
 
     async def write(
         self, *steps: KVTransaction, adds: bool = True

@@ -165,8 +165,8 @@ def _export_sagas(connection: apsw.Connection, layout: Keyspace) -> ExportedPair
         else:
             for put in journals.build_end_puts(run, ended_ms, layout):
                 yield put.key, put.value
-    for run, system_errno, entry in connection.execute("SELECT run, number, entry FROM entry"):
-        yield journals.entry_key(run, system_errno, layout), entry
+    for run, number, entry in connection.execute("SELECT run, number, entry FROM entry"):
+        yield journals.entry_key(run, number, layout), entry
     rows = connection.execute("SELECT id, run, definition, body, ended_ms FROM saga_id")
     for saga, run, definition, body, ended_ms in rows:
         for put in tombstones.build_puts(saga, run, definition, body, ended_ms, layout):
