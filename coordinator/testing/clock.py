@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable
 from datetime import timedelta
 from heapq import heappop, heappush
-from types import TracebackType
 
 from syncpoint.saga.sagas import Sagas
 from syncpoint.saga.worker.clock import WorkerClock
@@ -53,12 +52,7 @@ class SagaClock(WorkerClock):
             raise ConfigurationError("saga_clock(): this coordinator has no `Sagas`")
         return self
 
-    def __exit__(
-        self,
-        error_type: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         for sagas, clock in self._replaced_clocks:
             sagas.go_by(clock)
         self._replaced_clocks.clear()

@@ -245,18 +245,14 @@ def _halt_engine(engine: TransactionEngine) -> None:
     for driver in list(engine.drivers.values()):
         driver.post = gone  # type: ignore[method-assign]
         driver.abandon()
-        _fail_waiters(driver)
-    for waiter in engine.limiter._queue.waiters:
-        _fail_waiter(waiter)
+        for waiter in driver._decided_waiters + driver._done_waiters:
+            _fail_waiter(waiter)
+    for queued in engine.limiter._queue.waiters:
+        _fail_waiter(queued)
     engine.drivers.clear()
     engine.generate_id = gone  # type: ignore[method-assign]
     engine.stop = nothing  # type: ignore[method-assign]
-    engine.log = engine.participants = _CrashedProxy(gone)  # type: ignore[assignment]
-
-
-def _fail_waiters(driver: TransactionDriver) -> None:
-    for waiter in driver._decided_waiters + driver._done_waiters:
-        _fail_waiter(waiter)
+    engine.log = engine.participants = _CrashedProxy()  # type: ignore[assignment]
 
 
 def _fail_waiter(waiter: asyncio.Future[Any]) -> None:
@@ -267,12 +263,8 @@ def _fail_waiter(waiter: asyncio.Future[Any]) -> None:
 class _CrashedProxy:
     """Replaces the log and the participants of a crashed engine. Any access raises `Crashed`."""
 
-    def __init__(self, raise_crashed: Any) -> None:
-        self._raise_crashed = raise_crashed
-
     def __getattr__(self, name: str) -> NoReturn:
-        self._raise_crashed()
-        raise AssertionError
+        raise Crashed("the coordinator was ended by the test")
 
 
 def _is_crash(error: BaseException | None) -> bool:

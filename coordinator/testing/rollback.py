@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 
@@ -117,15 +117,12 @@ async def rolled_back(
     Raises:
         TransactionAborted: The timeout expired.
     """
-    try:
-        async with coordinator.transaction(
-            timeout=_resolve_timeout(coordinator, timeout)
-        ) as transaction:
+    longest = _resolve_timeout(coordinator, timeout)
+    with suppress(_EndOfTest):
+        async with coordinator.transaction(timeout=longest) as transaction:
             _accept_keys(transaction)
             yield transaction
             raise _EndOfTest("the test has ended")
-    except _EndOfTest:
-        pass
 
 
 @contextmanager
@@ -145,13 +142,10 @@ def rolled_back_blocking(
         TransactionAborted: The timeout expired.
     """
     longest = _resolve_timeout(coordinator, timeout)
-    try:
-        with coordinator.blocking.transaction(timeout=longest) as transaction:
-            _accept_keys(transaction)
-            yield transaction
-            raise _EndOfTest("the test has ended")
-    except _EndOfTest:
-        pass
+    with suppress(_EndOfTest), coordinator.blocking.transaction(timeout=longest) as transaction:
+        _accept_keys(transaction)
+        yield transaction
+        raise _EndOfTest("the test has ended")
 
 
 def _accept_keys(transaction: GlobalTransaction) -> None:

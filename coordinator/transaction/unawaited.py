@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from opcode import opmap
-from types import CoroutineType, FrameType, TracebackType
+from types import CoroutineType, FrameType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 from weakref import ref
 
@@ -250,12 +250,7 @@ class EnlistmentHandle(Generic[_T]):
     async def __aenter__(self) -> _T:
         return await self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         """Do nothing: the transaction continues after the block."""
 
     if not TYPE_CHECKING:  # let type checkers report the missing await
