@@ -170,6 +170,7 @@ class EtcdEndpoint:
         self._verify_identity = verify_identity
         self._connection: GrpcConnection | None = None
         self._connecting: asyncio.Task[GrpcConnection] | None = None
+        self._connect_failure = ""
         self._renewing = asyncio.Lock()
         self._token = ""
 
@@ -215,7 +216,9 @@ class EtcdEndpoint:
         return connecting.result()
 
     def _connect_timeout_message(self) -> str:
-        return f"no connection{' with TLS' if self._tls else ''} in time"
+        # The last attempt of a request may have almost no time, and must not hide the real cause.
+        earlier = f" (before that: {self._connect_failure})" if self._connect_failure else ""
+        return f"no connection{' with TLS' if self._tls else ''} in time{earlier}"
 
     def _usable_connection(self) -> GrpcConnection | None:
         connection = self._connection
@@ -265,9 +268,13 @@ class EtcdEndpoint:
                 "port of etcd for clients, which is 2379 by default"
             ) from error
         except OSError as error:
-            other = "without TLS (etcd://)" if self._tls else "with TLS (etcds://)"
-            hint = f"the server closed the connection immediately, as a server {other} does"
-            raise LogUnavailable(one_line(error) or hint) from error
+            failure = one_line(error)
+            if not failure or isinstance(error, ConnectionResetError | BrokenPipeError):
+                other = "without TLS (etcd://)" if self._tls else "with TLS (etcds://)"
+                failure = f"the server closed the connection immediately, as a server {other} does"
+            self._connect_failure = failure
+            raise LogUnavailable(failure) from error
+        self._connect_failure = ""
         try:
             self._token = await self._authenticate(connection, deadline)
             token = self._token

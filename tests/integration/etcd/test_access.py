@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import logging
+import socket
+import struct
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,6 +26,7 @@ from syncpoint.coordinator.stores.etcd.messages import RESTORE_COUNTER_SLACK, Et
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.testing import QUICK as QUICKLY
 from syncpoint.testing import Memory
+from tests.support.held_clock import clock_held
 from tests.support.marks import long
 from tests.support.servers.etcd import administer, connected, get_open_error
 from tests.support.waiting import PATIENCE
@@ -95,6 +98,25 @@ class TestTLS:
 def test_tls_with_plaintext_server_fails(etcd: EmbeddedEtcd) -> None:
     error = get_open_error(etcd.url("shop").replace("etcd://", "etcds://"))
     assert "TLS" in error
+
+
+@pytest.mark.parametrize(("scheme", "other"), [("etcd", "with TLS"), ("etcds", "without TLS")])
+async def test_reset_names_tls_even_after_a_later_timeout(scheme: str, other: str) -> None:
+    loop = asyncio.get_running_loop()
+    with socket.create_server(("127.0.0.1", 0)) as server, clock_held():
+        server.setblocking(False)
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        url = EtcdURL.parse(f"{scheme}://{address}/shop")
+        member = endpoint.EtcdEndpoint(address, url, endpoint.tls_context(url), lambda status: None)
+        connecting = asyncio.create_task(member.connect(loop.time() + PATIENCE))
+        with (await loop.sock_accept(server))[0] as accepted:
+            await loop.sock_recv(accepted, 1)
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        with pytest.raises(LogUnavailable, match=f"as a server {other}"):
+            await connecting
+        with pytest.raises(LogUnavailable, match=f"in time .*as a server {other}"):
+            await member.connect(loop.time())
+        member.close()
 
 
 @pytest.fixture(scope="module", params=[long(CURRENT), OLD])

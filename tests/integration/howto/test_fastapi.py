@@ -17,7 +17,7 @@ from fastapi import Depends
 from syncpoint.testing import assert_atomic, lose_answer, refuse, unreachable
 from tests.integration.howto.serving import BALANCE, Shop, load
 from tests.support.held_clock import clock_held
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture
@@ -119,8 +119,8 @@ async def test_fastapi_session_can_be_enlisted_again(
 async def test_fastapi_current_user_and_committing_repository_are_atomic(
     client: httpx.AsyncClient, example: ModuleType, shop: Shop
 ) -> None:
-    async def pay(user: str) -> httpx.Response:
-        return await client.post("/payments?target=bob&amount=30", headers={"X-User": user})
+    async def pay(user: str, path: str = "/payments") -> httpx.Response:
+        return await client.post(f"{path}?target=bob&amount=30", headers={"X-User": user})
 
     assert (await pay("unknown")).status_code == 401
     with refuse(example.ledger, "a deferred constraint"):
@@ -128,8 +128,11 @@ async def test_fastapi_current_user_and_committing_repository_are_atomic(
     assert shop.balance("a1") == BALANCE and shop.entries() == {}
     with refuse(example.ledger, "too many locks", retryable=True, times=2):
         assert (await pay("a1")).json() == {"balance": BALANCE - 30}
-    responses = await asyncio.gather(*(pay("a1") for _ in range(30)))  # more than the engine's pool
-    assert {response.status_code for response in responses} == {200}
+    # More requests than the engine's pool wait for one row, maybe beyond the example's timeout.
+    patient = example.coordinator.transactional(timeout=PATIENCE, attempts=1)
+    example.app.post("/patient")(patient(example.pay.__wrapped__))
+    responses = await asyncio.gather(*(pay("a1", "/patient") for _ in range(30)))
+    assert [response.text for response in responses if response.status_code != 200] == []
     assert shop.balance("a1") == BALANCE - 31 * 30 and shop.entries() == {"a1": 31}
 
 

@@ -19,6 +19,7 @@ import pytest
 from syncpoint.coordinator.embedded.etcd import OLD, QUICK, EmbeddedEtcd, EtcdNode
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.messages import EtcdURL
+from tests.support.waiting import until_blocking
 
 
 @pytest.fixture(scope="session")
@@ -88,9 +89,13 @@ def get_open_error(url: str) -> str:
         async with connected(url, request_seconds=2.0):
             raise AssertionError(f"{url} was opened")
 
-    with pytest.raises(Exception, match="etcd") as caught:
-        asyncio.run(opening())
-    return f"{type(caught.value).__name__}: {caught.value}"
+    def find_cause() -> str | None:
+        with pytest.raises(Exception, match="etcd") as caught:
+            asyncio.run(opening())
+        error = f"{type(caught.value).__name__}: {caught.value}"
+        return None if error.endswith(" in time") else error  # a busy server has not responded yet
+
+    return until_blocking(find_cause)
 
 
 def administer(node: EtcdNode, path: str, *, token: str = "", **request: object) -> dict[str, Any]:
