@@ -51,6 +51,7 @@ def test_0_2_0_finishes_linked_parent_and_child(second, present, tmp_path):
     assert run(second, "-c", PROGRAM, "finish", cwd=tmp_path) == "COMPLETED COMPLETED\n"
 
 
+@pytest.mark.long
 def test_child_that_0_2_0_started_is_cancelled_after_its_step_ran_again(second, present, tmp_path):
     run(second, "-c", PROGRAM, "crash", cwd=tmp_path)
     assert run(present, "-c", PROGRAM, "cancel", cwd=tmp_path) == "COMPENSATED COMPENSATED\n"

@@ -13,7 +13,6 @@ from tests.released.hotel_scenario import (
     run_hotel,
 )
 from tests.released.versions import THIRD, unpack_data
-from tests.support.marks import long_except
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -37,7 +36,8 @@ def test_data_of_0_3_0_is_not_finished_without_its_markers(present, mysql_databa
         run_hotel(present, FINISH, folder, rooms)
 
 
-@pytest.mark.parametrize("variant", long_except(VARIANTS, "encoded"))
+@pytest.mark.long
+@pytest.mark.parametrize("variant", VARIANTS)
 def test_0_3_0_finishes_hotel_of_present_code(variant, third, present, mysql_database, tmp_path):
     run_hotel(present, LEAVE, tmp_path / variant, mysql_database)
     runner = FINISH_WITHOUT_JWT_CONFLICTS

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.released.versions import run
 
 PROGRAM = """
@@ -37,6 +39,7 @@ with coordinator.blocking:
 """
 
 
+@pytest.mark.long
 def test_fingerprints_with_unsaved_objects_match_in_both_directions(third, present, tmp_path):
     def call(version, *calls):
         return run(version, "-c", PROGRAM, *calls, cwd=tmp_path).split()
@@ -88,6 +91,7 @@ def test_fingerprints_with_secrets_match_in_both_directions(third, present, tmp_
     assert call(third, new) == ["7"] * 4
 
 
+@pytest.mark.long
 def test_old_release_still_compares_calls_whose_secrets_it_masks(third, present, tmp_path):
     def call(version, *calls):
         return run(version, "-c", SECRET_PROGRAM, *calls, cwd=tmp_path).split()

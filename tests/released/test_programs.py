@@ -26,7 +26,7 @@ def databases(postgres_server: EmbeddedServer, tmp_path: Path) -> dict[str, str]
     }
 
 
-@pytest.mark.parametrize("program", ["transactions", "threads", "orders", "services"])
+@pytest.mark.parametrize("program", ["transactions", long("threads"), "orders", "services"])
 def test_database_programs(
     program: str, present: Path, databases: dict[str, str], tmp_path: Path
 ) -> None:

@@ -38,7 +38,7 @@ def run_program(request: pytest.FixtureRequest, tmp_path: Path):
     return run_to_end
 
 
-@pytest.mark.parametrize("scheme", long_except(LOG_URLS, "sqlite", "postgresql"))
+@pytest.mark.parametrize("scheme", long_except(LOG_URLS, "postgresql"))
 def test_log_url(scheme: str, run_program, request: pytest.FixtureRequest) -> None:
     run_program("any_log", SYNCPOINT_LOG=LOG_URLS[scheme](request.getfixturevalue))
 

@@ -10,6 +10,7 @@ import os
 import pytest
 
 from tests.released.versions import THIRD, run
+from tests.support.marks import long
 
 
 @pytest.fixture
@@ -33,8 +34,8 @@ def run_program(request, tmp_path):
     ("program", "server", "drivers"),
     [
         ("async_sessions", "postgresql", "psycopg asyncpg"),
-        ("sync_sessions", "postgresql", "psycopg psycopg2"),
-        ("async_sessions", "mysql", "asyncmy aiomysql"),
+        long("sync_sessions", "postgresql", "psycopg psycopg2"),
+        long("async_sessions", "mysql", "asyncmy aiomysql"),
         ("sync_sessions", "mysql", "pymysql"),
     ],
 )
@@ -42,7 +43,7 @@ def test_sqlalchemy_sessions(run_program, program, server, drivers):
     run_program(program, *drivers.split(), server=server)
 
 
-@pytest.mark.parametrize("server", ["postgresql", "mysql"])
+@pytest.mark.parametrize("server", ["postgresql", long("mysql")])
 def test_django_orm(run_program, server):
     run_program("django_orm", server=server)
 

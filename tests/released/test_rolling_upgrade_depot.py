@@ -24,6 +24,7 @@ pytestmark = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.long
 def test_release_finishes_work_of_present_code(depot: Depot, release: Path, present: Path) -> None:
     """The opposite direction is in `test_data_depot.py`."""
     check_takeover(depot, writer=present, finisher=release)

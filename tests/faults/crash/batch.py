@@ -90,10 +90,18 @@ def batches(cases: Iterable[_Case], at_once: int = MAX_PROCESSES) -> Iterator[li
 def sampled_batches(
     cases: Iterable[_Case], group: Callable[[Iterable[_Case]], Iterable[list[_Case]]] = batches
 ) -> list[object]:
-    """Return batches as test parameters. Those with the cases outside the sample are `long`."""
+    """Return batches as test parameters. Those with the cases outside the sample are `long`.
+
+    Of the representative cases, the sample has each that kills the process, and every third one of
+    each batch with another fault.
+    """
     cases = list(cases)
-    sample = group(case for case in cases if case.is_always_run)
-    return [*sample, *map(long, group(case for case in cases if not case.is_always_run))]
+    sample = [
+        batch if batch[0].fault is Fault.KILLED else batch[::3]
+        for batch in group(case for case in cases if case.is_representative)
+    ]
+    sampled = {case for batch in sample for case in batch}
+    return [*sample, *map(long, group(case for case in cases if case not in sampled))]
 
 
 class RunningCase:

@@ -50,8 +50,8 @@ class KafkaCase(Case, frozen=True, kw_only=True):
         return EVENTS if self.mode is KafkaMode.LAST_RESOURCE else ""
 
     @property
-    def is_always_run(self) -> bool:
-        """Whether `make test` runs this case.
+    def is_representative(self) -> bool:
+        """Whether `make test` may sample this case.
 
         It kills the process at every boundary of a commit, except those of the first votes in the
         second mode, and at one boundary of each abort. Most other faults run in one mode, and a

@@ -73,8 +73,8 @@ class MySQLCase(Case, frozen=True, kw_only=True):
         return not self.hits_mysql_server or super().hits_first_voter
 
     @property
-    def is_always_run(self) -> bool:
-        """Whether `make test` runs this case.
+    def is_representative(self) -> bool:
+        """Whether `make test` may sample this case.
 
         It kills the process after every statement of a commit in two phases and in one, of a reader
         and of an abort, in either order. The other faults apply to the statements of the commits.

@@ -14,9 +14,10 @@ from syncpoint import Coordinator
 from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.invariants import CaseState
 from tests.faults.crash.process import Plan
+from tests.support.marks import long
 
 
-@pytest.mark.parametrize("point", ["report:before", "report:after", ""])
+@pytest.mark.parametrize("point", ["report:before", "report:after", long("")])
 async def test_manual_rollback_is_reported_once_despite_crash(
     crash_harness: CrashHarness, point: str
 ) -> None:

@@ -14,7 +14,7 @@ from tests.faults.crash.mysql_harness import MySQLBatch, mysql_batches
 from tests.faults.crash.mysql_matrix import STATEMENTS, mysql_cases
 from tests.faults.crash.mysql_planted_bugs import PLANTED
 
-ALWAYS_RUN = [case for case in mysql_cases() if case.is_always_run]
+REPRESENTATIVE = [case for case in mysql_cases() if case.is_representative]
 
 
 @pytest.mark.parametrize(
@@ -45,4 +45,6 @@ def test_mysql_cases_that_always_run_kill_the_process_at_every_boundary():
         for (mysql, _), sent in STATEMENTS.items()
         for statement in sent
     }
-    assert {case.point for case in ALWAYS_RUN if case.fault is Fault.KILLED} >= effects | statements
+    assert {
+        case.point for case in REPRESENTATIVE if case.fault is Fault.KILLED
+    } >= effects | statements

@@ -90,7 +90,7 @@ IMPLEMENTATIONS: dict[str, Callable[[pytest.FixtureRequest], LogHarness]] = {
 
 SAMPLED_KINDS = ("consul", "zookeeper", "paxos", "etcd")
 """Logs that share most of their code with others. `make test` samples their checks."""
-SAMPLE_STRIDE = 6
+SAMPLE_STRIDE = 12
 
 
 def check_cases(
@@ -121,7 +121,8 @@ KINDS = {"sqlite": 1, "etcd": 20, "postgresql": 20}
 The other kinds differ from the etcd log only in their clients, and run one history each.
 """
 HISTORIES = [
-    *((kind, after, 0) for kind, after in KINDS.items()),
+    *((kind, KINDS[kind], 0) for kind in ("sqlite", "postgresql")),
+    long("etcd", KINDS["etcd"], 0),
     *(long(kind, after, seed) for kind, after in KINDS.items() for seed in (1, 2)),
     *(long(kind, 100, 0) for kind in ("consul", "zookeeper", "paxos")),
 ]

@@ -129,7 +129,7 @@ async def purge_until_cut(log, link: Link, budget: int) -> bool:
     return was_cut
 
 
-@pytest.mark.parametrize("store", long_except(STORES, "postgresql", "etcd"))
+@pytest.mark.parametrize("store", long_except(STORES, "etcd"))
 async def test_saga_purge_is_safe_after_every_request(store, request, monkeypatch):
     monkeypatch.setattr(ZooKeeperStore, "limits", replace(ZooKeeperStore.limits, operations=40))
     url, link = shared_log(store, request), Link()

@@ -72,7 +72,7 @@ def run_module(request, database, postgres_server, tmp_path):
     return run
 
 
-@pytest.mark.parametrize("driver", ["psycopg", pytest.param("pymysql", id="mysql")])
+@pytest.mark.parametrize("driver", ["psycopg", long("pymysql", id="mysql")])
 def test_django_runner_passes_a_sample_and_drops_its_databases(run_module, driver):
     sample = ("*InTest*view*", "*view_continues*", "*callbacks_run_once*", "*Explicit*flag*")
     sample += ("*snapshot_hides*",)

@@ -68,7 +68,8 @@ class MessageDropper:
 
 @pytest.mark.parametrize("answer", [True, False], ids=["answer", "request"])
 @pytest.mark.parametrize(
-    "name", ["AddPartitionsToTxn", "Produce", "AddOffsetsToTxn", "TxnOffsetCommit", "EndTxn"]
+    "name",
+    [long("AddPartitionsToTxn"), "Produce", long("AddOffsetsToTxn"), "TxnOffsetCommit", "EndTxn"],
 )
 async def test_lost_message_is_retried_without_duplicates(
     store: SendingService, name: str, answer: bool

@@ -55,7 +55,7 @@ def test_undisturbed_transfer_commits(disturbed: FaultyBank, face: str) -> None:
 
 @pytest.mark.parametrize("fault", [Fault.LOSE_REQUEST, Fault.LOSE_ANSWER], ids=lambda f: f.name)
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection", "blocking enlisted"))
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "blocking enlisted"))
 def test_cut_at_prepare(disturbed: FaultyBank, face: str, where: int, fault: Fault) -> None:
     disturbed.on(where, b"PREPARE TRANSACTION", fault)
     disturbed.run(face, transfer())
@@ -65,7 +65,7 @@ def test_cut_at_prepare(disturbed: FaultyBank, face: str, where: int, fault: Fau
 
 @pytest.mark.parametrize("fault", [Fault.LOSE_REQUEST, Fault.LOSE_ANSWER], ids=lambda f: f.name)
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", long_except(API_VARIANTS, "enlisted", "blocking"))
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "enlisted"))
 def test_cut_at_commit_prepared(disturbed: FaultyBank, face: str, where: int, fault: Fault) -> None:
     disturbed.on(where, b"COMMIT PREPARED", fault)
     disturbed.run(face, transfer())
@@ -74,7 +74,7 @@ def test_cut_at_commit_prepared(disturbed: FaultyBank, face: str, where: int, fa
 
 
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", long_except(API_VARIANTS, "session", "blocking"))
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "blocking"))
 def test_cut_between_begin_and_the_first_write(
     disturbed: FaultyBank, face: str, where: int
 ) -> None:
@@ -84,20 +84,20 @@ def test_cut_between_begin_and_the_first_write(
 
 
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", long_except(API_VARIANTS, "enlisted", "blocking session"))
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "enlisted"))
 def test_cut_after_the_last_statement(disturbed: FaultyBank, face: str, where: int) -> None:
     disturbed.run(face, [*transfer(), Step("cut", where)])
     check(disturbed, ABORTED, "lost")
 
 
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", long_except(API_VARIANTS, "session", "blocking enlisted"))
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "blocking enlisted"))
 def test_swallowed_error_aborts(disturbed: FaultyBank, face: str, where: int) -> None:
     disturbed.run(face, [*transfer(), Step("fail", where, "SELECT 1 / 0")])
     check(disturbed, ABORTED, "division by zero")
 
 
-@pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection", "blocking session"))
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection"))
 @pytest.mark.parametrize("verb", ["commit", "rollback"])
 def test_user_commit_or_rollback_has_no_effect(disturbed: FaultyBank, face: str, verb: str) -> None:
     first, second = transfer()
@@ -115,14 +115,14 @@ def test_raw_transaction_end_aborts(
     check(disturbed, ABORTED, "sent as text")
 
 
-@pytest.mark.parametrize("face", long_except(API_VARIANTS, "session", "blocking"))
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "blocking"))
 def test_raw_commit_commits_nothing(disturbed: FaultyBank, face: str) -> None:
     first, second = transfer()
     disturbed.run(face, [first, Step("execute", 0, "COMMIT"), first, second])
     check(disturbed, ABORTED, "not run")
 
 
-@pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection", "blocking enlisted"))
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection"))
 def test_deferred_constraint_aborts(disturbed: FaultyBank, face: str) -> None:
     twice = [Step("execute", 1, "INSERT INTO entry (note) VALUES ('same')")] * 2
     disturbed.run(face, [*transfer(), *twice])
@@ -147,13 +147,13 @@ def test_unpreparable_statement_aborts(
 
 
 @pytest.mark.parametrize("what", ["copy", "pipeline", "stream"])
-@pytest.mark.parametrize("face", long_except(PSYCOPG_APIS, "connection", "blocking enlisted"))
+@pytest.mark.parametrize("face", long_except(PSYCOPG_APIS, "blocking enlisted"))
 def test_open_result_set_aborts(disturbed: FaultyBank, face: str, what: str) -> None:
     disturbed.run(face, [*transfer(), Step("leave open", 0, what)])
     check(disturbed, ABORTED, "still running")
 
 
-@pytest.mark.parametrize("face", long_except(PSYCOPG_APIS, "enlisted", "blocking"))
+@pytest.mark.parametrize("face", long_except(PSYCOPG_APIS, "enlisted"))
 def test_open_server_cursor_commits(disturbed: FaultyBank, face: str) -> None:
     disturbed.run(face, [*transfer(), Step("leave open", 0, "cursor")])
     check(disturbed, COMMITTED)

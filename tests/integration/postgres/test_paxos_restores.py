@@ -104,7 +104,7 @@ def undetectable_copy(cluster, server):
     return lambda: cluster.query(server, script)
 
 
-@pytest.mark.parametrize("take_copy", [long(cold_backup), template_copy, undetectable_copy])
+@pytest.mark.parametrize("take_copy", [long(cold_backup), long(template_copy), undetectable_copy])
 async def test_older_copy_of_primary_changes_no_decision(cluster, take_copy):
     restore = await asyncio.to_thread(take_copy, cluster, cluster.member(is_primary=True))
     transaction = await cluster.commit()

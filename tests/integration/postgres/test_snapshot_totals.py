@@ -88,7 +88,7 @@ async def check_totals(
     await asyncio.gather(reading, *(write(n + 1) for n in range(WRITERS)))
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "colocated", long("postgresql")])
+@pytest.mark.parametrize("kind", [long("sqlite"), "colocated", long("postgresql")])
 async def test_totals_are_exact_with_readers_on_several_coordinators(
     kind: str,
     urls: tuple[str, str],

@@ -32,7 +32,7 @@ async def harness(store, request):
     await log_harness.close()
 
 
-@pytest.mark.parametrize("store", ["postgresql", "etcd", "consul", long("zookeeper")])
+@pytest.mark.parametrize("store", ["postgresql", "etcd", long("consul"), long("zookeeper")])
 async def test_job_cost_is_independent_of_log_size(store, request):
     # A job may list a whole directory of 256 items, so both sizes end at the same offset in one.
     url, history = shared_log(store, request), History(1_750_000_000_000, DIRECTORY_SPAN_MS, 5)

@@ -29,7 +29,11 @@ ROOT = Path(__file__).parents[3]
 Record = Callable[[str, object], None]
 
 
-@pytest.mark.parametrize("name", SMALL)
+SLOW = ("a decision that is carried", "votes handed on", "two attempts under a key")
+"""Each has a faster relative, with a key that is held or a called service."""
+
+
+@pytest.mark.parametrize("name", [long(name) if name in SLOW else name for name in SMALL])
 def test_no_state_breaks_an_invariant(name: str, record_property: Record) -> None:
     result = search(SearchWorld(SMALL[name]))
     assert result.violation is None, result.format_trace()
@@ -45,7 +49,11 @@ def test_duplicate_request_beyond_branch_limit_gets_response() -> None:
     assert result.violation is None, result.format_trace()
 
 
-@pytest.mark.parametrize("planted", PLANTED, ids=[planted.name for planted in PLANTED])
+@pytest.mark.parametrize(
+    "planted",
+    [long(bug) if bug.name == "refused-is-abort" else bug for bug in PLANTED],
+    ids=[planted.name for planted in PLANTED],
+)
 def test_planted_bug_is_found(planted: PlantedBug, record_property: Record) -> None:
     result = planted.find()
     assert result.violation is not None, f"{planted.name} is not found: {planted.rule}"

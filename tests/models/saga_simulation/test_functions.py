@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.saga.core.events import FunctionOutcome, FunctionReturned, SagaCommand
 from syncpoint.saga.replay.runner import FunctionRunner
+from tests.support.marks import long
 from tests.support.saga.history import START_MS, History, RecordedActivation, ReplayMismatch
 from tests.support.saga.programs import Call, Gather, Program, Sequence, perform, programs, sagas
 
@@ -43,10 +44,11 @@ def test_replay_continues_after_interruption(program: Program, chance: Random, t
     assert third.outcome == second.outcome is not None
 
 
-def test_replay_is_independent_of_hash_seed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("examples", [25, long(100)])
+def test_replay_is_independent_of_hash_seed(examples: int, tmp_path: Path) -> None:
     recorded: list[tuple[bytes, list[RecordedActivation], FunctionOutcome | None]] = []
 
-    @settings(max_examples=100)
+    @settings(max_examples=examples)
     @given(programs(), randoms)
     def record(program: Program, chance: Random) -> None:
         history = run_program(program, chance)

@@ -11,6 +11,7 @@ import pytest
 from syncpoint._operations.lra import driver, journal, manager, model, rules
 from syncpoint._operations.lra.rules import SUCCESS_STATUS, CallbackResult
 from tests.models.simulation.lra_world import simulate
+from tests.support.marks import long
 
 SEEDS = range(100)
 
@@ -24,8 +25,9 @@ def _virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "now_ms", now_ms)
 
 
-def test_every_lra_reaches_requested_outcome_despite_crashes() -> None:
-    wrong = {seed: problems for seed in SEEDS if (problems := simulate(seed))}
+@pytest.mark.parametrize("seeds", [SEEDS[:25], long(SEEDS)], ids=["sample", "all"])
+def test_every_lra_reaches_requested_outcome_despite_crashes(seeds: range) -> None:
+    wrong = {seed: problems for seed in seeds if (problems := simulate(seed))}
     assert not wrong
 
 

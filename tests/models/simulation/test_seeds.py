@@ -20,6 +20,7 @@ from tests.models.simulation.faults import ALL, Options
 from tests.models.simulation.runner import Summary, trace_seed
 from tests.models.simulation.scenarios import FLOOR_SEEDS, SCENARIOS, missed
 from tests.models.simulation.world import World
+from tests.support.marks import long
 from tests.support.tools import ROOT
 
 START = 1_000_000 * int(os.environ.get("SYNCPOINT_SEED", "0"))
@@ -30,8 +31,10 @@ def _command(*arguments: object) -> list[str]:
 
 
 @pytest.mark.timeout(400)
-def test_no_invariant_breaks_and_all_scenarios_are_reached() -> None:
-    command = _command("--seeds", FLOOR_SEEDS, "--start", START, "--jobs", 2)
+@pytest.mark.parametrize("seeds", [FLOOR_SEEDS // 4, long(FLOOR_SEEDS)])
+def test_no_invariant_breaks_and_all_scenarios_are_reached(seeds: int) -> None:
+    """The command checks how often each scenario is reached only from `FLOOR_SEEDS` worlds on."""
+    command = _command("--seeds", seeds, "--start", START, "--jobs", 2)
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2_000:]
 
