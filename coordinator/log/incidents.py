@@ -11,7 +11,7 @@ reused its xid or its decision has expired.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
@@ -64,6 +64,19 @@ def restore_incident(cause: str, since_ms: int, noticed_ms: int) -> Incident:
     )
     kind = BranchOutcomeKind.HEURISTIC_HAZARD
     return Incident(f"{_RESTORE}{noticed_ms}", DECISION_LOG, kind, evidence, noticed_ms)
+
+
+def merge_restore(new: Incident, pending: Iterable[Incident]) -> Incident:
+    """Return a pending restore with its period extended to that of `new`, or else `new`.
+
+    A restore that the log contains precedes any backup of it, so its period starts early enough.
+    """
+    for old in pending:
+        before, after = (f"{format_clock(each.noticed_ms)} may be missing" for each in (old, new))
+        if is_restore(old) and old.noticed_ms <= new.noticed_ms and before in old.evidence:
+            evidence = old.evidence.replace(before, after)
+            return msgspec.structs.replace(old, evidence=evidence, noticed_ms=new.noticed_ms)
+    return new
 
 
 def promotion_incident(server: str, evidence: str, noticed_ms: int) -> Incident:

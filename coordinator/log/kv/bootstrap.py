@@ -34,7 +34,7 @@ from ...stores.operations import (
 from ..base import METADATA_NAME, PAGE_SIZE, Incident, LogIdentity, RegisteredResource
 from ..check import TOLERANCE_MS, read_server_clocks
 from ..codec import pack_transaction, unpack_transaction
-from ..incidents import acknowledge_command, restore_incident
+from ..incidents import acknowledge_command, merge_restore, restore_incident
 from .metadata import decode_json, is_readable
 from .store import (
     Keyspace,
@@ -265,6 +265,10 @@ async def _raise_after_restore(
     is_ahead = any(is_id(layout.records.name(pair.key)) for pair in later.pairs)
     label = read_label(label_pair, location)
     incident = await _describe_restore(client, layout, label, cause, present_ms) if cause else None
+    if incident is not None and label.matches(origin):  # a process may have detected it already
+        pairs = (await client.get(Get(*layout.incidents))).pairs
+        pending = (decode_json(pair, Incident) for pair in pairs if is_readable(pair, Incident))
+        incident = merge_restore(incident, pending)
     if is_ahead or id_time_ms(before) >= present_ms:
         if incident is not None and label.matches(origin):  # `lower_horizon` could not detect it
             await client.perform(KVTransaction(then=(_put_incident(layout, incident),)))

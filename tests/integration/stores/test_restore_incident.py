@@ -17,6 +17,7 @@ from syncpoint.coordinator.log.kv.bootstrap import LogLabel
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
+from syncpoint.coordinator.time_format import format_clock
 from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.marks import long_except
 
@@ -99,6 +100,18 @@ def test_lowering_the_horizon_reports_only_a_detected_restore(create_log, is_res
         with_log(url, label_as_from_another_server)
     assert cli.main(["log", "restored", "--clock-was-ahead"]) == 0
     assert len(with_log(url, lambda log: log.incidents())) == is_restored
+
+
+def test_declaring_a_detected_restore_extends_its_incident(create_log):
+    url = create_log("postgresql")
+    with_log(url, label_as_from_another_server)
+    detected = read_restore(url)
+    for _ in range(2):
+        assert cli.main(["log", "restored"]) == 0
+    declared = read_restore(url)
+    assert declared.gid == detected.gid and declared.noticed_ms > detected.noticed_ms
+    start = detected.evidence.partition(" UTC")[0]
+    assert declared.evidence.startswith(f"{start} UTC and {format_clock(declared.noticed_ms)} may")
 
 
 def test_copy_of_a_restored_log_has_the_incident(create_log):
