@@ -81,22 +81,36 @@ def find_state_directory(url: str, serve: ServerConfig, config_directory: Path |
     return serve.folder or (beside_config if file is None else f"{file}.access")
 
 
-def move_state_directory(source: str, target: str) -> None:
-    """Move the state directory to where the daemon will look for it after `log copy`."""
+@contextmanager
+def moving_state_directory(source: str, target: str) -> Iterator[None]:
+    """Move the state directory to where the daemon will look for it after `log copy`.
+
+    It is linked first, because a finished copy cannot be repeated, and moved last, because the
+    target of a failed copy may be deleted.
+    """
     configured = load_for_copy(source, target)
     old, new = (find_state_directory(url, *configured) for url in (source, target))
-    if old == new or (old and not os.path.isdir(old)):
+    is_needed = old != new and (not old or os.path.isdir(old))
+    if is_needed and old and new:
+        StateDirectory(Path(old)).link(Path(new))
+    yield
+    if not is_needed:
         return
-    if old and new:
-        StateDirectory(Path(old)).move(Path(new))
+    if not (old and new):
+        default = "syncpoint.access next to the daemon's syncpoint.toml"
+        notify(
+            f"{_default_file()} does not name this log, so the daemon's tokens were not moved: "
+            f"unless [serve] sets `folder`, move {old or default} to {new or default}",
+            logging.WARNING,
+        )
+    elif StateDirectory.swap(Path(new)):
         notify(f"the daemon's tokens and audit log are in {new} now", logging.INFO)
-        return
-    default = "syncpoint.access next to the daemon's syncpoint.toml"
-    notify(
-        f"{_default_file()} does not name this log, so the daemon's tokens were not moved: unless "
-        f"[serve] sets `folder`, move {old or default} to {new or default}",
-        logging.WARNING,
-    )
+    else:
+        notify(
+            f"the daemon's tokens and audit log stay in {os.path.realpath(new)}: keep that "
+            f"directory, or replace the link {new} with it",
+            logging.WARNING,
+        )
 
 
 def load_coordinator(config: Path | None, application: str | None) -> Coordinator:

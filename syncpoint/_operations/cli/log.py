@@ -146,7 +146,7 @@ def copy(
     from syncpoint.coordinator.log.sqlite import SQLiteLog
     from syncpoint.coordinator.log.sqlite.migrate import check_target
 
-    from .loader import move_state_directory
+    from .loader import moving_state_directory
 
     old, members = open_log(source)
     new, _ = open_log(target)
@@ -159,8 +159,7 @@ def copy(
     if isinstance(new, SQLiteLog):
         check_target(new.path)
     _require_no_members(members, "the log")
-    move_state_directory(source, target)  # first, because a finished copy cannot be repeated
-    with progress_bar(stderr_console()) as bar:
+    with moving_state_directory(source, target), progress_bar(stderr_console()) as bar:
         task = bar.add_task("copying the log", total=None)
         count = asyncio.run(_copy_log(old, new, lambda done: bar.update(task, completed=done)))
     location = new.path if isinstance(new, SQLiteLog) else new.location

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
+import os
 import shutil
 from contextlib import suppress
 from itertools import pairwise
@@ -142,6 +144,38 @@ def test_log_copy_keeps_tokens_revocations_and_audit(run, postgres_server, setti
         row["action"] for row in json.loads(run("audit", "list", "--json").out)
     ]
     run("audit", "verify")
+
+
+def test_log_copy_to_another_file_system_says_where_the_tokens_stay(run, monkeypatch):
+    def fail_with(number):
+        def fail(*_):
+            raise OSError(number, os.strerror(number))
+
+        return fail
+
+    token = "--token", run("token", "create", "ann", "--role", "admin").out.strip()
+    copy = "log", "copy", "sqlite:///log.db", "sqlite:///new.db"
+    with monkeypatch.context() as patch:  # a test cannot mount a file system
+        patch.setattr(Path, "rename", fail_with(errno.EXDEV))
+        with monkeypatch.context() as read_only:
+            read_only.setattr(Path, "symlink_to", fail_with(errno.EROFS))
+            assert "The log was not copied" in run(*copy, code=2).err
+        assert f"stay in {Path('log.db.access').resolve()}" in run(*copy).err
+    configure("sqlite:///new.db", "require_cli_token = true")
+    run("recover", *token)
+
+
+def test_failed_log_copy_leaves_the_tokens_in_place(run, postgres_server):
+    token = "--token", run("token", "create", "ann", "--role", "admin").out.strip()
+    configure("sqlite:///log.db", "require_cli_token = true")
+    with Coordinator(occupied := new_log(postgres_server), cluster="shop").blocking:
+        pass
+    run("log", "copy", "sqlite:///log.db", occupied, *token, code=2)
+    assert is_directory(Path("log.db.access"))
+    run("log", "copy", "sqlite:///log.db", target := new_log(postgres_server), *token)
+    assert is_directory(Path("syncpoint.access"))
+    configure(target, "require_cli_token = true")
+    run("recover", *token)
 
 
 def test_log_copy_leaves_the_tokens_of_another_log_alone(run, postgres_server):

@@ -6,7 +6,6 @@ machine that use the same log share it.
 
 from __future__ import annotations
 
-import errno
 import secrets
 import stat
 from pathlib import Path
@@ -50,25 +49,36 @@ class StateDirectory:
                 f"go-w {self.path}`"
             )
 
-    def move(self, target: Path) -> None:
-        """Rename the directory and leave a link, so that both names have the same revocations.
-
-        On another file system, `target` becomes the link. This can be repeated.
-        """
+    def link(self, target: Path) -> None:
+        """Make `target` a second name of the directory. This can be repeated."""
         real = self.path.resolve()
         try:
-            if target.is_symlink() and (target.resolve() == real or not target.exists()):
-                target.unlink()  # left by an earlier move
-            real.rename(target)
-            if not real.exists():
-                real.symlink_to(target.absolute())
+            if target.resolve() == real:
+                return
+            if not target.exists():
+                target.unlink(missing_ok=True)  # a link left by an earlier move
+            else:
+                target.rmdir()  # fails unless it is empty
+            target.symlink_to(real)
         except OSError as error:
-            if error.errno in (errno.EXDEV, errno.EBUSY) and not target.exists():
-                return target.symlink_to(real)
             raise ConfigurationError(
                 f"the tokens in {self.path} cannot be moved to {target}: {error.strerror}; correct "
                 f'that, or set `folder = "{real}"` in the table [serve]. The log was not copied'
             ) from error
+
+    @staticmethod
+    def swap(link: Path) -> bool:
+        """Exchange a link and its directory; return False if the directory cannot be renamed."""
+        if link.is_symlink():
+            real = link.resolve()
+            link.unlink()
+            try:
+                real.rename(link)
+            except OSError:
+                link.symlink_to(real)
+                return False
+            real.symlink_to(link.absolute())  # so that both names have the same revocations
+        return True
 
     def create_token(
         self, by: Principal, name: str, role: Role, days: float
