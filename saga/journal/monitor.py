@@ -34,17 +34,22 @@ class StuckSaga(msgspec.Struct, frozen=True):
     is_unowned: bool
 
 
-async def read_status(
-    run: SagaRun, read_timeline: Callable[[SagaRun], Awaitable[Timeline]], *, is_lra: bool = False
-) -> SagaStatus:
-    """Read a run's status. An unreadable journal counts as parked; raises `LogUnavailable`."""
+async def read_or_park(run: SagaRun, read: Callable[[SagaRun], Awaitable[Timeline]]) -> Timeline:
+    """Read a run's timeline. An unreadable journal counts as parked; raises `LogUnavailable`."""
     try:
-        timeline = await read_timeline(run)
+        return await read(run)
     except LogUnavailable:
         raise
     except (ValueError, TransactionError) as error:
-        timeline = Timeline(parked=f"its journal cannot be read: {error}")
-    return _create_status(run, is_lra=is_lra).with_timeline(note_enqueued(timeline, run))
+        return Timeline(parked=f"its journal cannot be read: {error}")
+
+
+async def read_status(
+    run: SagaRun, read_timeline: Callable[[SagaRun], Awaitable[Timeline]], *, is_lra: bool = False
+) -> SagaStatus:
+    """Read a run's status; raises `LogUnavailable`."""
+    timeline = note_enqueued(await read_or_park(run, read_timeline), run)
+    return _create_status(run, is_lra=is_lra).with_timeline(timeline)
 
 
 def _create_status(run: SagaRun, *, is_lra: bool = False) -> SagaStatus:

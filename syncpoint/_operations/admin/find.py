@@ -273,11 +273,9 @@ class _Search:
             page = f"/sagas?{urlencode({field: name})}"
             lists.append(SearchMatch(field, name, "name", summary, page))
         return lists or [
-            SearchMatch(
-                "saga", s.saga, "step", s.function, get_saga_page(s.saga, s.run), s.began_ms
-            )
-            for s in survey.statuses
-            if any(operation.name == text for operation in s.operations)
+            SearchMatch("saga", run.saga, "step", run.function, get_saga_page(run.saga, run.run))
+            for run in survey.statuses
+            if any(operation.name == text for operation in run.operations)
         ]
 
     async def _add_saga(self, log: Journal, run: SagaRun, matched: str) -> None:

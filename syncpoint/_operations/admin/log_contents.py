@@ -16,7 +16,7 @@ from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.saga.journal.codec import is_lra
 
 from .locks import list_held_locks
-from .sagas import SagaReader, iter_runs
+from .sagas import iter_runs
 
 _IDENTITY_QUERY = (
     "SELECT format('postgresql:%s:%s', system_identifier, current_database()) "
@@ -63,7 +63,7 @@ async def read_log_contents(coordinator: Coordinator) -> LogContents:
     engine = coordinator.engine()
     log, contents = engine.log, LogContents()
     if isinstance(log, Journal):
-        async for run in iter_runs(SagaReader(log, {}), include_ended=False):
+        async for run in iter_runs(log):
             if is_lra(run.start):
                 contents.unfinished_lras += 1
             else:

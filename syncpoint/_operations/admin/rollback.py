@@ -28,7 +28,7 @@ from syncpoint.saga.journal.store import ENTRIES_PER_READ
 from syncpoint.saga.replay.context_variables import DECIMAL_CONTEXT
 
 from .locks import list_held_locks
-from .sagas import SagaReader, iter_runs
+from .sagas import iter_runs
 
 _FINISH = "let them end, or end them with `syncpoint sagas cancel`"
 _RECOVER = "run `syncpoint recover` until it exits with 0"
@@ -101,7 +101,7 @@ async def _iter_features(
 ) -> AsyncIterator[tuple[str, str]]:
     """Yield the kind and the id of each item that blocks some release."""
     if isinstance(log, Journal):
-        async for run in iter_runs(SagaReader(log, {}), include_ended=False):
+        async for run in iter_runs(log):
             for kind in await _read_saga_features(log, coordinator.payloads, run.start):
                 yield kind, run.start.saga
     for name, schedule in (await list_schedules(log)).items():

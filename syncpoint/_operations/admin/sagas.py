@@ -14,12 +14,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.stats import SagaCensus
-from syncpoint.coordinator.errors import (
-    LogUnavailable,
-    PayloadCodecError,
-    ProtocolError,
-    TransactionError,
-)
+from syncpoint.coordinator.errors import PayloadCodecError, ProtocolError, TransactionError
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
@@ -64,6 +59,7 @@ from syncpoint.saga.journal.monitor import (
     StuckSaga,
     find_stuck,
     iter_unfinished,
+    read_or_park,
     read_status,
     take_census,
 )
@@ -78,7 +74,6 @@ from ..lra.timeline import read_lra_timeline
 from .interventions import SagaChoice, list_choices
 from .locks import list_held_locks
 
-RUN_PAGE_SIZE = 500
 MAX_CHILDREN = 200
 """The details of a saga describe only its latest children, since each needs its journal read."""
 MAX_NAMES = 3
@@ -447,26 +442,16 @@ def _get_arguments(run: SagaRun) -> bytes:
     return b""
 
 
-async def iter_runs(reader: SagaReader, *, include_ended: bool) -> AsyncIterator[SagaRun]:
-    """Yield saga runs in start order."""
-    after = None
-    while True:
-        page = await reader.journal.sagas(after, RUN_PAGE_SIZE, unended_only=not include_ended)
-        for run in page.runs:
+async def iter_runs(journal: Journal) -> AsyncIterator[SagaRun]:
+    """Yield the unfinished runs in start order."""
+    async for page in iter_unfinished(journal):
+        for run in page:
             yield run
-        after = page.after
-        if after is None:
-            return
 
 
 async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
     """Build a saga's view from its journal. An unreadable journal is reported as parked."""
-    try:
-        timeline = await reader.line(run)
-    except LogUnavailable:
-        raise
-    except (ValueError, TransactionError) as error:
-        timeline = Timeline(parked=f"its journal cannot be read: {error}")
+    timeline = await read_or_park(run, reader.line)
     return SagaView(
         run.start.saga,
         run.start.run,

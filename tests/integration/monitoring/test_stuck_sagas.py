@@ -206,6 +206,10 @@ async def test_failing_compensation_and_parked_saga_are_listed_by_the_command(sh
         asyncio.to_thread(run, "--state", "needs-person"), asyncio.to_thread(run, "--json")
     )
     assert "the compensation of reserve failed 4 times" in text and "\x1b" not in text
+    assert sorted(
+        (group["failure"]["error"], group["count"], group["filter"]["state"])
+        for group in json.loads(document)["stuck_groups"]
+    ) == [("KeyError", 1, "parked"), ("RuntimeError", 1, "failing")]
     assert [(row["kind"], row["locks"]) for row in json.loads(document)["stuck_sagas"]] == [
         ("failing compensation", ["customer/declined"]),
         ("parked saga", ["customer/bug"]),

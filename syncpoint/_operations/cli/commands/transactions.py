@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import textwrap
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 
 import msgspec
 from rich import box
@@ -28,8 +28,8 @@ from syncpoint.coordinator.model import Status, TransactionId
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import escape_text, shell_quote
 from syncpoint.coordinator.time_format import format_age
-from syncpoint.saga.core.failing import FailingOperation, FailureKind
-from syncpoint.saga.journal.monitor import SagaMonitor, StuckSaga
+from syncpoint.saga.core.failing import FailingOperation
+from syncpoint.saga.journal.monitor import SagaMonitor
 
 from ...admin.collect import take_snapshot
 from ...admin.detail import (
@@ -41,7 +41,7 @@ from ...admin.detail import (
 )
 from ...admin.find import SearchMatch, SearchResult, describe_unreachable, find, parse_search
 from ...admin.resolve import format_decision
-from ...admin.sagas import classify_stuck, explain_stuck, list_locks_by_run, survey_sagas
+from ...admin.sagas import SagaGroup, classify_stuck, explain_stuck, list_locks_by_run, survey_sagas
 from ...admin.snapshot import (
     ClusterSnapshot,
     StateFilter,
@@ -82,59 +82,41 @@ class StuckSagaRow(msgspec.Struct, frozen=True):
     locks: Sequence[str]
 
 
-class StuckGroupRow(msgspec.Struct, frozen=True):
-    """The stuck sagas with one function and failure, as `--json` prints them."""
-
-    kind: str
-    function: str
-    failure: FailureKind
-    count: int
-    first_ms: int
-    last_ms: int
-    filter: Mapping[str, str]
-    example: StuckSagaRow
-
-
 async def list_stuck_sagas(
     coordinator: Coordinator, snapshot: ClusterSnapshot
-) -> tuple[list[StuckSagaRow], list[StuckGroupRow]]:
-    """Return the stuck sagas in the log of an open coordinator and their groups, oldest first."""
+) -> tuple[dict[str, StuckSagaRow], list[SagaGroup]]:
+    """Return the stuck sagas in an open coordinator's log by run, and their groups."""
     survey = await survey_sagas(coordinator, SagaMonitor(), snapshot.members)
     locks = await list_locks_by_run(coordinator) if survey.stuck else {}
-
-    def describe(saga: StuckSaga) -> StuckSagaRow:
+    rows = {}
+    for saga in survey.stuck:
         status, why = saga.status, (classify_stuck(saga), explain_stuck(saga), saga.failing)
-        return StuckSagaRow(status.saga, status.function, *why, locks.get(status.run, ()))
-
-    return list(map(describe, survey.stuck)), [
-        StuckGroupRow(
-            group.kind, group.function, group.failure, len(group.sagas), group.first_ms,
-            group.last_ms, group.filter, describe(group.sagas[0]),
-        )
-        for group in survey.groups
-    ]  # fmt: skip
+        held = locks.get(status.run, ())
+        rows[status.run] = StuckSagaRow(status.saga, status.function, *why, held)
+    return rows, survey.groups
 
 
-def print_stuck_sagas(groups: Sequence[StuckGroupRow], console: Console) -> None:
-    """Print every group with an example, and the commands that lead to the available actions."""
-    for group in groups:
-        row, times = group.example, (group.first_ms, group.last_ms)
-        first, last = (format_age(max(now_ms() - at_ms, 0) / 1000) for at_ms in times)
-        subject = f"{group.count:,} sagas, such as" if group.count > 1 else "saga"
-        lines = [
-            f"{subject} {row.saga} ({group.function}): {group.kind}",
-            f"  {one_line(row.evidence)}",
-            f"  first: {first} ago, last: {last} ago",
-        ]
-        if row.locks:
-            lines.append(f"  holds locks: {', '.join(row.locks)}")
-        lines.append(f"  run: syncpoint sagas show {shell_quote(row.saga)}")
-        if group.count > 1:
-            fields = group.filter or {"function": group.function}
-            options = (f"--{name} {shell_quote(value)}" for name, value in fields.items())
-            lines.append(f"  list: syncpoint sagas list {' '.join(options)}")
-        for line in lines:
-            console.print(escape_text(line), soft_wrap=True, markup=False)
+def _group_json(group: SagaGroup) -> object:
+    fields = msgspec.structs.asdict(group) | {"sagas": [saga.status.saga for saga in group.sagas]}
+    return msgspec.to_builtins(fields | {"count": len(group.sagas), "filter": group.filter})
+
+
+def _print_stuck_group(group: SagaGroup, row: StuckSagaRow, console: Console) -> None:
+    """Print a group with its example, and the commands that lead to the available actions."""
+    count, times = len(group.sagas), (group.first_ms, group.last_ms)
+    first, last = (format_age(max(now_ms() - at_ms, 0) / 1000) for at_ms in times)
+    subject = f"{count:,} sagas, such as" if count > 1 else "saga"
+    lines = [f"{subject} {row.saga} ({row.function}): {group.kind}", f"  {one_line(row.evidence)}"]
+    lines.append(f"  first: {first} ago, last: {last} ago")
+    if row.locks:
+        lines.append(f"  holds locks: {', '.join(row.locks)}")
+    lines.append(f"  run: syncpoint sagas show {shell_quote(row.saga)}")
+    if count > 1:
+        fields = group.filter or {"function": group.function}
+        options = (f"--{name} {shell_quote(value)}" for name, value in fields.items())
+        lines.append(f"  list: syncpoint sagas list {' '.join(options)}")
+    for line in lines:
+        console.print(escape_text(line), soft_wrap=True, markup=False)
 
 
 def _print_incident_counts(snapshot: ClusterSnapshot, console: Console) -> None:
@@ -186,7 +168,7 @@ async def _print_transactions(
         limit = None if as_json else MAX_ROWS + 1
         actions = [] if state else await sagas.list_unfinished_lras(coordinator, limit)
         has_sagas = state in (None, StateFilter.NEEDS_PERSON)
-        stuck, groups = await list_stuck_sagas(coordinator, snapshot) if has_sagas else ([], [])
+        stuck, groups = await list_stuck_sagas(coordinator, snapshot) if has_sagas else ({}, [])
         views = _iterate_async(snapshot.views)
         if finished_too:
             log = coordinator.engine().log
@@ -199,8 +181,8 @@ async def _print_transactions(
             if snapshot.server_incidents:
                 rest["incidents"] = list(map(server_incident_json, snapshot.server_incidents))
             if stuck:
-                rest["stuck_sagas"] = msgspec.to_builtins(stuck)
-                rest["stuck_groups"] = msgspec.to_builtins(groups)
+                rest["stuck_sagas"] = msgspec.to_builtins(list(stuck.values()))
+                rest["stuck_groups"] = list(map(_group_json, groups))
             await print_json_list("transactions", rows, **rest)
         else:
             others = "older" if newest_first else "younger"
@@ -211,7 +193,8 @@ async def _print_transactions(
                 print_server_incident(incident, stdout_console())
             if has_sagas:
                 _print_incident_counts(snapshot, stdout_console())
-            print_stuck_sagas(groups, stdout_console())
+            for group in groups:
+                _print_stuck_group(group, stuck[group.sagas[0].status.run], stdout_console())
     if actions and not as_json:
         sagas.print_sagas(actions, stdout_console())
     return snapshot

@@ -7,7 +7,7 @@ document, which keeps the three consistent.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -23,7 +23,7 @@ from ..monitor.poller import ClusterPoller
 from ..shared_audit import DaemonAuditLog
 from . import schemas, starts
 from .members import list_members, send_drain_order, show_member
-from .overview import AttentionQuery, CheckCache, build_overview, list_attention_items
+from .overview import CheckCache, build_overview, list_attention_items
 from .sagas import (
     BulkSagaRequest,
     SagaActionRequest,
@@ -80,6 +80,13 @@ class SagaPageQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     row: int | None = None
 
 
+class AttentionQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Query for the items of one `group`, or of all. `limit` does not affect the groups."""
+
+    group: str = ""
+    limit: Annotated[int, msgspec.Meta(ge=0)] | None = None
+
+
 class AuditQuery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Query for up to `limit` audit entries; `older` is the cursor from the previous page."""
 
@@ -122,7 +129,7 @@ class ActionEndpoint(msgspec.Struct, frozen=True):
 
 async def _overview(context: APIContext, target: str, request: EmptyQuery) -> schemas.Overview:
     overview = build_overview(context.coordinator, context.poller, context.health.unready_reason)
-    groups = list_attention_items(context.poller.latest, AttentionQuery(limit=0)).groups
+    groups = list_attention_items(context.poller.latest, limit=0).groups
     return msgspec.structs.replace(overview, groups=groups)
 
 
@@ -165,7 +172,7 @@ async def _member(context: APIContext, target: str, request: EmptyQuery) -> sche
 async def _attention_items(
     context: APIContext, target: str, request: AttentionQuery
 ) -> schemas.AttentionList:
-    return list_attention_items(context.poller.latest, request)
+    return list_attention_items(context.poller.latest, request.group, request.limit)
 
 
 async def _sagas(context: APIContext, target: str, request: SagaQuery) -> schemas.SagaListResponse:

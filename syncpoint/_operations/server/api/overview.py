@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from hashlib import blake2s
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 import msgspec
 
@@ -26,6 +26,7 @@ from syncpoint.coordinator.time_format import format_age
 from syncpoint.saga.journal.monitor import StuckSaga
 
 from ...admin.check import run_checks
+from ...admin.find import get_saga_page
 from ...admin.sagas import classify_stuck, explain_stuck
 from ...admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState
 from ..monitor.history import TimeBucket, quantile
@@ -72,56 +73,28 @@ _SAGA_NEXT_STEPS = {
 }
 
 
-class AttentionQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query for the items of one `group`, or of all. `limit` does not affect the groups."""
-
-    group: str = ""
-    limit: int | None = None
-
-
-_EVERYTHING = AttentionQuery()
-
-
-def list_attention_items(poll: PollResult, query: AttentionQuery = _EVERYTHING) -> AttentionList:
-    """List quarantined branches, heuristic outcomes, unreadable records and stuck sagas."""
-    others: dict[str, list[AttentionItem]] = {}
+def list_attention_items(
+    poll: PollResult, only: str = "", limit: int | None = None
+) -> AttentionList:
+    """List incidents, unreadable records and stuck sagas, or `only` one group's, and all groups."""
+    others: dict[tuple[str, str, str], list[AttentionItem]] = {}
     for item in () if poll.snapshot is None else _transaction_items(poll.snapshot):
         function = item.description.name if item.description else ""
-        others.setdefault(_identify_group(item.kind, item.where, function), []).append(item)
+        others.setdefault((item.kind, function, item.where), []).append(item)
     groups, items = list[AttentionGroup](), list[AttentionItem]()
-    for id, members in others.items():
-        first = min(members, key=lambda item: item.since_ms)
-        groups.append(
-            AttentionGroup(
-                id=id,
-                kind=first.kind,
-                function=first.description.name if first.description else "",
-                count=len(members),
-                first_ms=first.since_ms,
-                last_ms=max(item.since_ms for item in members),
-                example=first,
-                participant=first.where,
-            )
-        )
-        items += members if query.group in ("", id) else ()
-    sagas = () if query.group else poll.survey.stuck
+    for (kind, function, where), members in others.items():
+        members.sort(key=lambda item: item.since_ms)
+        id = _identify_group(kind, function, where)
+        size = len(members), members[0].since_ms, members[-1].since_ms
+        groups.append(AttentionGroup(id, kind, function, *size, members[0], where))
+        items += members if only in ("", id) else ()
+    sagas = () if only else poll.survey.stuck
     for group in poll.survey.groups:
         id = _identify_group(group.kind, group.function, group.failure)
-        groups.append(
-            AttentionGroup(
-                id=id,
-                kind=group.kind,
-                function=group.function,
-                count=len(group.sagas),
-                first_ms=group.first_ms,
-                last_ms=group.last_ms,
-                example=_saga_item(group.sagas[0], poll),
-                failure=group.failure,
-                filter=group.filter,
-            )
-        )
-        sagas = group.sagas if query.group == id else sagas
-    limit = query.limit and max(query.limit, 0)
+        size = len(group.sagas), group.first_ms, group.last_ms
+        details = _saga_item(group.sagas[0], poll), "", group.failure, group.filter
+        groups.append(AttentionGroup(id, group.kind, group.function, *size, *details))
+        sagas = group.sagas if only == id else sagas
     items += [_saga_item(saga, poll) for saga in sagas[:limit]]
     items.sort(key=lambda item: item.since_ms)
     return AttentionList(items[:limit], sorted(groups, key=lambda group: group.first_ms))
@@ -181,15 +154,10 @@ def _saga_item(saga: StuckSaga, poll: PollResult) -> AttentionItem:
         since_ms=min((operation.since_ms for operation in saga.failing), default=since_ms),
         evidence=explain_stuck(saga),
         next=_SAGA_NEXT_STEPS.get(kind, _PARKED_NEXT_STEP),
-        page=saga_page(status.saga),
+        page=get_saga_page(status.saga, status.run),
         failing=saga.failing,
         locks=poll.saga_locks.get(status.run, ()),
     )
-
-
-def saga_page(saga: str) -> str:
-    """Return the path of a saga's page."""
-    return f"/sagas/{quote(saga, safe='')}"
 
 
 # The overview
@@ -372,15 +340,13 @@ def _saga_alerts(poll: PollResult) -> Iterator[Alert]:
     stuck = [saga for saga in poll.survey.stuck if not saga.status.parked]
     failing = [saga for saga in stuck if not saga.is_unowned]
     if failing:
-        oldest = failing[0]
-        text = f"Saga {oldest.status.saga:.100} keeps failing: {oldest.failing[0].summary}"
+        oldest, summary = failing[0].status, failing[0].failing[0].summary
+        text = f"Saga {oldest.saga:.100} keeps failing: {summary}"
         if len(failing) == 1:
-            yield Alert("keeps failing", text, saga_page(oldest.status.saga), grave=True)
+            page = get_saga_page(oldest.saga, oldest.run)
         else:
-            text = (
-                f"{len(failing):,} sagas keep failing; in the oldest, {oldest.failing[0].summary}"
-            )
-            yield Alert("keeps failing", text, "/needs", grave=True)
+            page, text = "/needs", f"{len(failing):,} sagas keep failing; in the oldest, {summary}"
+        yield Alert("keeps failing", text, page, grave=True)
     if count := len(stuck) - len(failing):
         text = f"{count:,} saga{'s have' if count > 1 else ' has'} work due and no live process"
         yield Alert("no worker", text, "/needs", grave=True)

@@ -285,7 +285,7 @@ class AttentionItem(msgspec.Struct, frozen=True, kw_only=True):
     """The names of the locks that a saga holds."""
 
 
-class AttentionGroup(msgspec.Struct, frozen=True, kw_only=True):
+class AttentionGroup(msgspec.Struct, frozen=True):
     """All items of one kind that have the same function and failure, with the oldest as `example`.
 
     `/needs?group=ID` lists them. `filter` selects their sagas in `/sagas` and its bulk actions; it
