@@ -71,7 +71,7 @@ def check_api(running, counts):
     assert len(get("/needs")["needs"]) == sum(counts.values())
     for path in ("/", "/needs", "/sagas", "/api/v1/overview", "/api/v1/needs", "/api/v1/sagas"):
         text = running.get(path, running.reader).text
-        assert "ValueError" in text and "4242" not in text and "Retry …" not in text, path
+        assert "ValueError" in text and "card 4242" not in text and "Retry …" not in text, path
 
 
 @pytest.mark.long

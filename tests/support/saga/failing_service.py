@@ -13,6 +13,7 @@ from pathlib import Path
 
 from syncpoint import Coordinator, Sagas
 
+BATCH_SIZE = 100
 REPAIRED = "repaired"
 MESSAGE = "<b>card 4242</b> of"
 
@@ -65,10 +66,14 @@ async def main(config: Path, directory: Path, total: int) -> None:
         await render(saga)
 
     errors = [error for error, count in count_kinds(total).items() for _ in range(count)]
+
+    async def start(number: int) -> None:
+        function = send_invoice if errors[number] == "OSError" else place_order
+        await function.with_id(f"order-{number}").start(f"order-{number}", errors[number])
+
     async with coordinator:
-        for number, error in enumerate(errors):
-            function = send_invoice if error == "OSError" else place_order
-            await function.with_id(f"order-{number}").start(f"order-{number}", error)
+        for first in range(0, total, BATCH_SIZE):
+            await asyncio.gather(*map(start, range(total)[first : first + BATCH_SIZE]))
         await asyncio.Event().wait()
 
 
