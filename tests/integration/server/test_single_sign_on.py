@@ -18,6 +18,7 @@ from joserfc.jwk import OctKey, RSAKey
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from syncpoint._operations.server.access import authenticator
+from syncpoint._operations.server.access.pages import safe_local_path
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.config import OIDCConfig, load_serve
@@ -263,10 +264,11 @@ def site(tmp_path: Path, provider: IdentityProvider) -> Site:
         ({"nonce": "another"}, "'nonce'"),
         long({"nonce": None}, "'nonce'"),
         long({"exp": None}, "'exp'"),
-        long({"iat": 2**33}, "in the future"),
+        long({"iat": 2**33}, "check the clocks"),
         long({"sub": None}, "'sub'"),
         long({"sub": 7}, "'sub'"),
         long({"azp": "wiki"}, "'azp'"),
+        long({"azp": "wiki", "aud": ["wiki", "api"]}, "its audience is ['wiki', 'api']"),
         long({"at_hash": "AAAA"}, "'at_hash'"),
     ],
 )
@@ -275,6 +277,30 @@ async def test_invalid_id_token_is_rejected(site: Site, keys, changes, reason) -
     site.provider.reissue(keys[0], **changes)
     text = await site.log_in()
     assert "ID token was rejected" in text and reason in text and not site.cookies
+
+
+async def test_more_audiences_need_this_client_as_authorized_party(site: Site, keys) -> None:
+    client = site.settings["client_id"]
+    site.provider.publish(keys[0])
+    for party, expected in ((None, "'azp'"), ("api", "'azp'"), (client, "You are logged in")):
+        site.provider.reissue(keys[0], aud=["api", client], azp=party)
+        assert expected in await site.log_in() and bool(site.user) == (party == client)
+
+
+async def test_unknown_keys_and_key_members_are_ignored(site: Site, keys) -> None:
+    published = [{"kty": "EC", "crv": "BP-256", "x": "AA", "y": "AA"}, {"kty": "RSA"}, {}]
+    site.provider.edits["/.well-known/jwks.json"] = lambda body: body.update(keys=published)
+    site.provider.reissue(keys[0])
+    await site.log_in()
+    assert not site.user
+    published.append(keys[0].as_dict(private=False) | {"ext": True, "exp": 2**40, "x5c": None})
+    assert "You are logged in" in await site.log_in()
+
+
+@pytest.mark.parametrize("target", ["/../wiki", "/a/%2E./.%2e/wiki", "/a\\..\\..\\wiki", "/..?a"])
+def test_target_of_login_stays_below_path_prefix(target: str) -> None:
+    assert safe_local_path(target) == "/"
+    assert safe_local_path("/sagas/a%2F..%2Fb?id=/../") == "/sagas/a%2F..%2Fb?id=/../"
 
 
 async def test_only_published_keys_are_trusted(site: Site, keys) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, TypeVar
 from urllib.parse import quote, urlsplit
 
@@ -18,8 +19,8 @@ from authlib.oauth2.rfc6749.parameters import prepare_grant_uri
 from authlib.oauth2.rfc7636 import create_s256_code_challenge
 from authlib.oidc.core import CodeIDToken
 from joserfc import jwt
-from joserfc.errors import ExpiredTokenError, JoseError
-from joserfc.jwk import KeySet, KeySetSerialization
+from joserfc.errors import ClaimError, ExpiredTokenError, JoseError
+from joserfc.jwk import JWKRegistry, KeySet
 from joserfc.jws import JWSRegistry
 
 from syncpoint.coordinator.config import OIDCConfig, is_protected_url
@@ -54,6 +55,18 @@ class _Tokens(msgspec.Struct, frozen=True):
     access_token: str
 
 
+class _PublishedKeys(msgspec.Struct, frozen=True):
+    keys: list[dict[str, Any]]
+
+    def import_usable(self) -> KeySet:
+        """Ignore unsupported and malformed keys, as section 5 of RFC 7517 recommends."""
+        usable = []
+        for key in self.keys:
+            with suppress(JoseError, LookupError, TypeError, ValueError):
+                usable.append(JWKRegistry.import_key({k: v for k, v in key.items() if v}))
+        return KeySet(usable)
+
+
 class OIDCClient:
     """Logs users in at one provider. Its methods raise `HTTPProblem` if that fails."""
 
@@ -82,7 +95,7 @@ class OIDCClient:
             raise HTTPProblem(401, detail, f"try again, or {_FIX_PROVIDER}")
         metadata = await self._discover()
         tokens = await self._redeem_code(metadata, answer["code"], login.verifier)
-        keys = await self._request(KeySetSerialization, metadata.jwks_uri)
+        keys = (await self._request(_PublishedKeys, metadata.jwks_uri)).import_usable()
         claims = _validate_id_token(self.config, tokens, keys, login.nonce)
         # In the code flow, Okta leaves the groups out of the ID token.
         if _find_claim(claims, self.config.groups_claim) is None and metadata.userinfo_endpoint:
@@ -165,27 +178,28 @@ def _describe_error(answer: Mapping[str, Any]) -> str:
 
 
 def _validate_id_token(
-    config: OIDCConfig, tokens: _Tokens, keys: KeySetSerialization, nonce: str
+    config: OIDCConfig, tokens: _Tokens, keys: KeySet, nonce: str
 ) -> dict[str, Any]:
     """Return the ID token's claims if it passes section 3.1.3.7 of OpenID Connect Core."""
     registry = JWSRegistry(algorithms=_ALGORITHMS, strict_check_header=False)
     expected = {"client_id": config.client_id, "nonce": nonce, "access_token": tokens.access_token}
     fix = _FIX_PROVIDER
     try:
-        token = jwt.decode(tokens.id_token, KeySet.import_key_set(keys), registry=registry)
+        token = jwt.decode(tokens.id_token, keys, registry=registry)
         issuer, audience = token.claims.get("iss"), token.claims.get("aud")
         if issuer not in (config.issuer, _ISSUER_ALIASES.get(config.issuer, config.issuer)):
             cause = f"its issuer is {issuer!r}, not {config.issuer!r}"
-        elif audience not in (config.client_id, [config.client_id]):
+        elif config.client_id not in (audience if isinstance(audience, list) else [audience]):
             cause = f"its audience is {audience!r}, not {config.client_id!r}"
-        else:
+        else:  # with several audiences, this requires that `azp` names the client
             claims = CodeIDToken(token.claims, token.header, {"sub": {"essential": True}}, expected)
             claims.validate(leeway=MAX_CLOCK_SKEW)
             return token.claims
-    except ExpiredTokenError:
-        cause, fix = "it has expired", "check the clocks of the daemon and the provider"
     except (JoseError, ValueError) as error:
-        cause = str(error).rstrip(": ")
+        is_expired = isinstance(error, ExpiredTokenError)
+        cause = "it has expired" if is_expired else str(error).rstrip(": ")
+        if isinstance(error, ClaimError) and error.claim in ("exp", "iat", "nbf"):
+            fix = "check the clocks of the daemon and the provider"
     raise HTTPProblem(401, f"the identity provider's ID token was rejected: {cause}", fix)
 
 

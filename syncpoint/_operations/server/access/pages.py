@@ -19,6 +19,8 @@ from .csrf import check_csrf_token, get_csrf_token
 from .tokens import USER_PREFIX, Principal, Role
 
 STYLESHEET_PATH = "/login.css"
+_PARENT_SEGMENT = re.compile(r"[/\\](\.|%2e){2}([/\\# ]|$)", re.IGNORECASE)
+"""Browsers read each of these as `..`, which could leave the daemon's path prefix."""
 
 
 def create_template_environment(package: str, **options: Any) -> Environment:
@@ -68,6 +70,7 @@ def safe_local_path(target: str | None) -> str:
         and target[1:2] not in ("/", "\\")
         and target.isprintable()
         and target.partition("?")[0] != "/login"
+        and not _PARENT_SEGMENT.search(target.partition("?")[0])
     ):
         return target
     return "/"
