@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import msgspec
 
+from syncpoint.coordinator.config import OIDCConfig
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log import base, open_log
@@ -42,6 +43,7 @@ _RULES = {
         "undelivered-events": ("Undelivered events of transactions", "keep a worker running"),
         "schedule": ("Active schedules", "run `syncpoint schedules pause`, and use another timer"),
         "unreadable": ("Sagas that this check cannot read", "set their `payload_codec`, if any"),
+        "oidc": ("Single sign-on providers", "remove the table [serve.oidc], and use tokens"),
     },
     "0.2.0": {
         "encoded": ("Sagas that use a payload codec", _FINISH),
@@ -82,11 +84,15 @@ def parse_release(text: str) -> str:
     raise ConfigurationError(f"{text!r} is not an earlier release: give one of {', '.join(_RULES)}")
 
 
-async def find_blockers(coordinator: Coordinator, release: str) -> list[Blocker]:
+async def find_blockers(
+    coordinator: Coordinator, release: str, oidc: OIDCConfig | None = None
+) -> list[Blocker]:
     """Return the blockers of a rollback to `release`, without joining or changing the log."""
     order = list(_RULES)
     rules = {k: v for name in order[: order.index(release) + 1] for k, v in _RULES[name].items()}
     found: dict[str, Blocker] = {}
+    if oidc:  # every older process that reads the file rejects the unknown table
+        found["oidc"] = Blocker("oidc", *rules["oidc"], oidc.issuer, 1)
     async with open_existing_log(coordinator.log_url) as log:
         if log is None:
             raise ConfigurationError("the decision log does not exist: check the `log` setting")

@@ -436,7 +436,7 @@ def check(
     unsafe or cannot run.
 
     `--rollback-to` reads the log for work that an earlier release cannot continue. It does not
-    inspect your code, your settings or ended sagas.
+    inspect your code, ended sagas, or settings other than single sign-on.
 
     Exits 0 when everything is healthy, 2 when something must change, 3 when a rollback is blocked.
     """
@@ -445,7 +445,7 @@ def check(
 
     coordinator, serve_config = load_for_serving(config, application)
     if rollback_to is not None:
-        return run_rollback_check(coordinator, rollback_to, as_json=json)
+        return run_rollback_check(coordinator, serve_config, rollback_to, as_json=json)
     if role_sql:
         return show_role_sql(coordinator, as_json=json)
     return run_check(coordinator, serve_config, as_json=json)

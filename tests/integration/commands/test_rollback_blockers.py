@@ -64,6 +64,11 @@ def test_command_prints_count_example_and_fix(log, tmp_path, capsys):
     report = json.loads(check("0.2", "--json")[1])
     assert (report["release"], report["exit_code"]) == ("0.2.0", 3)
     assert [(each["kind"], each["count"]) for each in report["blockers"]] == [("enqueued", 2)]
+    config.write_text(
+        f'{config.read_text()}[serve.oidc]\nissuer = "https://id.example"\nclient_id = "id"\n'
+        'redirect_url = "https://sync.example/login/oidc/callback"\nroles.reader = ["all"]\n'
+    )
+    assert "Fix: remove the table [serve.oidc]" in check("0.3")[1]
 
 
 async def test_encoded_saga_is_inspected_with_its_key_and_listed_without(log):

@@ -44,10 +44,12 @@ def run_check(coordinator: Coordinator, serve_config: ServerConfig, *, as_json: 
     return code
 
 
-def run_rollback_check(coordinator: Coordinator, text: str, *, as_json: bool) -> int:
+def run_rollback_check(
+    coordinator: Coordinator, serve_config: ServerConfig, text: str, *, as_json: bool
+) -> int:
     """Print the blockers of a rollback to the release `text`, and return the exit code."""
     release = parse_release(text)
-    blockers = asyncio.run(find_blockers(coordinator, release))
+    blockers = asyncio.run(find_blockers(coordinator, release, serve_config.oidc))
     code = ExitCode.PENDING if blockers else ExitCode.OK
     if as_json:
         listed = msgspec.to_builtins(blockers)
