@@ -191,7 +191,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.cluster_scale")
     parser.add_argument("--processes", type=int, default=200, help="at least 5")
     parser.add_argument("--seconds", type=float, default=10.0, help="of each measurement")
-    parser.add_argument("--rate", type=float, default=0.1, help="transfers/s per process, up to 1")
+    parser.add_argument("--rate", type=float, default=0.02, help="transfers/s per process, up to 1")
     options = parser.parse_args()
     if options.processes < 5:
         parser.error(f"--processes is {options.processes}: four are killed, so give at least 5")
