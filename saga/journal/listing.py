@@ -189,6 +189,8 @@ def select_sagas(
     if since_ms is not None and until_ms is not None and since_ms > until_ms:
         raise ConfigurationError(f"since ({since}) is later than until ({until}): swap them")
     parsed_state = parse_state(state)
+    if ": " in _check_text("error", error):
+        raise ConfigurationError("error includes a message: give only its class, such as KeyError")
     failure = {"step": step, "error": error, "operation": operation}
     return SagaSelection(
         function=_check_text("function", function).strip(),

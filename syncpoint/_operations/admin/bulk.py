@@ -170,11 +170,11 @@ class BulkAction:
 
     def _summarize(self, outcomes: list[tuple[BulkItemResult, bytes]], dry_run: bool) -> BulkResult:
         items, skipped = [item for item, _ in outcomes], dict[str, list[str]]()
-        for item in items:
+        for target, item in zip(self.targets, items, strict=True):
             if item.refused or item.needless:
                 reason = item.said.removeprefix(f"saga {item.target} ")
                 reason = reason.removeprefix("transaction ").removeprefix(f"{item.target} ")
-                skipped.setdefault(reason, []).append(item.target)
+                skipped.setdefault(reason.replace(target.id, "…"), []).append(item.target)
         pairs = zip(self.targets, outcomes, strict=True)
         body = b"".join(UUID(target.id).bytes + digest for target, (_, digest) in pairs)
         version = urlsafe_b64encode(compute_digest(self._scope, body) + body).decode().rstrip("=")
@@ -246,7 +246,7 @@ async def _intervene(
     except _Changed as change:
         return report_changed(saga, str(change)), digest
     except (ValueError, ProtocolError) as error:
-        said = f"the journal of saga {saga} cannot be read: {one_line(error)}"
+        said = f"saga {saga} has a journal that cannot be read: {one_line(error)}"
         return BulkItemResult(saga, said, refused=True), digest
     result = result or InterventionResult("has ended", is_rejected=True)
     said = f"saga {saga} {result.proposal if result.event and not previewed else result.summary}"

@@ -114,10 +114,10 @@ def _strip(text: str, characters: str) -> str:
 
 
 SEARCHED = (
-    "transactions by id, its beginning, branch id, gid, idempotency key, trace id, label and "
-    "function",
-    "sagas by id, run id, the beginning of either, and function",
-    "unfinished sagas by their current step and error class",
+    "transactions by id, branch id, gid, idempotency key, trace id, label and function",
+    "sagas by id, the beginning of the id and run id",
+    "sagas by function and, if unfinished, by current step and error class",
+    "transactions and saga runs by the first eight or more digits of their id",
     "long running actions by id and URL",
     "held locks by name",
     "live members by id",

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Mapping
 
 import msgspec
 
@@ -210,8 +211,12 @@ def parse_order(
     return ResolveOrder(transaction_id, verb, branch_id, reason, by, dry_run)
 
 
-async def resolve(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
+async def resolve(
+    coordinator: Coordinator, order: ResolveOrder, snapshot: ClusterSnapshot | None = None
+) -> Resolution:
     """Carry out an order on an open coordinator.
+
+    Aborts that share a recent `snapshot` take their branches from it, instead of scanning again.
 
     Raises:
         ResolveRejected: The order conflicts with the recorded state.
@@ -219,7 +224,7 @@ async def resolve(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
             anything was recorded.
     """
     if order.branch is None:
-        return await _abort(coordinator, order)
+        return await _abort(coordinator, order, snapshot)
     return await _resolve_branch(coordinator, order)
 
 
@@ -236,14 +241,25 @@ async def _read_record(log: Log, transaction: TransactionId) -> DecisionRecord |
 # A whole transaction.
 
 
-async def _abort(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
+async def _abort(
+    coordinator: Coordinator, order: ResolveOrder, snapshot: ClusterSnapshot | None
+) -> Resolution:
+    async def find_branches() -> tuple[list[Branch], Mapping[str, str]]:
+        if snapshot is not None:
+            return list(snapshot.held.get(order.transaction, ())), snapshot.unreachable
+        scans, unreachable = await scan_participants(engine)
+        held = [
+            x for scan in scans.values() for x in scan if x.xid.transaction == order.transaction
+        ]
+        return held, {**coordinator.unreachable, **unreachable}
+
     engine = coordinator.engine()
     record = await _read_record(engine.log, order.transaction)
     decision = None
     if record is None:
         await _check_above_horizon(engine.log, order.transaction)
         if not order.dry_run:
-            description = await _describe_abort(engine, order)
+            description = await _describe_abort(engine, order, (await find_branches())[0])
             proposal = Proposal(order.transaction, ABORT, description=description)
             decision = await record_decision(
                 engine.log, order.transaction, Verdict.ABORT, order.reason, order.by
@@ -251,14 +267,7 @@ async def _abort(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
             record = await _propose_abort(engine.log, proposal)
     if record is not None:
         _ensure_aborted(record)
-    scans, unreachable = await scan_participants(engine)
-    unreachable = {**coordinator.unreachable, **unreachable}
-    held = [
-        branch
-        for branches in scans.values()
-        for branch in branches
-        if branch.xid.transaction == order.transaction
-    ]
+    held, unreachable = await find_branches()
     pending = "" if order.dry_run else await _roll_back(engine, order.transaction, held)
     for name, cause in sorted(unreachable.items()):
         pending = pending or (
@@ -295,12 +304,12 @@ async def _check_above_horizon(log: Log, transaction: TransactionId) -> None:
         )
 
 
-async def _describe_abort(engine: TransactionEngine, order: ResolveOrder) -> bytes:
+async def _describe_abort(
+    engine: TransactionEngine, order: ResolveOrder, held: list[Branch]
+) -> bytes:
     """Return the description for the abort's record, which outlasts branches and heartbeats."""
     engine.names.observe(await engine.members.alive(promptly=True))
-    scans, _ = await scan_participants(engine)
-    held = (branch.xid for branches in scans.values() for branch in branches)
-    xids = [xid for xid in held if xid.transaction == order.transaction]
+    xids = [branch.xid for branch in held]
     reason = AbortReason(AbortCause.OPERATOR, message=f"{order.by}: {order.reason}")
     return await engine.names.describe_abort(order.transaction, reason, xids)
 
@@ -500,16 +509,17 @@ async def acknowledge(
     by: str,
     *,
     dry_run: bool = False,
+    snapshot: ClusterSnapshot | None = None,
 ) -> AcknowledgeResult:
     """Acknowledge every incident of a transaction whose branch is no longer prepared.
 
     A prepared branch must be resolved instead. The coordinator must be open. With `dry_run`,
-    nothing is changed.
+    nothing is changed. Many calls may share one recent `snapshot`.
 
     Raises:
         LogUnavailable: The log did not respond.
     """
-    snapshot = await take_snapshot(coordinator, only=transaction)
+    snapshot = snapshot or await take_snapshot(coordinator, only=transaction)
     if snapshot.view(transaction) is None:
         return AcknowledgeResult(known=False, status=await coordinator.status(transaction))
     result = AcknowledgeResult()

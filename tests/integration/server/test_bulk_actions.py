@@ -183,6 +183,8 @@ def test_command_acts_on_the_sagas_that_match(
         assert code == 2 and "in one way" in text
     code, text = run(*retry, "--error", "Typo")
     assert code == 5 and "no failing or parked saga matches" in text
+    code, text = run(*retry, "--error", "KeyError: first")
+    assert code == 2 and "give only its class" in text
     code, text = run(*retry, "--all", "--dry-run")
     assert code == 0 and "4 of 4 sagas would be processed" in text
     code, text = run("sagas", "compensate", "--all", "--reason", "why")

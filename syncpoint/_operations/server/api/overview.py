@@ -92,8 +92,8 @@ def list_attention_items(
     for group in poll.survey.groups:
         id = _identify_group(group.kind, group.function, group.failure)
         size = len(group.sagas), group.first_ms, group.last_ms
-        details = _saga_item(group.sagas[0], poll), "", group.failure, group.filter
-        groups.append(AttentionGroup(id, group.kind, group.function, *size, *details))
+        common = id, group.kind, group.function, *size, _saga_item(group.sagas[0], poll)
+        groups.append(AttentionGroup(*common, failure=group.failure, filter=group.filter))
         sagas = group.sagas if only == id else sagas
     items += [_saga_item(saga, poll) for saga in sagas[:limit]]
     items.sort(key=lambda item: item.since_ms)

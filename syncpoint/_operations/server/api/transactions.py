@@ -19,7 +19,7 @@ import msgspec
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.recovery import FailedAttempts
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
 from syncpoint.coordinator.model import Phase, TransactionId, id_floor, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
@@ -363,6 +363,8 @@ class TransactionActions:
             try:
                 done = await self._act(verb, snapshot, view, single, by)
             except HTTPProblem as problem:
+                if isinstance(problem.__cause__, LogUnavailable):  # not a rejection
+                    raise problem.__cause__ from None
                 return BulkItemResult(name, problem.detail, refused=True), digest
             return BulkItemResult(name, done.left or done.said, bool(done.left)), digest
 
@@ -382,11 +384,11 @@ class TransactionActions:
         if verb == "retry":
             return await self._retry(snapshot, view, request.dry_run)
         if verb == "forget":
-            return await self._forget(view.transaction, request.reason, by, request.dry_run)
+            return await self._forget(snapshot, view.transaction, request, by)
         branch = None
         if isinstance(request, ResolveRequest):
             verb, branch = request.verb, request.branch or None
-        return await self._resolve(view.transaction, verb, branch, request, by)
+        return await self._resolve(snapshot, view.transaction, verb, branch, request, by)
 
     async def _retry(
         self, snapshot: ClusterSnapshot, view: TransactionView, dry_run: bool
@@ -428,6 +430,7 @@ class TransactionActions:
 
     async def _resolve(
         self,
+        snapshot: ClusterSnapshot,
         transaction: TransactionId,
         verb: str,
         branch: str | None,
@@ -438,7 +441,7 @@ class TransactionActions:
             order = parse_order(
                 transaction, verb, branch, request.reason, by=by, dry_run=request.dry_run
             )
-            resolution = await resolve(self._coordinator, order)
+            resolution = await resolve(self._coordinator, order, snapshot)
         except ResolveRejected as rejection:
             raise HTTPProblem(
                 409, str(rejection), "check the recorded decision, and request that outcome"
@@ -451,9 +454,12 @@ class TransactionActions:
         return ActionResult(dry_run=request.dry_run, said=resolution.summary, left=resolution.left)
 
     async def _forget(
-        self, transaction: TransactionId, reason: str, by: str, dry_run: bool
+        self, snapshot: ClusterSnapshot, transaction: TransactionId, request: ActionRequest, by: str
     ) -> ActionResult:
-        result = await acknowledge(self._coordinator, transaction, reason, by=by, dry_run=dry_run)
+        dry_run = request.dry_run
+        result = await acknowledge(
+            self._coordinator, transaction, request.reason, by, dry_run=dry_run, snapshot=snapshot
+        )
         left = "; ".join(result.left.values())
         if not result.forgotten:
             raise HTTPProblem(

@@ -20,7 +20,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS
-from syncpoint.coordinator.errors import LogUnavailable, TransactionError, one_line
+from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import MemberId, Outcome, Status, TransactionId, id_floor
 from syncpoint.coordinator.runtime.log_setup import log_event
@@ -191,8 +191,10 @@ class ClusterPoller:
             started = time.thread_time()
             try:
                 result = await self._poll()
-            except (LogUnavailable, TransactionError) as error:
-                result = self._failed_result(one_line(error))
+            except TransactionError as error:
+                # Polling begins before the coordinator opens, which is not a failure.
+                is_early = self._coordinator.is_closed and self.latest.snapshot is None
+                result = self.latest if is_early else self._failed_result(one_line(error))
             except Exception as error:
                 message = "the dashboard could not be brought up to date"
                 log_event(logger, logging.ERROR, "look-failed", message, exc_info=error)

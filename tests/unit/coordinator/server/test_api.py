@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
 from collections.abc import AsyncIterator
@@ -11,6 +12,7 @@ from typing import Any, NoReturn
 import pytest
 
 from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.monitor.poller import ClusterPoller
 from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
 from syncpoint.coordinator.model import (
     ABORT,
@@ -152,6 +154,51 @@ async def test_bulk_retry_matches_its_preview(place: DashboardHarness) -> None:
     ended, announced = place.house.desk.audit.read().entries[2:4]
     assert announced.target == "all with participant=stock" and not announced.outcome
     assert set(announced.targets) == in_doubt == set(ended.targets) and ended.outcome == "20 of 20"
+
+
+@pytest.mark.parametrize("verb", ["abort", "forget"])
+async def test_bulk_action_scans_as_often_for_many_transactions_as_for_one(
+    place: DashboardHarness, monkeypatch: pytest.MonkeyPatch, verb: str
+) -> None:
+    log, scan, scans = place.coordinator.engine().log, place.stock.recover, []
+
+    def count_scan(*arguments: Any) -> Any:
+        scans[-1] += 1
+        return scan(*arguments)
+
+    for count in (1, 12):
+        for _ in range(count):
+            place.leave(place.stock)
+            if verb == "forget":
+                gid, kind = place.stock.prepared.popitem()[0], BranchOutcomeKind.HEURISTIC_ROLLBACK
+                await log.report(Incident(gid, "stock", kind, gid, now_ms()))
+        await place.look()
+        scans.append(0)
+        with monkeypatch.context() as patch:
+            patch.setattr(place.stock, "recover", count_scan)
+            body: dict[str, Any] = {"reason": "the host is gone"}
+            version = (await place.post(f"/transactions/{verb}", body)).json()["version"]
+            body |= {"version": version, "dry_run": False}
+            assert (await place.post(f"/transactions/{verb}", body)).json()["done"] == count
+        assert not place.stock.prepared and not await log.incidents()
+    assert 0 < scans[0] == scans[1]
+
+
+async def test_bulk_action_lists_transactions_under_their_common_reason(
+    place: DashboardHarness,
+) -> None:
+    here = place.coordinator.engine().member
+    running = {place.leave(place.stock, member=here) for _ in range(3)}
+    await place.look()
+    skipped = (await place.post("/transactions/retry", {"reason": "stuck"})).json()["skipped"]
+    assert [set(targets) for targets in skipped.values()] == [running]
+
+
+async def test_poll_before_the_coordinator_opens_is_not_a_failure(tmp_path: Path) -> None:
+    poller = ClusterPoller(DashboardHarness(tmp_path).coordinator)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(poller.run(), 1)
+    assert poller.latest.problem == "the first poll has not completed yet"
 
 
 async def test_incidents_are_grouped_by_kind_and_participant(place: DashboardHarness) -> None:
