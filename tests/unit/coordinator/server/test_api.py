@@ -188,7 +188,7 @@ async def test_bulk_action_lists_transactions_under_their_common_reason(
     place: DashboardHarness,
 ) -> None:
     here = place.coordinator.engine().member
-    running = {place.leave(place.stock, member=here) for _ in range(3)}
+    running = {place.leave(place.stock, ago_ms=5_000, member=here) for _ in range(3)}
     await place.look()
     skipped = (await place.post("/transactions/retry", {"reason": "stuck"})).json()["skipped"]
     assert [set(targets) for targets in skipped.values()] == [running]
