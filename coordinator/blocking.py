@@ -17,6 +17,7 @@ import inspect
 import os
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import AbstractContextManager
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from .engine.engine import TransactionEngine
@@ -76,7 +77,12 @@ class BlockingCoordinator:
         self.open()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(
+        self,
+        exc_type: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
         self.close()
 
     def open(self) -> None:

@@ -612,7 +612,9 @@ def _end_txn_request(
 def _status_for_token(
     description: TransactionDescription | None, token: KafkaBranchToken
 ) -> KafkaTransactionStatus:
-    return transaction_status(description, token.producer, is_pooled=bool(token.transactional_id))
+    if token.transactional_id:
+        return transaction_status(description, token.producer, is_pooled=True)
+    return transaction_status(description, token.producer)
 
 
 def _heuristic_commit_failure(

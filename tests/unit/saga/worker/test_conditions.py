@@ -45,7 +45,7 @@ INTERNAL = {
     *("_RowRejected", "ExchangeTimeout", "_ConnectStopped", "BeginUnconfirmed", "_Mismatch"),
     *("_Intercepted", "BranchRejected", "TimerMismatch", "MaskedTraceback"),
     *("StoreLockTimeout", "UnknownClass", "InvalidSignature", "_Retry"),
-    *("NoSuchSchedule", "SagaIdTaken", "TriggeredMeanwhile"),
+    *("NoSuchSchedule", "SagaIdTaken", "TriggeredMeanwhile", "_Changed"),
     *("Crashed", "AnswerLost", "RetryLimitExceeded", "_EndOfTest"),
 }
 """Exceptions that Syncpoint translates or handles itself, or raises only in its tools."""
