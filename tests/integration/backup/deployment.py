@@ -240,7 +240,7 @@ async def check_copy(copy: Deployment, requests: Requests) -> None:
         await asyncio.gather(*map(service.place_order, requests.orders))
         await coordinator.recover()
         log = coordinator.engine().log
-        assert [*await log.incidents(), *pending_promotions(await log.read_metadata())] == []
+        incidents = [*await log.incidents(), *pending_promotions(await log.read_metadata())]
     for url in urls:
         assert read_transfers(url) == sorted(requests.transfers), "the keys do not match the data"
     effects = read_effects(copy.databases)
@@ -248,3 +248,4 @@ async def check_copy(copy: Deployment, requests: Requests) -> None:
     for saga, completed in (completes | ({HELD: True} if requests.has_held_saga else {})).items():
         wrong = effects.get(saga, Effects.none()).wrong(completed=completed)
         assert not wrong, f"the effects of saga {saga} are wrong"
+    assert incidents == []

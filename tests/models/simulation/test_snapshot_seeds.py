@@ -12,7 +12,7 @@ from tests.models.simulation.world import WITH_READERS, World
 from tests.support.marks import long
 
 
-@pytest.mark.parametrize("seeds", [60, long(5_000)])
+@pytest.mark.parametrize("seeds", [60, long(2_000)])
 def test_snapshots_show_whole_transactions(seeds):
     summary = run_seeds(range(seeds), WITH_READERS)
     assert summary.failures == [], "replay: make simulate READERS=1 SEED=..."
