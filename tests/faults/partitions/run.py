@@ -118,7 +118,8 @@ class _Runner:
                 f"dropped, resumed after {self._elapsed() - healed:.1f} s"
             )
         if not self._stalls:
-            self._expect_commits("the last partition", get_args(Kind))
+            kinds = [kind for kind in get_args(Kind) if kind != "snapshot"]  # no client reads
+            self._expect_commits("the last partition", kinds)
         evidence = self._drain()
         (self._directory / "evidence.json").write_bytes(msgspec.json.encode(evidence))
         result.responses.update((r.kind, r.outcome) for r in evidence.responses)
