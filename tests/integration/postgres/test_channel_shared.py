@@ -102,6 +102,8 @@ async def test_random_cancellation_leaks_nothing(database: str, second_database:
                     await caller
         await until(lambda: not bank.coordinator.engine().drivers)
         for participant in (bank.accounts, bank.ledger):
+            pool = participant._manager.pool  # a cancelled connection returns in the background
+            await until(lambda pool=pool: pool._free_slots == pool.size)
             assert_participant_idle(participant)
         assert bank.nothing_is_prepared()
         alice, bob = bank.balances()

@@ -141,7 +141,7 @@ def missed(summary: Summary) -> list[str]:
 
 def missed_by_readers(summary: Summary) -> list[str]:
     """Like `missed`, for worlds with snapshot readers. Every scenario must occur in any run."""
-    floor = max(1, OFTEN * summary.seeds // FLOOR_SEEDS)
+    floor = max(1, summary.seeds // 200)  # the rarest occurs in one world of a hundred
     return [
         f"{scenario}: {count} times in {summary.seeds} worlds, expected {floor}"
         for scenario in snapshots.SCENARIOS
