@@ -11,6 +11,7 @@ from tests.released.lra_scenario import Daemon, serve_participants
 from tests.released.processes import Process
 from tests.support.marks import long
 from tests.support.servers.postgres import query
+from tests.support.waiting import until_blocking
 
 pytestmark = pytest.mark.parametrize(
     ("release", "log_url"),
@@ -89,7 +90,7 @@ def test_running_daemons_share_an_lra(
             lra = starter.request("POST", "start").text
             closer.on(lra, "PUT", headers=participants.link(f"{name} first"))
             starter.on(lra, "PUT", headers=participants.link(f"{name} second"))
-            assert closer.on(lra, "PUT", "/close") == "Closed"
-            assert starter.on(lra, "GET", "/status") == "Closed"
+            assert closer.on(lra, "PUT", "/close") in ("Closing", "Closed")
+            until_blocking(lambda at=starter, lra=lra: at.on(lra, "GET", "/status") == "Closed")
             for position in ("first", "second"):
                 assert participants.calls[f"{name} {position}"][0] == ("complete", lra, "")
