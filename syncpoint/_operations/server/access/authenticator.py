@@ -61,7 +61,7 @@ class PendingLogin(msgspec.Struct, frozen=True):
 
 
 class User(msgspec.Struct, frozen=True):
-    """A person who used single sign-on. `id` is the provider's subject; `groups` had roles then."""
+    """A user of single sign-on. `id` is the provider's subject; `groups` had roles then."""
 
     id: str
     name: str

@@ -1,6 +1,6 @@
 """The OpenID Connect client: discovery, the code flow with PKCE, and ID token validation.
 
-Only a login contacts the provider. It reads the provider's metadata and keys anew, so rotated keys
+Only a login contacts the provider. It reads the provider's metadata and keys again, so rotated keys
 need no cache invalidation, and the daemon starts and serves its sessions without the provider.
 """
 
