@@ -1,9 +1,17 @@
 """Measure what many processes cost a PostgreSQL log, and how fast they recover a killed one.
 
     python -m benchmarks.cluster_scale --processes 200
+    python -m benchmarks.cluster_scale --processes 40 --scenario snapshot
 
-Each process has two participants on a second server, and a saga. They are measured idle, and then
-with light traffic. For recovery, a process is killed between preparing and deciding a transfer.
+Each process has two participants on a second server, and a saga. The scenarios are:
+
+- `load`: statements, connections and WAL, when idle and with light traffic; then recovery after a
+  process is killed between preparing and deciding a transfer. The WAL rate is only accurate over a
+  whole checkpoint interval, `--seconds 300`; shorter runs overstate the full-page images.
+- `snapshot`: throughput before and after an hour's heartbeats are written under an open snapshot.
+- `unfit`: recovery while the event loops of the watchers are blocked most of the time.
+- `restart`: the peak number of connections while all processes are replaced, one after another.
+
 Needs Linux, for /proc.
 """
 
@@ -21,18 +29,30 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
+from enum import IntEnum
 from pathlib import Path
 from typing import Any
 
 import psycopg
 
 from syncpoint import Coordinator, Sagas, TransactionError
+from syncpoint.coordinator.members.detector import collect_pairs
+from syncpoint.coordinator.members.keys import (
+    FLOOR_DELAY_SECONDS,
+    IDLE_WRITE_SECONDS,
+    WRITES_PER_KEY,
+)
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 
 SETTLE_SECONDS = 15.0
 MAX_WAIT_SECONDS = 60.0
-COUNTERS = "SELECT sum(calls), sum(rows) FROM pg_stat_statements"
+BUSY_PROCESSES = 4
+BLOCKED_SECONDS = 0.8
+"""Short enough that a watcher keeps its duties."""
+COUNTERS = (
+    "SELECT sum(calls), sum(rows), pg_current_wal_insert_lsn() - '0/0' FROM pg_stat_statements"
+)
 SESSIONS = (
     "SELECT pid FROM pg_stat_activity "
     "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
@@ -41,6 +61,16 @@ PREPARED = "SELECT gid FROM pg_prepared_xacts"
 INSERT = "INSERT INTO entries VALUES (1)"
 
 context = multiprocessing.get_context("fork")
+
+
+class Order(IntEnum):
+    """What the measuring process wants a member to do."""
+
+    NONE = 0
+    TRANSFER = 1
+    BLOCK = 2
+    WRITE_HOUR = 3
+    STOP = 4
 
 
 class Cluster:
@@ -54,6 +84,7 @@ class Cluster:
         self.is_open, self.sweeps, self.commits, self.failures = (
             context.RawArray("i", size) for _ in range(4)
         )
+        self.orders = context.RawArray("i", size)
 
     def start(self) -> None:
         gc.freeze()  # or the collector would copy the pages that the children share
@@ -62,6 +93,16 @@ class Cluster:
             self.processes[-1].start()
             wait_until(lambda n=number: self.is_open[n] or 0 < n < sum(self.is_open) + 3)
         wait_until(lambda: all(self.is_open))
+
+    def restart(self, number: int, observe: Callable[[], None]) -> None:
+        """Stop a process and start its replacement, and call `observe` while waiting."""
+        self.orders[number] = Order.STOP
+        wait_until(lambda: observe() or not self.processes[number].is_alive())
+        self.orders[number] = Order.NONE
+        self.is_open[number] = 0
+        self.processes[number] = context.Process(target=self._run, args=(number,), daemon=True)
+        self.processes[number].start()
+        wait_until(lambda: observe() or self.is_open[number])
 
     def kill(self, numbers: Iterable[int]) -> None:
         for number in numbers:
@@ -95,25 +136,50 @@ class Cluster:
             log.propose = lambda _: asyncio.Future()  # the decision is never recorded
             coordinator.engine().run_until_closed(transfer())
 
+        async def count_transfer() -> None:
+            try:
+                await transfer()
+                self.commits[number] += 1
+            except TransactionError:
+                self.failures[number] += 1
+
         async with coordinator:
             asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, leave_prepared)
             self.is_open[number] = 1
-            while True:
-                await asyncio.sleep(random.uniform(0.5, 1.5))
-                self.sweeps[number] = bool(coordinator.engine().swept)
-                if random.random() < self.rate.value:
-                    try:
-                        await transfer()
-                        self.commits[number] += 1
-                    except TransactionError:
-                        self.failures[number] += 1
+            while (command := self.orders[number]) != Order.STOP:
+                if command == Order.TRANSFER:
+                    await count_transfer()
+                elif command == Order.BLOCK:
+                    time.sleep(BLOCKED_SECONDS)  # noqa: ASYNC251
+                    await asyncio.sleep(0.01)
+                elif command == Order.WRITE_HOUR:
+                    await write_hour_of_heartbeats(coordinator.engine().members)
+                    self.orders[number] = Order.NONE
+                else:
+                    seconds = random.uniform(0.2, 0.6)
+                    await asyncio.sleep(seconds)
+                    self.sweeps[number] = bool(coordinator.engine().swept)
+                    if random.random() < self.rate.value * seconds:
+                        await count_transfer()
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + MAX_WAIT_SECONDS
+async def write_hour_of_heartbeats(members: Any) -> None:
+    """Make the writes of a member's next hour, without the waits between them."""
+    rounds = members._rounds
+    for _ in range(round(3600 / rounds._build_heartbeat().write_interval)):
+        with suppress(TransactionError):
+            async with rounds._take_turn():
+                await rounds._write()
+                if rounds._next_roster is not None:  # it learns the roster's key by reading it
+                    result = await rounds.request(rounds._roster_keys.plan_read())
+                    rounds._roster_keys.note_read(collect_pairs(result.results))
+
+
+def wait_until(condition: Callable[[], object], seconds: float = MAX_WAIT_SECONDS) -> None:
+    deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"the cluster made no progress for {MAX_WAIT_SECONDS:g} s")
+            raise TimeoutError(f"the cluster made no progress for {seconds:g} s")
         time.sleep(0.02)
 
 
@@ -143,7 +209,8 @@ def read_megabytes(pids: Iterable[int]) -> float:
     return kilobytes / 1024
 
 
-def measure(title: str, cluster: Cluster, seconds: float) -> None:
+def measure(title: str, cluster: Cluster, seconds: float) -> float:
+    """Print the load, and return the transfers per second."""
     members = [process.pid for process in cluster.processes]
     with psycopg.connect(cluster.log, autocommit=True) as log:
         stat = Path(f"/proc/{log.info.backend_pid}/stat").read_text()
@@ -159,17 +226,19 @@ def measure(title: str, cluster: Cluster, seconds: float) -> None:
         time.sleep(seconds)
         elapsed, *changes = (b - a for a, b in zip(before, sample(), strict=True))
         sessions = [pid for (pid,) in log.execute(SESSIONS)]
-    statements, rows, log_cpu, member_cpu, commits = (change / elapsed for change in changes)
+    statements, rows, wal, log_cpu, member_cpu, commits = (change / elapsed for change in changes)
     megabytes = read_megabytes(members) / len(members)
     print(
         f"{title}: {commits:.1f} transfers/s, {sum(cluster.failures)} failed, "
         f"{sum(cluster.sweeps)} sweepers\n"
         f"  log: {len(sessions)} connections, {statements:.0f} statements/s, {rows:.0f} rows/s, "
-        f"{log_cpu:.2f} cores, {read_megabytes(sessions):.0f} MB in backends\n"
+        f"{log_cpu:.2f} cores, {read_megabytes(sessions):.0f} MB in backends, "
+        f"{wal * 3600 / 1e6:.1f} MB of WAL per hour\n"
         f"  participants: {len(query(cluster.urls[0], SESSIONS))} connections\n"
         f"  processes: {member_cpu:.2f} cores, {megabytes:.1f} MB each",
         flush=True,
     )
+    return commits
 
 
 def measure_recovery(cluster: Cluster, *, with_sweepers: bool) -> None:
@@ -187,11 +256,71 @@ def measure_recovery(cluster: Cluster, *, with_sweepers: bool) -> None:
     print(f"recovery after kill -9 of {killed}: {time.monotonic() - killed_at:.2f} s", flush=True)
 
 
+def run_load(cluster: Cluster, options: argparse.Namespace) -> None:
+    measure("idle", cluster, options.seconds)
+    cluster.rate.value = options.rate
+    time.sleep(SETTLE_SECONDS)
+    measure("light traffic", cluster, options.seconds)
+    cluster.rate.value = 0.0
+    time.sleep(2.0)
+    measure_recovery(cluster, with_sweepers=False)
+    measure_recovery(cluster, with_sweepers=True)
+
+
+def run_snapshot(cluster: Cluster, options: argparse.Namespace) -> None:
+    def measure_throughput(title: str) -> float:
+        cluster.orders[-BUSY_PROCESSES:] = [Order.TRANSFER] * BUSY_PROCESSES
+        time.sleep(3.0)
+        rate = measure(title, cluster, options.seconds)
+        cluster.orders[-BUSY_PROCESSES:] = [Order.NONE] * BUSY_PROCESSES
+        return rate
+
+    usual = measure_throughput("busy")
+    with psycopg.connect(cluster.log) as dump:
+        dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        cluster.orders[:] = [Order.WRITE_HOUR] * len(cluster.orders)
+        wait_until(lambda: not any(cluster.orders), 10 * MAX_WAIT_SECONDS)
+        # Reads visit the last minute's versions, which now are those of the whole hour.
+        time.sleep(WRITES_PER_KEY * IDLE_WRITE_SECONDS + 2 * FLOOR_DELAY_SECONDS)
+        behind = measure_throughput("busy behind the snapshot")
+    print(f"throughput behind an hour-old snapshot: {behind / usual:.2f} of the usual")
+
+
+def run_unfit(cluster: Cluster, options: argparse.Namespace) -> None:
+    print(f"blocking {sum(cluster.sweeps)} watchers for {BLOCKED_SECONDS} s at a time")
+    cluster.orders[:] = [Order.BLOCK if sweeps else Order.NONE for sweeps in cluster.sweeps]
+    time.sleep(options.seconds)
+    measure_recovery(cluster, with_sweepers=False)
+
+
+def run_restart(cluster: Cluster, options: argparse.Namespace) -> None:
+    counts: dict[str, list[int]] = {"log": [], "participants": []}
+    with (
+        psycopg.connect(cluster.log, autocommit=True) as log,
+        psycopg.connect(cluster.urls[0], autocommit=True) as data,
+    ):
+
+        def observe() -> None:
+            counts["log"].append(log.execute(SESSIONS).rowcount)
+            counts["participants"].append(data.execute(SESSIONS).rowcount)
+
+        started_at = time.monotonic()
+        for number in range(options.processes):
+            cluster.restart(number, observe)
+    print(f"rolling restart in {time.monotonic() - started_at:.0f} s")
+    for name, seen in counts.items():
+        print(f"  {name}: {seen[0]} connections before, {max(seen)} at the peak")
+
+
+SCENARIOS = {"load": run_load, "snapshot": run_snapshot, "unfit": run_unfit, "restart": run_restart}
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.cluster_scale")
     parser.add_argument("--processes", type=int, default=200, help="at least 5")
     parser.add_argument("--seconds", type=float, default=10.0, help="of each measurement")
     parser.add_argument("--rate", type=float, default=0.02, help="transfers/s per process, up to 1")
+    parser.add_argument("--scenario", choices=SCENARIOS, default="load")
     options = parser.parse_args()
     if options.processes < 5:
         parser.error(f"--processes is {options.processes}: four are killed, so give at least 5")
@@ -210,14 +339,7 @@ def main() -> int:
         cluster.start()
         print(f"{options.processes} processes opened in {time.monotonic() - started_at:.0f} s")
         time.sleep(SETTLE_SECONDS)
-        measure("idle", cluster, options.seconds)
-        cluster.rate.value = options.rate
-        time.sleep(SETTLE_SECONDS)
-        measure("light traffic", cluster, options.seconds)
-        cluster.rate.value = 0.0
-        time.sleep(2.0)
-        measure_recovery(cluster, with_sweepers=False)
-        measure_recovery(cluster, with_sweepers=True)
+        SCENARIOS[options.scenario](cluster, options)
     return 0
 
 

@@ -262,7 +262,7 @@ class Coordinator:
             await self.close()
             raise
         if sweep:
-            self._recovery_task = asyncio.get_running_loop().create_task(self._run_recovery())
+            self._recovery_task = asyncio.create_task(self._run_recovery(self.engine()))
 
     def _begin_opening(self) -> tuple[Log, Membership]:
         """Reserve the coordinator for this event loop. If threads race, all but one raise."""
@@ -281,10 +281,21 @@ class Coordinator:
             if acquired:
                 self._open_lock.release()
 
-    async def _run_recovery(self) -> None:
-        engine, registry, recovery = self._engine, self._registry, self._recovery
-        assert engine is not None and registry is not None and recovery is not None
+    async def _run_recovery(self, engine: TransactionEngine) -> None:
+        registry, recovery = self._registry, self._recovery
+        assert registry is not None and recovery is not None
         await run_concurrently(recovery.run(), registry.retry_unreachable(engine.add_participant))
+
+    async def _stop_recovery(self) -> None:
+        if (task := self._recovery_task) is None:
+            return
+        is_running = task.get_loop() is asyncio.get_running_loop() and not task.done()
+        try:
+            if is_running and not task.cancelling() and self._recovery is not None:
+                await self._recovery.finish_startup()
+        finally:
+            await stop_tasks([task])
+            self._recovery_task = None
 
     def _member_count(self) -> int:
         return 1 if self._engine is None else self._engine.member_count
@@ -361,9 +372,7 @@ class Coordinator:
         for companion in self.companions if self._engine is not None else ():
             await companion.closing()
         engine, self._engine = self._engine, None
-        if self._recovery_task is not None:
-            await stop_tasks([self._recovery_task])
-            self._recovery_task = None
+        await self._stop_recovery()
         try:
             if self._snapshotter is not None:
                 await self._snapshotter.close()

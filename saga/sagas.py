@@ -21,6 +21,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.locks.lock import check_seconds
+from syncpoint.coordinator.log.retention import SAGA_SETTINGS
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.transaction.context import (
@@ -778,6 +779,7 @@ class Sagas:
         # service may run an older release or have no name yet.
         for candidate in (requested_id, f"{requested_id}@{service}"):
             run = engine.clock.dated(RunId(engine.engine.generate_id()))
+            await engine.engine.retention.record(*SAGA_SETTINGS)
             # The link comes first, so that no child can exist that its parent's journal omits.
             parent = await link_to_parent(
                 self._coordinator, candidate or run, run, name, detached=detached

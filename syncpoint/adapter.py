@@ -54,8 +54,10 @@ from syncpoint.coordinator.participant import (
     WaitReporter,
 )
 from syncpoint.coordinator.passwords import mask_passwords, redacted_repr
+from syncpoint.coordinator.runtime.connecting import Connector
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.runtime.loop_thread import run_in_thread
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 from syncpoint.coordinator.schema.interface import DatabaseSchema, SchemaProvider, SchemaTarget
 from syncpoint.coordinator.transaction.adapter_view import (
     Transaction,
@@ -126,4 +128,7 @@ __all__ = [
     "run_in_thread",
 ]
 
-_current_reader = current_reader  # for the built-in adapters; snapshot readers are not public
+# For the built-in adapters; these are not public.
+_Connector = Connector
+_current_reader = current_reader
+_run_background_job = run_background_job

@@ -3,7 +3,7 @@
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	sleeping-sagas queue-speed torture-sagas torture-workers torture-schedules torture-lras \
-	tck powercuts leaks docs-serve
+	soak tck powercuts leaks docs-serve
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -102,6 +102,11 @@ torture: setup  ## MINUTES=3 SEED=7 KAFKA=1 STORE=etcd MYSQL=mariadb: kills, pau
 	@$(BIN)/python -m tests.faults.torture$(if $(SETUP),.failover --setup $(SETUP)) \
 	    --minutes $(or $(MINUTES),3) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) $(if $(MYSQL),--mysql $(MYSQL))
+
+soak: setup  ## LOG=etcd SCENARIO=paused,backlog MINUTES=120 SEED=7 RELEASE=0.4.0: check progress and resources during lasting faults
+	@$(BIN)/python -m tests.faults.torture.soak $(if $(LOG),--log $(LOG)) \
+	    $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(MINUTES),--minutes $(MINUTES)) \
+	    $(if $(SEED),--seed $(SEED)) $(if $(RELEASE),--release $(RELEASE))
 
 partitions: setup  ## LOG=paxos MINUTES=2 PLANTED=1: drop packets between network namespaces (root only)
 	@$(BIN)/python -m tests.faults.partitions --minutes $(or $(MINUTES),2) $(if $(LOG),--log $(LOG)) \

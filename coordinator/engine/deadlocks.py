@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,6 +28,7 @@ from ..model import Phase
 from ..participant import BranchActivity, CallReporter, LockWaitReporter, Participant
 from ..runtime.log_setup import describe_error_type, log_event
 from ..runtime.payloads import Payloads
+from ..runtime.scheduling import run_background_job
 from .branch_sessions import MAX_PUBLISHED_SESSIONS
 from .driver import TransactionDriver
 from .wait_graph import Deadlock, Wait, Waiter, WaitReport, find_deadlocks
@@ -134,13 +136,23 @@ class DeadlockDetector:
 
     async def run(self) -> None:
         """Check periodically while there is anything to check, until cancelled."""
-        while await self._has_open.wait():
-            pause = self._delay
-            while self._open or self._published != WaitReport():
-                await asyncio.sleep(pause)
-                pause = await self._ask("the detector", self._check) or self._delay
-            self._running_since, self._cycles_since, self._survivors = {}, {}, set()
-            self._has_open.clear()
+        pause = self._delay
+
+        async def wait() -> None:
+            await self._has_open.wait()
+            await asyncio.sleep(pause)
+
+        async def check() -> None:
+            nonlocal pause
+            pause = await self._ask("the detector", self._check) or self._delay
+            if not self._open and self._published == WaitReport():
+                pause = self._delay
+                self._running_since = {}
+                self._cycles_since = {}
+                self._survivors = set()
+                self._has_open.clear()
+
+        await run_background_job("deadlock-detection", check, wait)
 
     async def _ask(
         self, source: str, request: Callable[[], Awaitable[_T]], timeout: float | None = None
@@ -148,6 +160,9 @@ class DeadlockDetector:
         """Return the result of a request, or None if it fails or `source` has failed recently."""
         if self._now() < self._paused_until.get(source, 0.0):
             return None
+        if timeout is not None and source in self._paused_until:
+            # A fixed timeout could expire just after each login, and close the new connection.
+            timeout *= random.uniform(0.5, 2)
         try:
             async with asyncio.timeout(timeout):
                 result = await request()

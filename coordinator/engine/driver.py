@@ -103,7 +103,7 @@ from ..runtime import failpoint
 from ..runtime.log_setup import describe_error_type, find_sqlstate
 from ..runtime.payloads import Payloads
 from ..runtime.retry import RetryAbandoned, RetryMode, retry_with_backoff
-from ..runtime.scheduling import add_listener, get_deadline_timer, now_ms
+from ..runtime.scheduling import add_listener, get_deadline_timer, now_ms, run_background_job
 from ..sanitize import get_error_message
 from ..tracing import TransactionSpans
 from .names import RegisteredName
@@ -807,10 +807,12 @@ class AbortRecorder:
 
     async def run(self) -> None:
         """Write the queued aborts periodically, until cancelled."""
-        while True:
+
+        async def wait() -> None:
             await self._has_aborts.wait()
             await asyncio.sleep(ABORT_FLUSH_SECONDS)
-            await self.flush(MAX_ABORTS_PER_FLUSH)
+
+        await run_background_job("abort-records", lambda: self.flush(MAX_ABORTS_PER_FLUSH), wait)
 
     async def close(self) -> None:
         """Write the remaining aborts, unless the log does not respond promptly."""

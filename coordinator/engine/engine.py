@@ -22,6 +22,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -49,7 +50,15 @@ from ..log.base import (
     tag_id,
 )
 from ..log.check import CLOCK_TIMEOUT, TOLERANCE_MS, read_server_clocks
-from ..members.base import RELEASE, DrainOrder, Heartbeat, InFlightTransaction, Membership
+from ..log.retention import RetentionRegistry
+from ..members.base import (
+    RELEASE,
+    DrainOrder,
+    Heartbeat,
+    InFlightTransaction,
+    Membership,
+    drop_disconnected,
+)
 from ..members.duties import Duties
 from ..model import (
     Branch,
@@ -76,7 +85,7 @@ from ..runtime import failpoint
 from ..runtime.log_setup import log_event, log_transaction, retry_level
 from ..runtime.payloads import Payloads
 from ..runtime.retry import RetryMode
-from ..runtime.scheduling import now_ms, stop_tasks
+from ..runtime.scheduling import log_task_failure, now_ms, run_background_job, stop_tasks
 from . import transaction_logging
 from .branch_sessions import BranchSessionLister
 from .deadlocks import DeadlockDetector
@@ -318,6 +327,7 @@ class TransactionEngine:
         self.stats = stats or CoordinatorStats()
         self.names = TransactionNames(log, member, self.payloads, self.run_until_closed)
         self.aborts = AbortRecorder(log)
+        self.retention = RetentionRegistry(log, settings)
         self.initial_backoff = settings.initial_backoff
         self.max_backoff = settings.max_backoff
         self.limiter = ConcurrencyLimiter(
@@ -326,6 +336,7 @@ class TransactionEngine:
         self.member_count = 1
         self.known_members: Mapping[MemberId, Heartbeat] = {}
         """The live members and their heartbeats, as last read."""
+        self._roster_departures = 0
         self._members_read_at = float("-inf")
         self.runs_recovery = False
         """True if this process runs periodic recovery sweeps."""
@@ -350,6 +361,7 @@ class TransactionEngine:
         self._completions: list[CompletionMark] = []
         self._has_completions = asyncio.Event()
         self._heartbeat_count = 0
+        self._heartbeat_failures = 0
         self._committed_at = float("-inf")
         self._closing = False
         self.awaited_locks: dict[object, tuple[str, float]] = {}
@@ -390,15 +402,22 @@ class TransactionEngine:
     async def start(self) -> None:
         """Join the cluster, and start the heartbeat and completion tasks."""
         await self.members.join(self.member, self._build_heartbeat())
+        with suppress(LogUnavailable):  # a full log must still open; the next write retries
+            await self.retention.renew()
         # Read after joining, so that from here on our clock holds the horizon back.
         self.horizon = (await self.log.read(self.newest_id)).horizon
         await self.refresh_clock()
         self._background = [
-            self.loop.create_task(self._heartbeat_loop()),
-            self.loop.create_task(self._watch_loop()),
+            self.loop.create_task(
+                run_background_job(
+                    "heartbeat", self._send_heartbeat, self.settings.heartbeat_interval
+                )
+            ),
+            self.loop.create_task(run_background_job("election", self._follow_election, 0.0)),
             self.loop.create_task(self._completion_loop()),
             self.loop.create_task(self.aborts.run()),
             self.loop.create_task(self.deadlocks.run()),
+            self.loop.create_task(self.retention.run()),
         ]
 
     async def refresh_clock(self) -> None:
@@ -467,6 +486,7 @@ class TransactionEngine:
         if self.identity.former_horizon_ms:
             transaction = tag_id(transaction, self.identity.former_horizon_ms)
         self._check_clock(transaction)
+        self.retention.use("retention")
         self.newest_id, self.has_worked = max(self.newest_id, transaction), True
         return transaction
 
@@ -625,10 +645,16 @@ class TransactionEngine:
             self.stats.recovered[driver.outcome] += 1
 
     async def read_members(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
-        """Read the live members' heartbeats, and apply any drain order addressed to this member."""
-        alive = await self.members.alive(promptly=promptly)
-        if self.known_members.keys() - alive.keys():
-            self.duties.notify()
+        """Read the live members' heartbeats, and apply any drain order addressed to this member.
+
+        With `promptly`, a member counts as alive without waiting for a sign of life from it.
+        """
+        alive = await (self.members.peek() if promptly else self.members.alive())
+        if (
+            self.known_members.keys() - alive.keys()
+            or drop_disconnected(self.known_members).keys() - drop_disconnected(alive).keys()
+        ):
+            self._note_departure()
         self.known_members = alive
         self._members_read_at = self.loop.time()
         self.names.observe(self.known_members)
@@ -639,6 +665,10 @@ class TransactionEngine:
             fields = {"drains": order.drains, "by": order.by, "reason": order.reason}
             log_event(logger, logging.WARNING, "ordered", message, *arguments, **fields)
         return self.known_members
+
+    def _note_departure(self) -> None:
+        self.duties.notify()
+        self.duties.request_turn()
 
     async def live_member_ids(self) -> Collection[MemberId]:
         """Return the live members, from the cache unless it is stale or a change was signaled."""
@@ -661,37 +691,40 @@ class TransactionEngine:
         task = self.loop.create_task(work)
         self._retries.add(task)
         task.add_done_callback(self._retries.discard)
+        task.add_done_callback(partial(log_task_failure, "engine task"))
         if self._closing:
             task.cancel()
 
-    async def _heartbeat_loop(self) -> None:
-        failures = 0
-        while True:
-            await asyncio.sleep(self.settings.heartbeat_interval)
-            self.limiter.max_slots = self._max_concurrency()
-            try:
-                await self.members.send_heartbeat(self._build_heartbeat())
-                self._heartbeat_error, failures = None, 0
-            except LOG_ACCESS_ERRORS as error:
-                if isinstance(error, ConfigurationError):
-                    error = LogUnavailable(str(error))
-                self._heartbeat_error = error
-                failures += 1
-                message = "this process could not report that it is alive: %s"
-                log_event(
-                    logger, retry_level(failures), "no-beat", message, error, error=str(error)
-                )
+    async def _send_heartbeat(self) -> None:
+        """Send a heartbeat. An outage is handled here, since a backoff would prolong it."""
+        self.limiter.max_slots = self._max_concurrency()
+        try:
+            await self.members.send_heartbeat(self._build_heartbeat())
+        except LOG_ACCESS_ERRORS as error:
+            if isinstance(error, ConfigurationError):
+                error = LogUnavailable(str(error))
+            self._heartbeat_error = error
+            self._heartbeat_failures += 1
+            level = retry_level(self._heartbeat_failures)
+            message = "this process could not report that it is alive: %s"
+            log_event(logger, level, "no-beat", message, error, error=str(error))
+        else:
+            self._heartbeat_error = None
+            self._heartbeat_failures = 0
 
-    async def _watch_loop(self) -> None:
-        """Follow the election, and as a watcher notice deaths and drain orders."""
-        while True:
-            assignment = await self.members.next_assignment()
-            self.duties.assign(assignment.ranks)
-            self.duties.calls = assignment.calls
-            if assignment.is_watcher:
-                with suppress(*LOG_ACCESS_ERRORS):  # the heartbeats report an outage
-                    await self.live_member_ids()
-            self.member_count = assignment.member_count or len(self.known_members) or 1
+    async def _follow_election(self) -> None:
+        """Apply the next assignment, and as a watcher notice deaths and drain orders."""
+        assignment = await self.members.next_assignment()
+        self.duties.assign(assignment.ranks)
+        self.duties.calls = assignment.calls
+        if assignment.departures != self._roster_departures:
+            self._roster_departures = assignment.departures
+            self._note_departure()
+        if assignment.is_watcher:
+            with suppress(*LOG_ACCESS_ERRORS):  # the heartbeats report an outage
+                await self.live_member_ids()
+        self.member_count = assignment.member_count or len(self.known_members) or 1
+        self.duties.member_count = self.member_count
 
     def _build_heartbeat(self) -> Heartbeat:
         now = self.loop.time()
@@ -770,22 +803,24 @@ class TransactionEngine:
         return {name: now - since for name, since in waits[-MAX_REPORTED_LOCK_WAITS:]}
 
     async def _completion_loop(self) -> None:
-        failures = 0
-        while True:
+        async def wait_for_batch() -> None:
             await self._has_completions.wait()
             await asyncio.sleep(COMPLETION_FLUSH_SECONDS)
-            try:
-                await self.flush_completions()
-                failures = 0
-            except LOG_ACCESS_ERRORS as error:
-                failures += 1
-                message = "completion records are delayed: %s"
-                log_event(
-                    logger, retry_level(failures), "marks-late", message, error, error=str(error)
-                )
+
+        def report(error: Exception, failures: int) -> None:
+            message = "completion records are delayed: %s"
+            log_event(logger, retry_level(failures), "marks-late", message, error, error=str(error))
+
+        await run_background_job(
+            "completions",
+            self.flush_completions,
+            wait_for_batch,
+            expected=LOG_ACCESS_ERRORS,
+            report=report,
+        )
 
     async def flush_completions(self) -> None:
-        """Write the queued completion records. On `LogUnavailable` they stay queued."""
+        """Write the queued completion records. After an outage or cancellation they stay queued."""
         completions, self._completions = self._completions, []
         self._has_completions.clear()
         if not completions:
@@ -793,7 +828,7 @@ class TransactionEngine:
         failpoint.reach("forget:before", self)
         try:
             await self.log.finish(completions)
-        except LOG_ACCESS_ERRORS:
+        except (*LOG_ACCESS_ERRORS, asyncio.CancelledError):
             self._completions = completions + self._completions
             self._has_completions.set()
             raise

@@ -40,6 +40,7 @@ from ..log.base import DecisionRecord, Log, for_background
 from ..members.base import Heartbeat
 from ..model import MemberId, TransactionId, Xid
 from ..runtime.payloads import Payloads
+from ..runtime.scheduling import run_background_job
 
 CATALOG_PREFIX = "transaction names:"
 MAX_CATALOG_BYTES = 32_000
@@ -153,17 +154,23 @@ class TransactionNames:
         return registered
 
     async def _store_with_retry(self, entry: CatalogEntry, registered: RegisteredName) -> None:
-        while True:
+        async def store() -> None:
             try:
                 async with self._writing:
-                    return await self._store(entry)
-            except TransactionError:
-                pass  # heartbeats and decisions report a log that is unavailable
+                    await self._store(entry)
             finally:
                 if registered.pending is not None:
                     registered.pending.set()
                     registered.pending = None
-            await asyncio.sleep(REFRESH_SECONDS)
+
+        await run_background_job(
+            "name-catalog",
+            store,
+            REFRESH_SECONDS,
+            immediately=True,
+            expected=(TransactionError,),  # heartbeats and decisions report an unavailable log
+            until=lambda: True,
+        )
 
     async def _store(self, entry: CatalogEntry) -> None:
         key = entry.metadata_key

@@ -220,7 +220,10 @@ class ParticipantRegistry:
             async with asyncio.timeout(seconds):
                 identity = await participant.open(self._binding)
         except TimeoutError as error:
-            raise ConfigurationError(f"{participant.name} did not answer in time") from error
+            raise ConfigurationError(
+                f"{participant.name} did not answer in time: if its logins are slow, raise the "
+                "setting scan_timeout"
+            ) from error
         self._open.append(participant)
         return identity
 

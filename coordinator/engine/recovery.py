@@ -4,7 +4,7 @@ One sweep observes and acts once, following the pure rules in `recovery_rules`. 
 while the coordinator is open, and `syncpoint recover` repeats them until nothing is left. Any
 process that has a participant may sweep it, concurrently with others, because every process
 proposes abort and then follows the recorded decision. To save work, `run` sweeps only the
-participants for which this member is elected.
+participants for which this member is elected, and the others in its turns; see `members.duties`.
 
 No participant can block a sweep: work that takes over three seconds continues in the background. A
 prepared branch below the horizon without a record is quarantined when it is seen twice. The
@@ -15,7 +15,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Callable, Iterable, Mapping, Set
+from contextlib import suppress
+from enum import Enum, auto
+from functools import partial
 from typing import Any, Protocol, runtime_checkable
 
 import msgspec
@@ -30,11 +34,12 @@ from ..log.base import (
     UndecodableRecord,
     scan_all_records,
 )
-from ..members.base import Heartbeat
+from ..members.base import Heartbeat, drop_disconnected
+from ..members.duties import JobTurns
 from ..model import Branch, BranchOutcomeKind, MemberId, Outcome, Phase, TransactionId, Xid
 from ..participant import Participant
 from ..runtime.log_setup import log_branch, log_event, log_transaction
-from ..runtime.scheduling import now_ms, stop_tasks
+from ..runtime.scheduling import now_ms, run_background_job, run_concurrently
 from .driver import TransactionDriver
 from .engine import TransactionEngine, UnlistedParticipant
 from .recovery_rules import (
@@ -46,8 +51,8 @@ from .recovery_rules import (
     get_owners,
     group_by_participant,
     horizon_candidate,
+    is_overdue_commit,
     low_watermark,
-    should_hand_over,
     smallest_clock_ms,
 )
 from .restore_detection import detect_restores
@@ -60,12 +65,25 @@ RECOVERY_WAIT_SECONDS = 3.0
 """How long a periodic sweep waits for one transaction before leaving it to the background, so that
 a hung database does not delay unrelated transactions.
 """
+STARTUP_WAIT_SECONDS = 2.0
+"""How long closing waits for the commits that this process found unfinished when it opened."""
 HOUSEKEEPING_SECONDS = 5.0
 MARKER_CHECK_SECONDS = 30.0
 MAX_PURGE_PAGES = 20
 """The pages purged per housekeeping run. If more remain, the next sweep continues."""
 
 ProgressCallback = Callable[[int, int], None]
+
+
+class SweepKind(Enum):
+    """The occasion for a sweep."""
+
+    REQUESTED = auto()
+    """Covers everything, after waiting until each member is known to be alive or dead."""
+    ELECTED = auto()
+    """Covers this member's participants, and shares their transactions with other sweepers."""
+    TURN = auto()
+    """Covers all participants and transactions, because the elected members may be unable to."""
 
 
 class FailedAttempts(msgspec.Struct):
@@ -221,7 +239,14 @@ class RecoveryLoop:
     ) -> None:
         self._identities = identities
         self._offered: set[str] = set()
-        self._failing_since: dict[str, float] = {}
+        self._shares = RecoveryAssignment(engine.member)
+        self._turns = JobTurns(engine.duties)
+        self._seen_changes = 0
+        self._is_elected = True
+        self._left_in_turn: Set[TransactionId] = set()
+        self._failed_scans: Set[str] = set()
+        self._is_closing = False
+        self._has_started = asyncio.Event()
         self.unreachable = unreachable
         self._engine = engine
         self._tracker = InDoubtTracker(engine.settings.max_timeout)
@@ -230,49 +255,116 @@ class RecoveryLoop:
         """The result of the last completed sweep. None while other members sweep instead."""
         self._logger = RecoveryLogger()
         self._promotions: list[Incident] = []
-        self._marker_watch: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
         """Sweep periodically, and immediately when a member dies, until cancelled.
 
         A failed sweep is logged, and the next one retries.
         """
-        self._engine.runs_recovery = True
+        engine, duties = self._engine, self._engine.duties
+        engine.runs_recovery = True
+        # A check for lost markers reads every partition, so it has its own job, which waits first.
+        wait_for_markers = partial(
+            duties.wait_for_costly_round, MARKER_CHECK_SECONDS, self._sweeps_marker_writer
+        )
         try:
-            await self._sweep_periodically()
+            await run_concurrently(
+                run_background_job(
+                    "recovery",
+                    self._run_round,
+                    lambda: duties.wait(self._seen_changes, engine.settings.sweep_interval),
+                    immediately=True,
+                    expected=(Exception,),
+                    report=self._report_failed_round,
+                ),
+                run_background_job("lost-markers", self._watch_markers, wait_for_markers),
+            )
         finally:
             for duty in self._offered:  # closing may take as long as `drain_timeout`
-                self._engine.duties.withdraw(duty)
-            self._engine.swept = ()
-            if self._marker_watch is not None:
-                await stop_tasks([self._marker_watch])
+                duties.withdraw(duty)
+            engine.swept = ()
 
-    async def _sweep_periodically(self) -> None:
-        engine, shares = self._engine, RecoveryAssignment(self._engine.member)
-        while True:
-            for name, reason in self.unreachable.items():
-                self._logger.warn(name, reason, participant=name)
-            is_elected = self._offer_duties()
-            seen = engine.duties.changes
+    async def finish_startup(self) -> None:
+        """Give `run` a moment for the overdue commits, so that short scripts recover them too."""
+        self._is_closing = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(STARTUP_WAIT_SECONDS):
+                await self._has_started.wait()
+
+    async def _run_round(self) -> None:
+        engine = self._engine
+        for name, reason in self.unreachable.items():
+            self._logger.warn(name, reason, participant=name)
+        self._is_elected = self._offer_duties()
+        self._seen_changes = engine.duties.changes
+        if not self._has_started.is_set():
             try:
-                if is_elected:
-                    await self.sweep(seconds=RECOVERY_WAIT_SECONDS, shares=shares)
-                else:
-                    self.latest = None  # its gauges would go stale
-                    await self._follow_own_work()
-                self._logger.clear_warning("the log")
-            except LogUnavailable as error:
-                self._logger.warn("the log", str(error))
-            except Exception as error:
-                message = "a round of the sweep failed"
-                log_event(logger, logging.ERROR, "sweep-failed", message, exc_info=error)
-            if self._marker_watch is None and self._marker_writers():
-                self._marker_watch = asyncio.create_task(self._watch_markers())
-            await engine.duties.wait(seen, engine.settings.sweep_interval)
+                await self._finish_overdue_commits()
+            except Exception as error:  # the sweep below retries
+                self._report_failed_round(error, 1)
+            finally:
+                self._has_started.set()
+        if self._is_closing:
+            return
+        if not self._is_elected:
+            self.latest = None  # its gauges would go stale
+        sweeps_all = self._is_elected and len(engine.swept) == len(engine.participants)
+        is_turn = self._turns.take_round() and not sweeps_all
+        if is_turn or self._is_elected:
+            kind = SweepKind.TURN if is_turn else SweepKind.ELECTED
+            report = await self.sweep(seconds=RECOVERY_WAIT_SECONDS, kind=kind)
+            if is_turn:
+                self._continue_turn(report)
+            elif any(attempts.count == 2 for attempts in report.tries.values()):
+                engine.duties.report_failure(is_holder=True)  # once, and not for a single error
+        else:
+            await self._follow_own_work()
+        self._logger.clear_warning("the log")
+
+    def _continue_turn(self, report: SweepResult) -> None:
+        """Keep sweeping while that finishes work, and return soon for work that stays."""
+        left = report.in_doubt - self._engine.drivers.keys()
+        has_backlog = self._housekeeping_at == float("-inf")
+        if report.committed or report.aborted or has_backlog:
+            self._turns.extend()
+        elif left & self._left_in_turn:
+            self._engine.duties.request_turn()
+        self._left_in_turn = left
+
+    def _report_failed_round(self, error: Exception, _failures: int) -> None:
+        self._engine.duties.report_failure(is_holder=self._is_elected)
+        if isinstance(error, LogUnavailable):
+            self._logger.warn("the log", str(error))
+        else:
+            message = "a round of the sweep failed"
+            log_event(logger, logging.ERROR, "sweep-failed", message, exc_info=error)
+
+    async def _finish_overdue_commits(self) -> None:
+        """Finish recorded commits, which needs neither the members nor a list of branches."""
+        engine, report = self._engine, SweepResult(unreachable=dict(self.unreachable))
+        overdue = [
+            record
+            for record in (await self._read_records((), report)).values()
+            if is_overdue_commit(record, engine.participants, now_ms())
+            and record.transaction not in engine.drivers
+        ]
+        if not overdue:
+            return
+        incidents = {incident.gid for incident in await engine.log.incidents()}
+        cases = [
+            RecoveryCase(r.transaction, (), r) for r in overdue if not _is_parked(r, incidents)
+        ]
+        try:
+            await self._drive(cases, report, None, RECOVERY_WAIT_SECONDS)
+        finally:
+            for case in cases:  # or closing would wait for a participant that hangs
+                if (driver := engine.drivers.get(case.transaction)) is not None:
+                    driver.abandon()
+                    engine.on_driver_done(driver)
 
     def _offer_duties(self) -> bool:
-        """Update `engine.swept`, and return whether this member must sweep at all."""
-        engine, duties, now = self._engine, self._engine.duties, self._engine.loop.time()
+        """Update `engine.swept`, and return whether this member is elected for any sweep."""
+        engine, duties = self._engine, self._engine.duties
         # Members that export metrics have their own election, since the gauges come from sweeps.
         kind = "sweep-and-export" if engine.stats.sagas.is_exported else "sweep"
         if engine.always_sweeps:  # as the only candidate, it also watches for deaths
@@ -280,15 +372,10 @@ class RecoveryLoop:
         offered, swept = {kind}, []
         for name in engine.participants:
             duty = f"{kind}/{name}/{self._identities.get(name, '')}"
-            if is_handing_over := should_hand_over(now - self._failing_since.get(name, now)):
-                duties.withdraw(duty)
-            else:
-                offered.add(duty)
-                duties.offer(duty)
-            if is_handing_over or duties.holds(duty):
+            offered.add(duty)
+            duties.offer(duty)
+            if duties.holds(duty):
                 swept.append(name)
-            else:
-                self._failing_since.pop(name, None)
         duties.offer(kind)
         for duty in self._offered - offered:
             duties.withdraw(duty)
@@ -318,7 +405,7 @@ class RecoveryLoop:
         *,
         dry_run: bool = False,
         seconds: float | None = None,
-        shares: RecoveryAssignment | None = None,
+        kind: SweepKind = SweepKind.REQUESTED,
     ) -> SweepResult:
         """Run one sweep.
 
@@ -326,7 +413,7 @@ class RecoveryLoop:
             progress: Called with the number of processed transactions and the total.
             dry_run: Only observe, and change nothing.
             seconds: How long to wait for each transaction. Default: `max_timeout`.
-            shares: If given, leave transactions that are assigned to other members to them.
+            kind: Determines what is left to other members.
 
         Raises:
             LogUnavailable: The log did not respond. No outcome was presumed.
@@ -334,15 +421,16 @@ class RecoveryLoop:
         stats = self._engine.stats
         started = stats.clock()
         try:
-            report = await self._sweep(progress, dry_run, seconds, shares)
-            if shares is None:  # periodic sweeps leave this to `_watch_markers`
+            report = await self._sweep(progress, dry_run, seconds, kind)
+            if kind is SweepKind.REQUESTED:  # periodic sweeps leave this to `_watch_markers`
                 await self._check_markers(report, dry_run)
         except Exception:
             stats.sweep_failures += 1
             raise
         report.ended = stats.clock()
         stats.sweeps.add(report.ended - started)
-        self.latest = report
+        if kind is SweepKind.REQUESTED or self._is_elected:
+            self.latest = report
         return report
 
     async def _sweep(
@@ -350,7 +438,7 @@ class RecoveryLoop:
         progress: ProgressCallback | None,
         dry_run: bool,
         seconds: float | None,
-        shares: RecoveryAssignment | None,
+        kind: SweepKind,
     ) -> SweepResult:
         engine, report = self._engine, SweepResult(unreachable=dict(self.unreachable))
         await engine.flush_completions()  # or our own finished transactions look unfinished
@@ -359,10 +447,11 @@ class RecoveryLoop:
         is_housekeeping_due = (
             not dry_run and clock() - self._housekeeping_at >= HOUSEKEEPING_SECONDS
         )
-        await (engine.read_members() if is_housekeeping_due else engine.live_member_ids())
+        read_members = partial(engine.read_members, promptly=kind is not SweepKind.REQUESTED)
+        await (read_members() if is_housekeeping_due else engine.live_member_ids())
         members_before = engine.known_members
         started_ms = smallest_clock_ms(members_before, now_ms())
-        scans = await self._observe(report, shares is not None, is_housekeeping_due)
+        scans = await self._observe(report, kind is SweepKind.ELECTED, is_housekeeping_due)
         quarantined = {incident.gid for incident in report.incidents}
         # Quarantined branches are not retried, and do not delay purging.
         prepared = {
@@ -379,8 +468,9 @@ class RecoveryLoop:
             if transaction not in prepared_ids and _is_parked(record, quarantined)
         }
         # Read the members again, so that one that has just joined is not presumed dead.
-        alive = await engine.read_members() if seen or records else engine.known_members
+        alive = await read_members() if seen or records else engine.known_members
         engine.member_count = max(len(alive), 1)
+        alive = drop_disconnected(alive)
         cases = self._tracker.select_cases(
             now=clock(),
             alive=alive,
@@ -388,8 +478,8 @@ class RecoveryLoop:
             records=records,
             driven_here=engine.drivers.keys() | report.unreadable.keys() | parked,
         )
-        if shares is not None:
-            cases = shares.select_own(cases, alive)
+        if kind is SweepKind.ELECTED:
+            cases = self._shares.select_own(cases, alive)
         report.in_doubt = {t for t, r in records.items() if not r.finished} - parked | prepared_ids
         report.cases = cases
         self._logger.log_new_transactions(seen, records, report.in_doubt - engine.drivers.keys())
@@ -417,16 +507,15 @@ class RecoveryLoop:
     # Observing.
 
     async def _observe(
-        self, report: SweepResult, is_periodic: bool, is_housekeeping_due: bool
+        self, report: SweepResult, is_elected: bool, is_housekeeping_due: bool
     ) -> dict[str, list[Branch]]:
         """List the participants' branches, and read the incidents if they may matter."""
-        engine, last = self._engine, self.latest if is_periodic else None
-        names = engine.swept if is_periodic else None
+        engine, last = self._engine, self.latest if is_elected else None
+        names = engine.swept if is_elected else None
         if engine.has_worked and is_housekeeping_due:  # see `_follow_own_work`
             names, engine.has_worked = None, bool(engine.drivers)
-        prepared, failures = await scan_participants(engine, names)
-        now = engine.loop.time()
-        self._failing_since = {name: self._failing_since.get(name, now) for name in failures}
+        prepared, failures = await scan_participants(engine, names, self._failed_scans)
+        self._failed_scans = failures.keys()
         report.unreachable.update(failures)
         for name, reason in failures.items():
             self._logger.warn(name, f"cannot list its branches: {reason}", participant=name)
@@ -565,15 +654,12 @@ class RecoveryLoop:
         participants = self._engine.participants.items()
         return {name: writer for name, writer in participants if isinstance(writer, MarkerWriter)}
 
+    def _sweeps_marker_writer(self) -> bool:
+        return not self._marker_writers().keys().isdisjoint(self._engine.swept)
+
     async def _watch_markers(self) -> None:
-        """Check for lost markers apart from the sweeps, which a search of the log would delay."""
-        while True:
-            # Wait first: a check reads every partition, which a short-lived process should not do.
-            await asyncio.sleep(MARKER_CHECK_SECONDS)
-            unreachable = {} if self.latest is None else dict(self.latest.unreachable)
-            others = self._engine.participants.keys() - self._engine.swept
-            skipped = unreachable | dict.fromkeys(others, "other members sweep it")
-            await self._check_markers(SweepResult(unreachable=skipped), dry_run=False)
+        unreachable = {} if self.latest is None else dict(self.latest.unreachable)
+        await self._check_markers(SweepResult(unreachable=unreachable), dry_run=False)
 
     async def _check_markers(self, report: SweepResult, dry_run: bool) -> None:
         """Repair lost markers, and add an incident for each affected branch to log and report."""
@@ -614,9 +700,10 @@ class RecoveryLoop:
         started_ms: int,
     ) -> None:
         engine, log, settings = self._engine, self._engine.log, self._engine.settings
-        retention_ms = int(settings.retention * 1000)
         await engine.refresh_clock()
         started_ms = min(started_ms, engine.clock.expiry_ms())
+        await engine.retention.refresh()
+        retention_ms = started_ms - engine.retention.get_cutoff_ms("retention", started_ms)
         for name, branches in prepared.items():
             watermark = low_watermark(
                 started_ms=started_ms,
@@ -632,7 +719,7 @@ class RecoveryLoop:
             retention_ms=retention_ms,
             absence_limit_ms=int(settings.absence_limit * 1000),
             now_ms=started_ms,
-            alive=await engine.members.alive(),
+            alive=await engine.members.alive(promptly=True),
             newest_seen=newest,
             resources=await log.resources(),
         )
@@ -641,11 +728,14 @@ class RecoveryLoop:
             message = "the horizon has risen to %s"
             fields = {"horizon": engine.horizon}
             log_event(logger, logging.DEBUG, "horizon", message, engine.horizon, **fields)
-        claims_before_ms = started_ms - int(settings.key_retention * 1000)
+        expired = engine.retention.list_expired("key_retention", started_ms)
         purged = 0
         for _ in range(MAX_PURGE_PAGES):  # in pages, since each one blocks other log users
-            count = await log.forget(PAGE_SIZE, claims_before_ms=claims_before_ms)
+            count = await log.forget(PAGE_SIZE, claims_before_ms=0)
             purged += count
+            for since_ms, before_ms in expired:
+                keys = await log.forget_keys(PAGE_SIZE, since_ms=since_ms, before_ms=before_ms)
+                count = max(count, keys)
             if count < PAGE_SIZE:
                 break
         else:
@@ -656,13 +746,14 @@ class RecoveryLoop:
 
 
 async def scan_participants(
-    engine: TransactionEngine, names: Iterable[str] | None = None
+    engine: TransactionEngine, names: Iterable[str] | None = None, retried: Set[str] = frozenset()
 ) -> tuple[dict[str, list[Branch]], dict[str, str]]:
     """List the prepared branches of all or the named participants. Also return the errors."""
     names = engine.participants if names is None else names
     participants = [engine.participants[name] for name in names]
     scans = await asyncio.gather(
-        *(_scan(engine, participant) for participant in participants), return_exceptions=True
+        *(_scan(engine, each, is_retry=each.name in retried) for each in participants),
+        return_exceptions=True,
     )
     prepared: dict[str, list[Branch]] = {}
     failures: dict[str, str] = {}
@@ -684,8 +775,12 @@ async def read_record(
         return UndecodableRecord(transaction, str(error))
 
 
-async def _scan(engine: TransactionEngine, participant: Participant) -> list[Branch]:
-    async with asyncio.timeout(engine.settings.scan_timeout):
+async def _scan(
+    engine: TransactionEngine, participant: Participant, *, is_retry: bool = False
+) -> list[Branch]:
+    # The timeout varies, so that it cannot expire just after a slow login every time.
+    share = random.choice((0.5, 1.0)) if is_retry else 1.0
+    async with asyncio.timeout(engine.settings.scan_timeout * share):
         return list(await participant.recover())
 
 

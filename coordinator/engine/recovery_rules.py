@@ -199,16 +199,18 @@ class RecoveryAssignment:
         ]
 
 
-HAND_OVER_SECONDS = 5.0
+OVERDUE_COMMIT_MS = 1_000
+"""The age from which a new process finishes a commit, whether or not its owner is alive."""
 
 
-def should_hand_over(failing_seconds: float) -> bool:
-    """Return whether a sweeper that cannot list a participant lets others be elected for it.
-
-    They may be able to reach it. The sweeper keeps trying, and stands again for a third of the
-    time, so that an outage of the participant does not turn every member into a sweeper.
-    """
-    return failing_seconds % (3 * HAND_OVER_SECONDS) >= HAND_OVER_SECONDS
+def is_overdue_commit(record: DecisionRecord, participants: Collection[str], now_ms: int) -> bool:
+    """Return whether a commit that is not recent has an unfinished branch in `participants`."""
+    unfinished = (branch for branch in record.decision.branches if branch.id not in record.ended)
+    return (
+        Verdict.COMMIT in (record.decision.verdict, record.answer)
+        and record.transaction < id_floor(now_ms - OVERDUE_COMMIT_MS)
+        and any(branch.participant in participants for branch in unfinished)
+    )
 
 
 def choose_recoverer(

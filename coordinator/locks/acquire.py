@@ -28,6 +28,7 @@ import re
 import time
 import unicodedata
 from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -40,7 +41,7 @@ from ..log.journal import Journal, get_run
 from ..model import LOCKS, Claim, MemberId, RunId, TransactionId, id_floor, id_time_ms
 from ..runtime.log_setup import log_event, retry_level
 from ..runtime.retry import Backoff, jitter
-from ..runtime.scheduling import now_ms
+from ..runtime.scheduling import now_ms, run_background_job
 
 logger = logging.getLogger("syncpoint.locks")
 
@@ -57,6 +58,11 @@ _observed: WeakKeyDictionary[TransactionEngine, dict[str, tuple[KeyAttempt, floa
     WeakKeyDictionary()
 )
 """By lock name, the holder that an engine has seen last, and when its ttl ends at the latest."""
+_successors: dict[
+    tuple[TransactionEngine, str, TransactionId | None],
+    list[tuple[asyncio.Future[KeyState], KeyAttempt]],
+] = {}
+"""For each release in flight, the claims of the same engine that may overtake it."""
 
 
 def check_names(names: Sequence[object]) -> tuple[str, ...]:
@@ -165,6 +171,7 @@ class LockAcquisition:
     async def _poll(self, deadline: float) -> KeyAttempt:
         engine, backoff = self._engine, Backoff(INITIAL_POLL_SECONDS, MAX_POLL_SECONDS)
         is_run = holder_to_run(self._holder) is not None
+        await engine.retention.record("key_retention")
         if not is_run:
             # Registered before the claim, so that silence alone never frees this holder's lock.
             await engine.members.register_holder(engine.settings.key_retention)
@@ -206,6 +213,7 @@ class LockAcquisition:
             ticket = ticket_after(ticket, horizon)
         own = KeyAttempt(ticket_after(ticket, expected), self._ttl_ms, self._holder)
         write = asyncio.ensure_future(engine.log.name_attempt(self._claim, own, expected))
+        _successors.get((engine, self._name, expected), []).append((write, own))
         try:
             return await asyncio.shield(write), own
         except BaseException:
@@ -320,35 +328,44 @@ async def release(engine: TransactionEngine, name: str, held: KeyAttempt) -> boo
     """
     expires = engine.loop.time() + seconds_remaining(held, now_ms())
     engine.releasing.add((name, held.transaction))
+    successors = _successors.setdefault((engine, name, held.transaction), [])
     try:
         was_held = await try_release(engine.log, name, held)
     except TransactionError as error:
         _log_failed_release(name, error, 1)
         engine.run_until_closed(_retry_release(engine, name, held, expires))
         return True
+    finally:
+        _successors.pop((engine, name, held.transaction), None)
     engine.releasing.discard((name, held.transaction))
+    # A claim that replaced this ticket after the release began proves that it was still held.
+    for write, attempt in successors:
+        with suppress(TransactionError):
+            was_held = was_held or (await asyncio.shield(write)).attempt == attempt
     return was_held
 
 
 async def _retry_release(
     engine: TransactionEngine, name: str, held: KeyAttempt, expires: float
 ) -> None:
-    backoff, failures = Backoff(engine.settings.initial_backoff, MAX_BACKOFF_SECONDS), 1
+    async def release_unless_expired() -> None:
+        if engine.loop.time() < expires:
+            await try_release(engine.log, name, held)
+
     try:
-        while engine.loop.time() < expires:
-            await backoff.sleep()
-            try:
-                await try_release(engine.log, name, held)
-            except TransactionError as error:
-                failures += 1
-                _log_failed_release(name, error, failures)
-            else:
-                return
+        await run_background_job(
+            "lock-release",
+            release_unless_expired,
+            Backoff(engine.settings.initial_backoff, MAX_BACKOFF_SECONDS).sleep,
+            expected=(TransactionError,),
+            report=lambda error, failures: _log_failed_release(name, error, failures + 1),
+            until=lambda: True,
+        )
     finally:
         engine.releasing.discard((name, held.transaction))
 
 
-def _log_failed_release(name: str, error: TransactionError, failures: int) -> None:
+def _log_failed_release(name: str, error: Exception, failures: int) -> None:
     message = "lock %r could not be released; retrying until its ttl ends: %s"
     fields = {"lock": name, "error": str(error)}
     log_event(logger, retry_level(failures), "not-given-back", message, name, error, **fields)

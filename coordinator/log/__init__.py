@@ -169,7 +169,7 @@ def _open_postgresql(url: str) -> tuple[Log, Membership]:
     from .postgresql.log import PREFIX
 
     log = PostgreSQLLog(PostgresURL.parse(url))
-    return log, KVMembership(PREFIX, log.guarded(log.connect_heartbeats))
+    return log, KVMembership(PREFIX, log.guarded(log.connect_heartbeats), keeps_versions=True)
 
 
 def _open_paxos(url: str) -> tuple[Log, Membership]:
@@ -179,7 +179,9 @@ def _open_paxos(url: str) -> tuple[Log, Membership]:
     from .paxos import PREFIX, PaxosLog
 
     location = PaxosURL.parse(url)
-    return PaxosLog(location), KVMembership(PREFIX, partial(PaxosStore, location))
+    return PaxosLog(location), KVMembership(
+        PREFIX, partial(PaxosStore, location), keeps_versions=True
+    )
 
 
 _NETWORK_BACKENDS: dict[str, Callable[[str], tuple[Log, Membership]]] = {

@@ -76,7 +76,7 @@ _TIMED_METHODS = {
         "incidents",
         "operator_decisions",
     ),
-    "keep": ("finish", "raise_horizon", "forget", "register", "swept", "report"),
+    "keep": ("finish", "raise_horizon", "forget", "forget_keys", "register", "swept", "report"),
 }
 LOG_OPERATION_KINDS = tuple(_TIMED_METHODS)
 """Kinds of timed requests: writes that transactions wait for, reads, and maintenance."""
@@ -430,10 +430,16 @@ class LogMaintenance(Protocol):
     async def forget(self, limit: int, *, claims_before_ms: int) -> int:
         """Delete up to `limit` finished records below the horizon, and return how many.
 
-        Also delete up to `limit` claims (with their attachments) and `limit` non-permanent attempts
-        whose transactions started before `claims_before_ms` and are below the horizon, oldest
-        first. A claim is kept as long as its holder's record, which may be unresolved. The claim of
-        a saga step is kept until its run is purged. An undecodable record is never deleted.
+        An undecodable record is never deleted. Unless `claims_before_ms` is 0, this is followed by
+        `forget_keys` for all earlier times.
+        """
+
+    async def forget_keys(self, limit: int, *, since_ms: int, before_ms: int) -> int:
+        """Delete up to `limit` claims and `limit` attempts, and return the larger count.
+
+        These are the oldest whose transactions started in the given range and are below the
+        horizon. A claim and its attachment are kept as long as its holder's record, which may be
+        unresolved. Permanent attempts are kept, and a saga step's claim is purged with its run.
         """
 
     async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:

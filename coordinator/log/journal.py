@@ -293,21 +293,28 @@ class Journal(Protocol):
         """Return the oldest run, including runs that wait for a last resource's outcome."""
 
     async def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> int:
         """Delete up to `limit` runs that ended before `ended_before_ms`, and return how many.
 
         Runs are deleted in the order in which they ended, each with its start record, journal and
-        step claims. The saga id can then start a new run, unless `keep` makes a tombstone.
+        step claims. The saga id can then start a new run, unless `keep` makes a tombstone. Runs
+        that ended before `since_ms` are kept.
         """
 
     async def forgotten_saga(self, saga: str) -> SagaRun | None:
         """Return the tombstone with this saga id, if any."""
 
-    async def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
+    async def forget_ids(self, limit: int, *, ended_before_ms: int, since_ms: int = 0) -> int:
         """Delete up to `limit` of the oldest tombstones of runs that ended before the given time.
 
-        Returns how many. A log with limited capacity may delete newer ones too.
+        Returns how many. Those from before `since_ms` are kept. A log that exceeds its capacity
+        deletes the oldest regardless of both times.
         """
 
 

@@ -136,6 +136,9 @@ class MemoryLog:
     async def forget(self, limit: int, *, claims_before_ms: int) -> int:
         return self._require_open().forget(limit, claims_before_ms=claims_before_ms)
 
+    async def forget_keys(self, limit: int, *, since_ms: int, before_ms: int) -> int:
+        return self._require_open().forget_keys(limit, since_ms=since_ms, before_ms=before_ms)
+
     async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         return self._require_open().register(name, identity, now_ms)
 
@@ -229,15 +232,24 @@ class MemoryLog:
         return self._require_open().sagas.oldest()
 
     async def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> int:
-        return self._require_open().forget_sagas(limit, ended_before_ms=ended_before_ms, keep=keep)
+        return self._require_open().forget_sagas(
+            limit, ended_before_ms=ended_before_ms, since_ms=since_ms, keep=keep
+        )
 
     async def forgotten_saga(self, saga: str) -> SagaRun | None:
         return self._require_open().sagas.find_forgotten(saga)
 
-    async def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
-        return self._require_open().sagas.forget_ids(limit, ended_before_ms=ended_before_ms)
+    async def forget_ids(self, limit: int, *, ended_before_ms: int, since_ms: int = 0) -> int:
+        return self._require_open().sagas.forget_ids(
+            limit, ended_before_ms=ended_before_ms, since_ms=since_ms
+        )
 
     def _require_open(self) -> LogState:
         if not self._open:

@@ -194,13 +194,18 @@ class JournalState:
         return min(self._runs, default=None)
 
     def forget(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> list[RunId]:
         """Purge ended runs and return their ids. The caller must delete their step claims."""
         ended = sorted(
             (stored.ended_ms, run)
             for run, stored in self._runs.items()
-            if stored.ended_ms is not None and stored.ended_ms < ended_before_ms
+            if stored.ended_ms is not None and since_ms <= stored.ended_ms < ended_before_ms
         )
         purged = [run for _, run in ended[:limit]]
         for run in purged:
@@ -215,11 +220,13 @@ class JournalState:
     def find_forgotten(self, saga: str) -> SagaRun | None:
         return self._tombstones.get(saga)
 
-    def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
+    def forget_ids(self, limit: int, *, ended_before_ms: int, since_ms: int = 0) -> int:
         ended = sorted(
             (tombstone.ended_ms or 0, saga) for saga, tombstone in self._tombstones.items()
         )
-        purged = [saga for ended_ms, saga in ended if ended_ms < ended_before_ms][:limit]
+        purged = [saga for ended_ms, saga in ended if since_ms <= ended_ms < ended_before_ms][
+            :limit
+        ]
         for saga in purged:
             del self._tombstones[saga]
         return len(purged)
@@ -412,27 +419,41 @@ class LogState:
         purged = sorted(purged)[:limit]
         for transaction in purged:
             del self._records[transaction]
-        before = min(self.horizon, id_floor(claims_before_ms))
+        self.forget_keys(limit, since_ms=0, before_ms=claims_before_ms)
+        return len(purged)
+
+    def forget_keys(self, limit: int, *, since_ms: int, before_ms: int) -> int:
+        since = id_floor(since_ms)
+        before = min(self.horizon, id_floor(before_ms))
         taken = {
             claim: held.holder
             for claim, held in self._claims.items()
             if held.holder not in self._records and claim.space != STEP_CLAIM_SPACE
         }
-        for claim in _oldest_claims(taken, before, limit):
+        old_claims = _oldest_claims(taken, since, before, limit)
+        for claim in old_claims:
             del self._claims[claim]
         attempts = {
             claim: attempt.transaction
             for claim, attempt in self._attempts.items()
             if attempt.timeout_ms < PERMANENT_TIMEOUT_MS
         }
-        for claim in _oldest_claims(attempts, before, limit):
+        old_attempts = _oldest_claims(attempts, since, before, limit)
+        for claim in old_attempts:
             del self._attempts[claim]
-        return len(purged)
+        return max(len(old_claims), len(old_attempts))
 
     def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> int:
-        purged = self.sagas.forget(limit, ended_before_ms=ended_before_ms, keep=keep)
+        purged = self.sagas.forget(
+            limit, ended_before_ms=ended_before_ms, since_ms=since_ms, keep=keep
+        )
         self._claims = {
             claim: held
             for claim, held in self._claims.items()
@@ -498,11 +519,13 @@ class LogState:
 
 
 def _oldest_claims(
-    taken: dict[Claim, TransactionId], before: TransactionId, limit: int
+    taken: dict[Claim, TransactionId], since: TransactionId, before: TransactionId, limit: int
 ) -> list[Claim]:
-    """Return up to `limit` keys taken by transactions older than `before`, oldest first."""
+    """Return up to `limit` keys taken by transactions in a range of ids, oldest first."""
     old = sorted(
-        (transaction, claim) for claim, transaction in taken.items() if transaction < before
+        (transaction, claim)
+        for claim, transaction in taken.items()
+        if since <= transaction < before
     )
     return [claim for _, claim in old[:limit]]
 

@@ -147,6 +147,12 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """Its connections to a shared log, if their closing is evidence of its death."""
     release: str = ""
     """Its `RELEASE`. Empty for releases before 0.4.0."""
+    write_interval: float = 0.0
+    """The seconds within which it will write to a shared log again. 0 for releases before 0.5.0."""
+    seniority: int = 0
+    """The revision at which it joined, if its key moves and so cannot tell."""
+    is_disconnected: bool = False
+    """Set by the reader if its `connections` have closed; see `drop_disconnected`."""
 
     def describe_release(self) -> str:
         """Return its release, or the releases that write the fields of this heartbeat."""
@@ -169,6 +175,8 @@ class Assignment(msgspec.Struct, frozen=True):
     member_count: int = 0
     calls: tuple[str, ...] | None = None
     """The `calls` of the roster, if there is one."""
+    departures: int = 0
+    """Increases when the roster tells a member that does not watch that another one has ended."""
 
 
 class Membership(Protocol):
@@ -187,6 +195,9 @@ class Membership(Protocol):
             promptly: Count a member that has been silent since this one joined as alive, instead of
                 waiting for its whole `failure_detection_timeout`. For callers that poll.
         """
+
+    async def peek(self) -> Mapping[MemberId, Heartbeat]:
+        """Like `alive`, but without any wait: a member is alive unless it is known to be dead."""
 
     async def next_assignment(self) -> Assignment:
         """Wait until `has_changes` may have a new answer, and return this member's assignment."""
@@ -218,6 +229,15 @@ class Membership(Protocol):
 
     async def leave(self) -> None:
         """Leave the membership. Does nothing if this process has not joined."""
+
+
+def drop_disconnected(alive: Mapping[MemberId, Heartbeat]) -> Mapping[MemberId, Heartbeat]:
+    """Return the members whose prepared transactions recovery must leave to them.
+
+    A closed connection means a crash or a restarting proxy. That is reason enough to abort a
+    transaction that holds locks, but not to repeat work that may still be running.
+    """
+    return {member: beat for member, beat in alive.items() if not beat.is_disconnected}
 
 
 def advance_clock(heartbeat: Heartbeat, seconds: float) -> Heartbeat:

@@ -3,13 +3,20 @@
 An election only saves work. Several members may hold a duty at the same time, and for a moment none
 may, so no outcome can depend on it. There are no votes: each member that reads all heartbeats
 computes the same result from them.
+
+A heartbeat does not prove that its member can do the work, so progress cannot depend on the
+election either. Every member takes *turns*, in which it also does the duties that it does not hold:
+at a slow interval, and sooner after a member has ended or a holder has failed. All jobs of a member
+share its turns, so that its connections can close in between.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+import random
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -23,6 +30,22 @@ WATCH = "watch"
 """The duty that every member offers. Its first holder writes the `Roster`."""
 CALL = "call/"
 """The prefix of an offer that the roster passes on to all members, to ask for their help."""
+HELP = CALL + "turn"
+"""The call of a holder that has failed at its work. It lasts for `HELP_SECONDS`."""
+HELP_SECONDS = 10.0
+
+TURN_SECONDS = 120.0
+"""The longest time between a member's turns, unless `TURN_SPACING` requires more. Even with jitter
+it is so long that `IdleTimeout` keeps the connections of a turn only briefly.
+"""
+TURN_SPACING = 1.0
+"""The average seconds between the turns of a whole cluster, however often they are requested."""
+COSTLY_TURN_SECONDS = 600.0
+"""The least time between the turns in which a member does work that is costly and not urgent."""
+TURN_ROUNDS = 2
+"""The rounds of each job in a turn. Some work counts as abandoned only when it is seen twice."""
+EXTRA_ROUNDS = 10
+"""The rounds for which a job continues after it has found work."""
 
 Election = Mapping[str, Sequence[MemberId]]
 """The holders of each duty, in order of rank."""
@@ -50,6 +73,7 @@ class Roster(msgspec.Struct, frozen=True):
         digest: The `digest_members` of the live members.
         successors: The oldest members, which are the first to react if the roster gets stale.
         calls: The offers that begin with `CALL`.
+        is_quiet: True if its writer is in quiet mode; see `keys`.
     """
 
     watchers: frozenset[MemberId] = frozenset()
@@ -57,6 +81,7 @@ class Roster(msgspec.Struct, frozen=True):
     digest: int = 0
     successors: tuple[MemberId, ...] = ()
     calls: tuple[str, ...] = ()
+    is_quiet: bool = False
 
 
 def build_roster(alive: Mapping[MemberId, Heartbeat], election: Election) -> Roster:
@@ -74,7 +99,7 @@ def digest_members(members: Iterable[MemberId]) -> int:
 
 
 class Duties:
-    """The duties that this member offers and holds. No method does I/O.
+    """The duties that this member offers and holds, and its turns. No method does I/O.
 
     Attributes:
         changes: Increases when this member gains a duty, or holds one and another member has ended.
@@ -84,8 +109,15 @@ class Duties:
         self.changes = 0
         self.offered: set[str] = set()
         self.calls: Sequence[str] | None = None
+        self.member_count = 1
         self._ranks: Mapping[str, int] = {}
         self._changed = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._turns = 0
+        self._turn_at = self._loop.time()
+        self._requested_turn_at = math.inf
+        self._jitter = random.uniform(0.7, 1.0)
+        self._help_timer: asyncio.TimerHandle | None = None
 
     def offer(self, name: str) -> None:
         """Stand for a duty. It is held from now until the election gives it to others."""
@@ -129,3 +161,69 @@ class Duties:
             self.changes += 1
             self._changed.set()
             self._changed = asyncio.Event()
+
+    # Turns.
+
+    def request_turn(self) -> None:
+        """Take the next turn soon, at a random time after the holders have had their chance."""
+        if self._requested_turn_at == math.inf:
+            spread = TURN_SPACING * self.member_count
+            soon = self._loop.time() + random.uniform(TURN_SPACING, spread)
+            self._requested_turn_at = max(soon, self._turn_at + spread * self._jitter)
+
+    def report_failure(self, *, is_holder: bool) -> None:
+        """Retry failed work in another turn. A holder asks all members to take one."""
+        self.request_turn()
+        if is_holder:
+            self.offer(HELP)
+            if self._help_timer is not None:
+                self._help_timer.cancel()
+            self._help_timer = self._loop.call_later(HELP_SECONDS, self.withdraw, HELP)
+
+    @property
+    def is_help_needed(self) -> bool:
+        """True if the holder of any duty has recently reported a failure."""
+        return HELP in (self.calls or ())
+
+    def poll_turn(self) -> int:
+        """Begin a turn if one is due, and return the number of the latest."""
+        if self.is_help_needed:
+            self.request_turn()
+        now = self._loop.time()
+        interval = max(TURN_SECONDS, TURN_SPACING * self.member_count) * self._jitter
+        if now >= min(self._turn_at + interval, self._requested_turn_at):
+            self._turns += 1
+            self._turn_at = now
+            self._requested_turn_at = math.inf
+        return self._turns
+
+    async def wait_for_costly_round(self, seconds: float, is_holder: Callable[[], bool]) -> None:
+        """Wait `seconds` as a holder, and otherwise for a turn after `COSTLY_TURN_SECONDS`."""
+        earliest = self._loop.time() + COSTLY_TURN_SECONDS
+        await asyncio.sleep(seconds)
+        while not is_holder() and self._turn_at < earliest:
+            await asyncio.sleep(TURN_SPACING)
+            self.poll_turn()
+
+
+class JobTurns:
+    """Tells one periodic job which of its rounds belong to a turn of this member."""
+
+    def __init__(self, duties: Duties) -> None:
+        self._duties = duties
+        self._turn = 0
+        self._rounds_left = 0
+
+    def take_round(self) -> bool:
+        """Count a round, and return whether the job must work in it even without the duty."""
+        if (turn := self._duties.poll_turn()) != self._turn:
+            self._turn = turn
+            self._rounds_left = max(self._rounds_left, TURN_ROUNDS)
+        if not self._rounds_left:
+            return False
+        self._rounds_left -= 1
+        return True
+
+    def extend(self) -> None:
+        """Continue the turn, because the job has found work that the holders had left."""
+        self._rounds_left = EXTRA_ROUNDS

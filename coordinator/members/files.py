@@ -101,6 +101,9 @@ class FileMembership:
         self._check_not_forked()
         return self._scan()
 
+    async def peek(self) -> Mapping[MemberId, Heartbeat]:
+        return await self.alive(promptly=True)
+
     async def next_assignment(self) -> Assignment:
         await asyncio.sleep(POLL_SECONDS)
         return Assignment()

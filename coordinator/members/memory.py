@@ -39,6 +39,9 @@ class MemoryMembership:
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         return dict(self._table)
 
+    async def peek(self) -> Mapping[MemberId, Heartbeat]:
+        return await self.alive(promptly=True)
+
     async def next_assignment(self) -> Assignment:
         await asyncio.sleep(POLL_SECONDS)
         return Assignment()

@@ -1,15 +1,21 @@
-"""The clock, and primitives for tasks on an event loop: deadlines, a mutex and cancellation."""
+"""The clock, and primitives for tasks: deadlines, a mutex, cancellation and background jobs."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import Context, copy_context
 from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
+
+from .log_setup import describe_error_type, format_traceback_locations, log_event
+from .retry import exponential_delay
+
+logger = logging.getLogger("syncpoint.coordinator")
 
 _T = TypeVar("_T")
 Listener = Callable[[asyncio.Future[Any]], None]
@@ -17,6 +23,9 @@ Listener = Callable[[asyncio.Future[Any]], None]
 OVERDUE_TOLERANCE = 0.05
 RECANCEL_SECONDS = 1.0
 """The time that a cancelled task has for its cleanup before it is cancelled again."""
+MIN_JOB_BACKOFF_SECONDS = 0.01
+MAX_JOB_BACKOFF_SECONDS = 0.25
+"""Keeps a failing job from spinning, without delaying it noticeably once the fault has ended."""
 
 
 def now_ms() -> int:
@@ -264,3 +273,72 @@ async def run_concurrently(*coroutines: Coroutine[Any, Any, None]) -> None:
         # `gather` has cancelled them. Another cancellation now would interrupt their cleanup.
         await stop_tasks(tasks, grace=RECANCEL_SECONDS)
         raise
+
+
+async def run_background_job(
+    name: str,
+    run_round: Callable[[], Awaitable[object]],
+    wait: float | Callable[[], Awaitable[object]],
+    *,
+    immediately: bool = False,
+    expected: tuple[type[Exception], ...] = (),
+    report: Callable[[Exception, int], None] | None = None,
+    until: Callable[[], object] = lambda: False,
+) -> None:
+    """Wait, run a round, and repeat until cancelled. A failure is logged and never ends the job.
+
+    Args:
+        name: Names the job in the log event `job-failed`.
+        run_round: Does the work once.
+        wait: The seconds between rounds, or a function that waits for the next round.
+        immediately: Run the first round without waiting.
+        expected: The errors that go to `report` instead of `job-failed`, such as an outage.
+        report: Logs an expected error, given the number of consecutive failures. Omit it if
+            another job reports the same outage.
+        until: Ends the job if it returns true after a successful round.
+    """
+    task = asyncio.current_task()
+    assert task is not None
+    wait_for_round = wait if callable(wait) else partial(asyncio.sleep, wait)
+    must_wait = not immediately
+    failures = 0
+    unexpected_failures = 0
+    while True:
+        try:
+            try:
+                if must_wait:
+                    await wait_for_round()
+                must_wait = True
+                await run_round()
+                if until():
+                    return
+                failures = unexpected_failures = 0
+            except expected as error:
+                failures += 1
+                if report is not None:
+                    report(error, failures)
+        except (Exception, asyncio.CancelledError) as error:
+            # Awaiting a future that another task has cancelled raises `CancelledError` too.
+            if isinstance(error, asyncio.CancelledError) and task.cancelling():
+                raise
+            unexpected_failures += 1
+            _log_job_failure(name, error, unexpected_failures)
+        if attempts := failures + unexpected_failures:
+            delay = exponential_delay(MIN_JOB_BACKOFF_SECONDS, attempts, MAX_JOB_BACKOFF_SECONDS)
+            await asyncio.sleep(delay)
+
+
+def log_task_failure(name: str, task: asyncio.Future[Any]) -> None:
+    """Log the failure of a job that is started on demand and not awaited. A done callback."""
+    if not task.cancelled() and (error := task.exception()) is not None:
+        _log_job_failure(name, error, 1)
+
+
+def _log_job_failure(name: str, error: BaseException, failures: int) -> None:
+    """Log the error's type and source location. Its text may quote user data."""
+    level = logging.ERROR if failures in (1, 10) or failures % 100 == 0 else logging.DEBUG
+    kind = describe_error_type(error)
+    place = format_traceback_locations(error)
+    message = "the background job %s failed, and will be retried: %s at %s"
+    fields = {"job": name, "error": kind, "place": place}
+    log_event(logger, level, "job-failed", message, name, kind, place, **fields)

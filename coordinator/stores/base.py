@@ -175,6 +175,8 @@ def is_transient(error: BaseException) -> bool:
 
 
 ATTEMPT_SECONDS = 2.0
+MIN_RESPONSE_SECONDS = 0.5
+"""A connection is not closed for a shorter silence, however little time its request has left."""
 
 _Result = TypeVar("_Result")
 

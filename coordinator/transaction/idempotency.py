@@ -232,6 +232,7 @@ async def _acquire_key_and_begin(
     claim, expected = Claim(KEY_SPACE, key), None
     while True:
         transaction = engine.generate_id()
+        engine.retention.use("key_retention")  # a renewal overlaps with the next request
         attempt = KeyAttempt(transaction, int(timeout * 1000), engine.member)
         state = await engine.log.name_attempt(claim, attempt, expected)
         if state.committed and state.holder is not None:
@@ -252,6 +253,7 @@ async def _acquire_key_and_begin(
                 asked=fingerprint,
             )
         if state.holder is None and state.attempt == attempt:
+            await engine.retention.record("key_retention")
             remaining = deadline - engine.loop.time()
             _log_debug(transaction, "attempt", "acquired key %r", key)
             return engine.begin(remaining, (claim,), transaction, named)

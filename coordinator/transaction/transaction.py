@@ -460,7 +460,7 @@ class GlobalTransaction:
     def keys_kept_since_ms(self) -> int:
         """The Unix time in milliseconds before which no lock ticket is still valid."""
         engine = self._engine
-        oldest = engine.clock.expiry_ms() - int(engine.settings.key_retention * 1000)
+        oldest = engine.retention.get_cutoff_ms("key_retention", engine.clock.expiry_ms())
         return min(oldest, id_time_ms(engine.horizon))
 
     async def abort_former_holder(self, xid: Xid) -> None:

@@ -115,7 +115,7 @@ WITH waiting AS (
       FROM (
         SELECT id, coalesce(octet_length(key), 0) + coalesce(octet_length(value), 0) AS size
           FROM {TABLE} AS entry
-         WHERE participant = %(participant)s
+         WHERE participant = %(participant)s AND id >= %(floor)s::bigint
            AND NOT EXISTS (
                SELECT FROM unnest(%(topics)s::text[], %(ids)s::bigint[]) AS held (topic, id)
                 WHERE held.topic = entry.topic AND held.id <= entry.id)

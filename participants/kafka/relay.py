@@ -34,9 +34,11 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.participant import OptionalPrepare
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event, retry_level
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from .client.pool import KafkaUnavailable
 from .outbox import LOCK, PEEK, SELECT_BY_ID, TABLE, TAKE, Outbox, OutboxRow, fetch_rows, parse_rows
+from .outbox_floor import OutboxFloor
 from .participant import Kafka
 
 logger = logging.getLogger("syncpoint.relay")
@@ -116,8 +118,9 @@ class BatchPublisher:
     publishing, and its error names the rows to check and the statement that removes the marker. A
     relay that is stopped removes its marker first.
 
-    A batch can be published twice after a crash if a process with a shorter `key_retention` purges
-    its key early, or if a relay of release 0.2.0, which ignores markers, takes over.
+    A batch can be published twice after a crash if its relay, or a process of release 0.4.0 or
+    earlier, has a shorter `key_retention` than the next relay, or if a relay of release 0.2.0,
+    which ignores markers, takes over.
     """
 
     def __init__(self, coordinator: Coordinator, outbox: Outbox) -> None:
@@ -280,6 +283,7 @@ class Relay:
         self._kafka = events
         self._outbox = events.outbox
         self._batches = BatchPublisher(coordinator, events.outbox)
+        self._floor = OutboxFloor(events.name)
         self._max_rows = rows_max
         self._progress = progress
         self._blocked: dict[str, BlockedTopic] = {}
@@ -301,16 +305,30 @@ class Relay:
             TransactionError: The coordinator is closed.
         """
         self._coordinator.engine()
-        delay, failures = MIN_POLL_INTERVAL, 0
-        while True:
-            try:
-                published = await self.once()
-                failures = 0
-            except Exception as error:
-                published, failures = 0, failures + 1
-                self._log_failure(error, failures)
-            delay = MIN_POLL_INTERVAL if published else min(2 * delay, MAX_POLL_INTERVAL)
-            await asyncio.sleep(delay * min(1 + failures, 10))
+        delay = MIN_POLL_INTERVAL
+        slowdown = 1
+
+        async def publish() -> None:
+            nonlocal delay, slowdown
+            delay = min(2 * delay, MAX_POLL_INTERVAL)
+            if await self.once():
+                delay = MIN_POLL_INTERVAL
+            slowdown = 1
+
+        def report(error: Exception, failures: int) -> None:
+            nonlocal slowdown
+            slowdown = min(1 + failures, 10)
+            self._log_failure(error, failures)
+
+        await run_background_job(
+            "relay",
+            publish,
+            lambda: asyncio.sleep(delay * slowdown),
+            immediately=True,
+            expected=(Exception,),
+            report=report,
+        )
+        raise AssertionError("only a cancellation ends the relay")
 
     async def once(self) -> int:
         """Publish all pending rows.
@@ -411,12 +429,16 @@ class Relay:
         }
         parameters = {
             "participant": self._kafka.name,
+            "floor": await self._floor.advance(connection),
             "topics": list(skipped),
             "ids": list(skipped.values()),
             "rows": rows_max,
             "bytes": MAX_BYTES,
         }
-        return parse_rows(await fetch_rows(connection, statement, parameters))
+        rows = parse_rows(await fetch_rows(connection, statement, parameters))
+        if rows:
+            self._floor.note_read(rows[-1].id)
+        return rows
 
     def _block_topic(self, row: OutboxRow, reason: str) -> None:
         previous = self._blocked.get(row.topic)

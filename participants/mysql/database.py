@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from hashlib import sha256
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pymysql
 from pymysql.constants import ER
 
-from syncpoint.adapter import ConfigurationError, TransactionError, run_in_thread
+from syncpoint.adapter import ConfigurationError, TransactionError, _Connector, run_in_thread
 
 from .check import NON_TRANSACTIONAL_TABLES, RECOVERY_FIX, find_fatal_setting, read_settings
 from .drivers import (
@@ -217,12 +217,16 @@ class SessionPool:
     def __init__(
         self,
         size: int,
-        connect: Callable[[bool], Awaitable[ServerSession]],
+        connect: Callable[[bool], Coroutine[Any, Any, ServerSession]],
         on_read_only: Callable[[], None],
     ) -> None:
         self.size = size
         self.in_use = 0
-        self._connect, self._on_read_only = connect, on_read_only
+        self._connectors = {
+            blocking: _Connector(partial(connect, blocking), lambda session: session.close())
+            for blocking in (False, True)
+        }
+        self._on_read_only = on_read_only
         self._slots = asyncio.Semaphore(size)
         self._idle: list[ServerSession] = []
         self.idle_seconds = IDLE_SECONDS
@@ -243,7 +247,7 @@ class SessionPool:
             self.in_use += 1
             session = idle = self._take_idle(blocking)
             try:
-                session = session or await self._connect(blocking)
+                session = session or await self._connectors[blocking].connect()
                 return session, await first_use(session)
             except BaseException as error:
                 self.release(session)
@@ -289,5 +293,7 @@ class SessionPool:
 
     def clear(self) -> None:
         """Close the idle sessions."""
+        for connector in self._connectors.values():
+            connector.reset()
         while self._idle:
             self._idle.pop().close()

@@ -32,6 +32,7 @@ from syncpoint.adapter import (
     VoteKind,
     Xid,
     _current_reader,
+    _run_background_job,
     check_name,
     check_pool_size,
     create_handle,
@@ -395,15 +396,17 @@ class MySQL:
         return [MySQLSchema(self._name, self._url)]
 
     async def _run_housekeeping(self, database: MySQLDatabase, binding: ParticipantBinding) -> None:
-        while binding.notes is not None:
-            await asyncio.sleep(HOUSEKEEPING_SECONDS)
+        async def run_round() -> None:
             if not database.is_used:  # the processes that use or sweep it do this work
                 database.is_dormant = True
-                continue
+                return
             database.is_used = False
             with suppress(TransactionError):  # the purge reports an unavailable server
                 await database.find_non_transactional_tables()
             await self._purge_markers(database, binding)
+
+        if binding.notes is not None:
+            await _run_background_job("mysql-housekeeping", run_round, HOUSEKEEPING_SECONDS)
 
     async def _purge_markers(self, database: MySQLDatabase, binding: ParticipantBinding) -> None:
         try:

@@ -14,10 +14,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import Context
+from functools import partial
 from typing import Any
 
 import psycopg
 
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     LockLost,
@@ -25,8 +28,9 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 from syncpoint.coordinator.locks.lock import LockHandle
-from syncpoint.coordinator.model import HeldLock, Xid
+from syncpoint.coordinator.model import HeldLock, Xid, id_floor, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 from syncpoint.coordinator.stores.postgresql.ddl import (
     ADMIN_FIX,
     INVALID_SCHEMA_NAME,
@@ -54,7 +58,7 @@ from .sql.responses import (
 
 TABLES_CACHE_SECONDS = 5.0
 EVICTION_INTERVAL_SECONDS = 0.25
-PURGE_INTERVAL = 3600.0
+MAX_PURGE_INTERVAL = 3600.0
 PURGE_BATCH_SIZE = 1000
 
 
@@ -66,8 +70,7 @@ class PostgresFences:
         self._get_manager = get_manager
         self._cached_tables: tuple[PostgresResourceManager, FenceTables] | None = None
         self._cached_at = 0.0
-        self._purged_at = float("-inf")
-        self._purge_task: asyncio.Task[None] | None = None
+        self._purging_engine: TransactionEngine | None = None
 
     async def create(self) -> bool:
         """Create the table, unless the database has one for this role; return whether it did."""
@@ -198,7 +201,7 @@ class PostgresFences:
     # Table lookup and retention.
 
     async def _get_tables(self, transaction: GlobalTransaction) -> FenceTables:
-        """Return the database's fence tables, and delete their old rows from time to time.
+        """Return the database's fence tables, and start purging them on first use.
 
         The result is cached only briefly: another service may create a table at any time.
         """
@@ -216,10 +219,16 @@ class PostgresFences:
             self._cached_tables, self._cached_at = (manager, tables), now
         else:
             tables = cached[1]
-        if now >= self._purged_at + PURGE_INTERVAL:
-            self._purged_at = now
-            purge = self._purge(tables.usable, transaction.keys_kept_since_ms)
-            self._purge_task = manager.loop.create_task(purge)
+        if self._purging_engine is not transaction._engine:
+            engine = self._purging_engine = transaction._engine
+            job = run_background_job(
+                "fence purge",
+                partial(self._purge, engine),
+                min(MAX_PURGE_INTERVAL, engine.settings.key_retention),
+                immediately=True,
+                expected=(TransactionError,),
+            )
+            Context().run(engine.run_until_closed, job)  # outside the caller's transaction
         return tables
 
     async def _find_tables(self) -> FenceTables:
@@ -242,10 +251,24 @@ class PostgresFences:
             )
         raise DatabaseUnavailable(f"fence table query on {self._name} failed: {reply}")
 
-    async def _purge(self, tables: Sequence[str], before: int) -> None:
-        for table in tables:
-            with suppress(TransactionError):  # the next purge catches up
-                await self._execute(fence_table.purge_sql(table, before, PURGE_BATCH_SIZE))
+    async def _purge(self, engine: TransactionEngine) -> None:
+        """Delete all tokens that are older than any valid one, in one pass over each table."""
+        present_ms = engine.clock.expiry_ms()
+        await engine.retention.refresh()
+        horizon_ms = id_time_ms((await engine.log.read(id_floor(0))).horizon)
+        before = min(engine.retention.get_cutoff_ms("key_retention", present_ms), horizon_ms)
+        for table in (await self._find_tables()).usable:
+            with suppress(TransactionError):  # this role may lack DELETE on another's table
+                await self._purge_table(table, before)
+
+    async def _purge_table(self, table: str, before: int) -> None:
+        start = ""
+        while True:
+            statement = fence_table.purge_sql(table, start, before, PURGE_BATCH_SIZE)
+            ((last,),) = await self._execute(statement)
+            if last is None:
+                return
+            start = bytes.fromhex(last).decode()
 
 
 async def _count_rows(entry: Enlistment, statement: str) -> int:

@@ -285,16 +285,25 @@ class EncodedJournal:
         return await self._journal.oldest_run()
 
     async def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> int:
-        return await self._journal.forget_sagas(limit, ended_before_ms=ended_before_ms, keep=keep)
+        return await self._journal.forget_sagas(
+            limit, ended_before_ms=ended_before_ms, since_ms=since_ms, keep=keep
+        )
 
     async def forgotten_saga(self, saga: str) -> SagaRun | None:
         run = await self._journal.forgotten_saga(saga)
         return None if run is None else self._decode_run(run)
 
-    async def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
-        return await self._journal.forget_ids(limit, ended_before_ms=ended_before_ms)
+    async def forget_ids(self, limit: int, *, ended_before_ms: int, since_ms: int = 0) -> int:
+        return await self._journal.forget_ids(
+            limit, ended_before_ms=ended_before_ms, since_ms=since_ms
+        )
 
     def _decode_run(self, run: SagaRun) -> SagaRun:
         return replace(run, start=decode_start(self._payloads, run.start))

@@ -7,12 +7,14 @@ returns the outcome instead of running it twice.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 
 from syncpoint.coordinator.barrier import BarrierProvider, BarrierStore
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.recovery_rules import smallest_clock_ms
-from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.errors import LogFull, TransactionError
 from syncpoint.coordinator.log.check import TOLERANCE_MS
 from syncpoint.coordinator.log.journal import Journal, SagaRun, TombstoneFactory
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
@@ -75,7 +77,7 @@ class SagaPurgeResult(msgspec.Struct, frozen=True):
 async def purge_sagas(
     coordinator: Coordinator, journal: Journal, keep: TombstoneFactory | None = None
 ) -> SagaPurgeResult:
-    """Purge the sagas that ended more than `saga_retention` ago. Raises `LogUnavailable`.
+    """Purge the sagas whose `saga_retention` has passed. Raises `LogUnavailable`.
 
     `journal` is the coordinator's log. `keep` returns the data to retain with a saga's id for
     `saga_id_retention`. Barrier rows are deleted once every run of their age has been purged, so a
@@ -85,24 +87,32 @@ async def purge_sagas(
     await engine.refresh_clock()
     now_ms = engine.clock.expiry_ms()
     # A heartbeat is always a little old, so only a larger difference means another clock.
-    now_ms = min(now_ms, smallest_clock_ms(await engine.read_members(), now_ms) + TOLERANCE_MS)
-    before_ms = now_ms - int(engine.settings.saga_retention * 1000)
+    alive = await engine.read_members(promptly=True)
+    now_ms = min(now_ms, smallest_clock_ms(alive, now_ms) + TOLERANCE_MS)
+    retention = engine.retention
+    await retention.refresh()
+    await retention.end_saga_periods(journal, now_ms)
     sagas, schedules = 0, await list_schedules(engine.log, with_removed=True)
 
     def keep_unless_scheduled(run: SagaRun, last: bytes) -> bytes | None:
         return None if keep is None or is_settled(run.start.saga, schedules) else keep(run, last)
 
-    while count := await journal.forget_sagas(
-        PURGE_BATCH_SIZE,
-        ended_before_ms=before_ms,
-        keep=keep_unless_scheduled if schedules else keep,
-    ):
-        sagas += count
-    ids_before_ms = now_ms - int(engine.settings.saga_id_retention * 1000)
-    while await journal.forget_ids(PURGE_BATCH_SIZE, ended_before_ms=ids_before_ms):
-        pass
+    with suppress(LogFull):  # tombstones need space, which deleting old ones may free
+        for since_ms, before_ms in retention.list_expired("saga_retention", now_ms):
+            while count := await journal.forget_sagas(
+                PURGE_BATCH_SIZE,
+                since_ms=since_ms,
+                ended_before_ms=before_ms,
+                keep=keep_unless_scheduled if schedules else keep,
+            ):
+                sagas += count
+    for since_ms, before_ms in retention.list_expired("saga_id_retention", now_ms):
+        while await journal.forget_ids(
+            PURGE_BATCH_SIZE, since_ms=since_ms, ended_before_ms=before_ms
+        ):
+            pass
     # A new saga's run id is later than this, unless its clock is off by the whole retention.
-    newest = RunId(id_floor(before_ms))
+    newest = RunId(id_floor(retention.get_cutoff_ms("saga_retention", now_ms)))
     before = min(await journal.oldest_run() or newest, newest)
     errors = {}
     for participant in engine.participants.values():

@@ -27,9 +27,11 @@ from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
     SagaCompensated,
+    TransactionError,
 )
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from ..core.model import (
     CHILD_STEP_PREFIX,
@@ -228,15 +230,20 @@ class ChildWaits:
 
     async def _poll(self) -> None:
         engine, clock, delay = self._engine, asyncio.get_running_loop().time, POLL_INTERVAL
-        while True:
-            await asyncio.sleep(delay)
+
+        async def poll() -> None:
+            nonlocal delay
             runs = (wait.run for wait in self._waits.values() if wait.run is not None)
             remote = {run.start.run: run for run in runs if run.start.run not in engine.drivers}
             expected, started_at = {key: run.entries for key, run in remote.items()}, clock()
-            with suppress(Exception):  # the next round retries, and scans report an outage
-                for changed in await engine.journal.runs_with_entry(expected) if remote else ():
-                    self._wake(remote[changed].start.saga)
-                delay = self._get_delay(clock() - started_at, POLL_INTERVAL)
+            for changed in await engine.journal.runs_with_entry(expected) if remote else ():
+                self._wake(remote[changed].start.saga)
+            delay = self._get_delay(clock() - started_at, POLL_INTERVAL)
+
+        # Scans report an outage.
+        await run_background_job(
+            "child-calls", poll, lambda: asyncio.sleep(delay), expected=(TransactionError,)
+        )
 
     def _wake(self, child: str) -> bool:
         """Let the call that waits for a child read it again; return False if there is none."""

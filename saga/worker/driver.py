@@ -28,6 +28,7 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.log.retention import SAGA_SETTINGS
 from syncpoint.coordinator.model import CarriedEntry, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import (
@@ -608,6 +609,7 @@ class SagaDriver:
         ended_ms = (
             self._host.clock.now_ms() if isinstance(action.events[-1], SagaFinished) else None
         )
+        self._host.engine.retention.use(*SAGA_SETTINGS)
         journal = self._host.journal
         if self._start_record is not None and not action.number:
             return journal.start_saga(self._start_record, entry, ended_ms=ended_ms)

@@ -33,6 +33,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.duties import JobTurns
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
@@ -40,7 +41,11 @@ from syncpoint.coordinator.runtime.log_setup import (
     log_event,
     retry_level,
 )
-from syncpoint.coordinator.runtime.scheduling import stop_tasks, wait_with_timeout
+from syncpoint.coordinator.runtime.scheduling import (
+    run_background_job,
+    stop_tasks,
+    wait_with_timeout,
+)
 
 from ..core.model import (
     UNLOADED,
@@ -80,7 +85,7 @@ from .outbox import deliver
 from .ownership import REQUEST_TIMEOUT, Crashes, Ownership, find_crashes, find_owner, is_waiting
 from .queue import PASSED_ON, WorkQueue
 from .scheduler import Scheduler
-from .stats import run_census
+from .stats import SagaCensus
 from .thread_pool import SagaThreadPool
 
 if TYPE_CHECKING:
@@ -99,11 +104,6 @@ MAX_POLL_DELAY = 30.0
 
 EVENT_POLL_INTERVAL = 0.3
 """Seconds between polls for events that were sent to the sagas running here."""
-
-UNELECTED_SCAN_INTERVAL = 600.0
-"""Average seconds between the scans of a process that is not elected. They find sagas that the
-elected ones cannot continue, because of a difference that the digest of their code does not show.
-"""
 
 PURGE_INTERVAL = 60.0
 """Average seconds between purges."""
@@ -209,6 +209,12 @@ class SagaEngine:
         self._taking: set[RunId] = set()  # while the note is being written, or it is unloaded
         self._reconciling: asyncio.Task[None] | None = None
         self._reconcile_at = 0.0
+        self._reconciled_to: RunId | None = None
+        self._turns = JobTurns(self.engine.duties)
+        self._seen_changes = 0
+        self._scan_seconds = 0.0
+        self._event_poll_delay = EVENT_POLL_INTERVAL
+        self._lock_rounds_to_skip = 0
         self._saw_old_release = False  # since the last reconciliation began
         self._is_closing = False
         self._suspects = _suspects.setdefault(self.engine, {})
@@ -225,17 +231,27 @@ class SagaEngine:
         """Start the background tasks. Idempotent."""
         if self._background:
             return
-        loop = asyncio.get_running_loop()
-        self._background = [
-            loop.create_task(self._scan_loop()),
-            loop.create_task(self.queue.run()),
-            loop.create_task(self._event_poll_loop()),
-            loop.create_task(self._unload_loop()),
-            loop.create_task(self._retry_parked()),
-            loop.create_task(self._purge_loop()),
-            self.scheduler.start(),
-            loop.create_task(run_census(self, self._sagas.functions)),
+        interval = self.engine.settings.sweep_interval
+        run_job = partial(run_background_job, expected=(LogUnavailable,))  # scans report an outage
+        jobs = [
+            run_background_job(
+                "saga-scan",
+                self._scan_if_needed,
+                self._wait_for_scan,
+                immediately=True,
+                expected=(Exception,),
+                report=self._report_failed_scan,
+            ),
+            self.queue.run(),
+            run_job(
+                "saga-events", self._poll_events, lambda: asyncio.sleep(self._event_poll_delay)
+            ),
+            run_job("saga-unload", self._unload_idle, UNLOAD_INTERVAL),
+            run_job("saga-parked", partial(self._retry_parked, set()), interval),
+            run_job("saga-purge", self._purge, self._wait_for_purge, report=_report_failed_purge),
+            SagaCensus(self, self._sagas.functions).run(),
         ]
+        self._background = [*map(asyncio.create_task, jobs), self.scheduler.start()]
 
     async def drain(self) -> None:
         """Let running steps end within the drain timeout. Call `abort` afterwards."""
@@ -388,8 +404,15 @@ class SagaEngine:
         if self._blocked.get(run) == (entries, reason) and run in self._undecoded:
             return
         self._blocked[run] = entries, reason
+        if reason != PARKED_REASON:
+            self.ask_for_help()
         message = "it cannot continue in this process: %s"
         log_saga(logging.WARNING, "left", saga, run, message, why=reason)
+
+    def ask_for_help(self) -> None:
+        """If elected, ask other processes to look for a saga whose key or code they may have."""
+        if self.engine.duties.holds(self._duties.get("sagas", "")):
+            self.engine.duties.report_failure(is_holder=True)
 
     def explain_blocked(self, run: RunId, entries: int) -> str:
         """Return why the saga cannot continue here at this journal length, or an empty string."""
@@ -421,13 +444,10 @@ class SagaEngine:
 
     # Unloading and loading.
 
-    async def _unload_loop(self) -> None:
-        while True:
-            await asyncio.sleep(UNLOAD_INTERVAL)
-            if self.clock.source is not None:  # a test's clock skips only to timers in memory
-                idle = [driver for driver in self.drivers.values() if self._should_unload(driver)]
-                with suppress(Exception):  # the next round retries, and scans report an outage
-                    await _run_in_batches(self._unload, idle)
+    async def _unload_idle(self) -> None:
+        if self.clock.source is not None:  # a test's clock skips only to timers in memory
+            idle = [driver for driver in self.drivers.values() if self._should_unload(driver)]
+            await _run_in_batches(self._unload, idle)
 
     def _should_unload(self, driver: SagaDriver) -> bool:
         seconds = driver.measure_idle_time(asyncio.get_running_loop().time())
@@ -496,18 +516,13 @@ class SagaEngine:
         else:
             self.drive(saga_run, entries)
 
-    async def _retry_parked(self) -> None:
+    async def _retry_parked(self, tried: set[str]) -> None:
         """Replay the parked sagas that scans do not list, since this process may have the fix."""
-        tried: set[str] = set()
-        while True:
-            await asyncio.sleep(self.engine.settings.sweep_interval)
-            names = self._sagas.functions.keys() - tried  # a module may be imported at any time
-            if not names or self.engine.drain_state.current_order.drains:
-                continue
-            with suppress(Exception):  # the next round retries, and scans report an outage
-                async for page in iter_due_pages(self.journal, DUE_AT_DEPLOY, DUE_AT_DEPLOY, names):
-                    await _run_in_batches(self._load, page)
-                tried |= names
+        names = self._sagas.functions.keys() - tried  # a module may be imported at any time
+        if names and not self.engine.drain_state.current_order.drains:
+            async for page in iter_due_pages(self.journal, DUE_AT_DEPLOY, DUE_AT_DEPLOY, names):
+                await _run_in_batches(self._load, page)
+            tried.update(names)
 
     async def _unlist_if_parked(self, saga_run: SagaRun) -> None:
         run, now = saga_run.start.run, asyncio.get_running_loop().time()
@@ -531,46 +546,47 @@ class SagaEngine:
             self._reconciling = self._spawn(self._reconcile())
 
     async def _reconcile(self) -> None:
-        """Check every unfinished saga's mark, for as long as this process is elected."""
+        """Check every unfinished saga's mark. A process that is not elected checks one page."""
         clock = asyncio.get_running_loop().time
-        began, after = clock(), None
+        began = clock()
+        after = None if self.is_elected("sagas") else self._reconciled_to
         with suppress(LogUnavailable):  # the next scan retries
-            while self.is_elected("sagas"):
-                if not (after := await self.journal.reconcile_marks(after, PAGE_SIZE)):
-                    delay = min((clock() - began) * RECONCILE_DELAY_FACTOR, MAX_RECONCILE_DELAY)
-                    least = MIN_RECONCILE_SCANS * self.engine.settings.sweep_interval
-                    self._reconcile_at = clock() + max(delay, least)
+            while after := await self.journal.reconcile_marks(after, PAGE_SIZE):
+                if not self.is_elected("sagas"):
+                    self._reconciled_to = after
                     return
+            self._reconciled_to = None
+            delay = min((clock() - began) * RECONCILE_DELAY_FACTOR, MAX_RECONCILE_DELAY)
+            least = MIN_RECONCILE_SCANS * self.engine.settings.sweep_interval
+            self._reconcile_at = clock() + max(delay, least)
 
     # Sagas of other processes.
 
-    async def _scan_loop(self) -> None:
-        clock, failures, duties = asyncio.get_running_loop().time, 0, self.engine.duties
-        unelected_scan_at = 0.0
-        while True:
-            started_at, self._liveness_wait, seen = clock(), 0.0, duties.changes
-            try:
-                if self.is_elected("sagas") or self._needs_scan or clock() >= unelected_scan_at:
-                    seen = duties.changes
-                    await self._scan()
-                    unelected_scan_at = clock() + UNELECTED_SCAN_INTERVAL * random.uniform(0.5, 1.5)
-                else:
-                    self._alive = set()  # any member may have died before the next scan
-                    await self._poll_drivers(self.drivers.values())
-                failures = 0
-            except Exception as error:  # perhaps a thread shortage; the next scan retries
-                failures += 1
-                is_expected = isinstance(error, LogUnavailable)
-                reason = (
-                    str(error)
-                    if is_expected
-                    else f"{describe_error_type(error)} at {format_traceback_locations(error)}"
-                )
-                level, message = retry_level(failures), "cannot scan sagas now: %s"
-                log_event(logger, level, "not-looked", message, reason, error=reason)
-            scan_seconds = clock() - started_at - self._liveness_wait
-            delay = next_poll_delay(scan_seconds, self.engine.settings.sweep_interval)
-            await duties.wait(seen, delay * random.uniform(0.5, 1.0))
+    async def _scan_if_needed(self) -> None:
+        started_at = self.engine.loop.time()
+        is_elected = self.is_elected("sagas")
+        self._seen_changes = self.engine.duties.changes
+        self._liveness_wait = 0.0
+        try:
+            if self._turns.take_round() or is_elected or self._needs_scan:
+                await self._scan()
+            else:
+                self._alive = set()  # any member may have died before the next scan
+                await self._poll_drivers(self.drivers.values())
+        finally:
+            self._scan_seconds = self.engine.loop.time() - started_at - self._liveness_wait
+
+    async def _wait_for_scan(self) -> None:
+        delay = next_poll_delay(self._scan_seconds, self.engine.settings.sweep_interval)
+        await self.engine.duties.wait(self._seen_changes, delay * random.uniform(0.5, 1.0))
+
+    def _report_failed_scan(self, error: Exception, failures: int) -> None:
+        reason = str(error)
+        if not isinstance(error, LogUnavailable):  # perhaps a thread shortage
+            reason = f"{describe_error_type(error)} at {format_traceback_locations(error)}"
+        message = "cannot scan sagas now: %s"
+        log_event(logger, retry_level(failures), "not-looked", message, reason, error=reason)
+        self.engine.duties.report_failure(is_holder=self.is_elected("sagas"))
 
     def is_elected(self, job: str) -> bool:
         """Stand for a job among the processes that run the same sagas, and return the result."""
@@ -595,30 +611,21 @@ class SagaEngine:
         unreleased = (checked < 0 for checked, _ in self._handed_over.values())
         return bool(self._to_retake - self.drivers.keys()) or any(unreleased)
 
-    async def _poll_drivers(self, drivers: Iterable[SagaDriver]) -> None:
-        """Let each of the drivers read its journal, if that has new entries."""
+    async def _poll_drivers(self, drivers: Iterable[SagaDriver]) -> float:
+        """Let the drivers read their new entries. Return the seconds that it took to find them."""
         expected = {driver.run: driver.machine.next_entry for driver in drivers}
+        started_at = self.engine.loop.time()
         changed = await self.journal.runs_with_entry(expected) if expected else ()
+        seconds = self.engine.loop.time() - started_at
         drivers = [self.drivers[run] for run in changed if run in self.drivers]
         await asyncio.gather(*(driver.poll_journal() for driver in drivers))
+        return seconds
 
-    async def _event_poll_loop(self) -> None:
+    async def _poll_events(self) -> None:
         """Poll the journals of sagas that wait for events or retry, so that they react promptly."""
-        clock = asyncio.get_running_loop().time
-        delay = EVENT_POLL_INTERVAL
-        while True:
-            await asyncio.sleep(delay)
-            waiting = {
-                run: driver.machine.next_entry
-                for run, driver in self.drivers.items()
-                if driver.expects_entries
-            }
-            started_at = clock()
-            with suppress(LogUnavailable):  # the scan loop reports outages
-                changed = await self.journal.runs_with_entry(waiting) if waiting else ()
-                delay = next_poll_delay(clock() - started_at, EVENT_POLL_INTERVAL)
-                drivers = [self.drivers[run] for run in changed if run in self.drivers]
-                await asyncio.gather(*(driver.poll_journal() for driver in drivers))
+        waiting = [driver for driver in self.drivers.values() if driver.expects_entries]
+        seconds = await self._poll_drivers(waiting)
+        self._event_poll_delay = next_poll_delay(seconds, EVENT_POLL_INTERVAL)
 
     async def _scan(self) -> None:
         """Scan runnable sagas: read operators' entries, and take over those without an owner."""
@@ -661,7 +668,7 @@ class SagaEngine:
         clock = asyncio.get_running_loop().time
         started_at = clock()
         try:
-            return await self.engine.read_members()
+            return await self.engine.read_members(promptly=True)
         finally:
             self._liveness_wait += clock() - started_at
 
@@ -701,6 +708,7 @@ class SagaEngine:
             if saga_run.start.definition == codec.DELIVERY_FUNCTION:
                 if await self._should_take_over(saga_run, alive, member_died=False):
                     await deliver(self, run)
+                    self._turns.extend()
             elif saga is None:
                 await self._check_unknown_saga(saga_run, alive)
             elif await self._should_take_over(saga_run, alive, member_died=member_died):
@@ -769,6 +777,8 @@ class SagaEngine:
         run, owner = saga_run.start.run, find_owner(entries).owner
         if self._is_blocked(saga_run, entries, state):
             return
+        if may_share and not self.is_elected("sagas"):
+            self._turns.extend()
         due_ms = self.queue.find_due_ms(saga_run, entries)
         is_free = not (owner in self._alive or state.parked or find_crashes(entries, ()).is_suspect)
         if is_free and not due_ms and run not in self._to_retake:
@@ -926,29 +936,24 @@ class SagaEngine:
             inactivity.takeover_timeout = timeout * 2.0**doublings * random.uniform(0.5, 1.0)
         return inactivity.owner not in alive or now - inactivity.since > inactivity.takeover_timeout
 
-    async def _purge_loop(self) -> None:
-        rounds_to_skip = 0
-        while True:
-            await asyncio.sleep(PURGE_INTERVAL * random.uniform(0.5, 1.5))
-            if not self.is_elected("sagas"):
-                continue
-            try:
-                result = await purge_sagas(self._coordinator, self.journal, build_tombstone)
-                rounds_to_skip -= 1
-                if result.sagas and rounds_to_skip < 0:
-                    is_used = await release_ended_saga_locks(self.engine.log)
-                    rounds_to_skip = 0 if is_used else IDLE_LOCK_ROUNDS
-            except LogUnavailable as error:
-                message = "purging ended sagas failed and will be retried: %s"
-                log_event(
-                    logger, logging.WARNING, "not-forgotten", message, error, error=str(error)
-                )
-                continue
-            for name, reason in result.errors.items():
-                message = "%s still has barrier rows of purged sagas: %s"
-                log_event(
-                    logger, logging.WARNING, "rows-left", message, name, reason, participant=name
-                )
+    async def _wait_for_purge(self) -> None:
+        seconds = PURGE_INTERVAL * random.uniform(0.5, 1.5)
+        await self.engine.duties.wait_for_costly_round(seconds, partial(self.is_elected, "sagas"))
+
+    async def _purge(self) -> None:
+        result = await purge_sagas(self._coordinator, self.journal, build_tombstone)
+        self._lock_rounds_to_skip -= 1
+        if result.sagas and self._lock_rounds_to_skip < 0:
+            is_used = await release_ended_saga_locks(self.engine.log)
+            self._lock_rounds_to_skip = 0 if is_used else IDLE_LOCK_ROUNDS
+        for name, reason in result.errors.items():
+            message = "%s still has barrier rows of purged sagas: %s"
+            log_event(logger, logging.WARNING, "rows-left", message, name, reason, participant=name)
+
+
+def _report_failed_purge(error: Exception, _failures: int) -> None:
+    message = "purging ended sagas failed and will be retried: %s"
+    log_event(logger, logging.WARNING, "not-forgotten", message, error, error=str(error))
 
 
 def _unconfirmed_start_error(start: SagaStart, seconds: float) -> LogUnavailable:

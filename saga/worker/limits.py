@@ -41,6 +41,7 @@ from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import Claim, MemberId, RunId, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event, retry_level
 from syncpoint.coordinator.runtime.retry import exponential_delay, jitter
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from ..core.events import CallStep
 from ..core.model import LimitAwaited, OperationKind, StepId
@@ -268,6 +269,7 @@ class LimitQueue:
         self._starts: deque[float] = deque()
         self._used_starts = 0  # since the last reservation
         self._delayed = 0
+        self._failures = 0
         self._timer: CancellableTimer | None = None
 
     # Calls.
@@ -361,28 +363,37 @@ class LimitQueue:
 
     async def run(self) -> None:
         """Keep the share and the reserved starts up to date, until no call is left."""
-        limiter, failures = self._limiter, 0
-        while True:
-            try:
-                self._wake.clear()
-                self._drop_late_starts()
-                if failures or self._needs_update():
-                    async with limiter.requests:
-                        await self._update()
-                    failures = limiter.failures = 0
-            except Exception as error:
-                failures += 1
-                self._seen.clear()  # the others cannot renew their shares during an outage either
-                self._log_failure(error)
-                await asyncio.sleep(jitter(exponential_delay(POLL_SECONDS, min(failures, 9), 2.0)))
-                continue
-            seconds = POLL_SECONDS * max(len(limiter.queues) / MAX_PROMPT_QUEUES, 1)
-            if not (self._waiters or self._running or self._share.wanted or self._starts):
-                break
-            with suppress(TimeoutError):
-                async with asyncio.timeout(jitter(min(seconds, MAX_POLL_SECONDS))):
-                    await self._wake.wait()
-        del limiter.queues[self._limit, self._key]
+        await run_background_job(
+            "limit",
+            self._update_if_needed,
+            self._wait_for_round,
+            immediately=True,
+            expected=(Exception,),
+            report=self._note_failure,
+            until=lambda: (
+                not (self._waiters or self._running or self._share.wanted or self._starts)
+            ),
+        )
+        del self._limiter.queues[self._limit, self._key]
+
+    async def _wait_for_round(self) -> None:
+        if self._failures:
+            delay = exponential_delay(POLL_SECONDS, min(self._failures, 9), 2.0)
+            await asyncio.sleep(jitter(delay))
+            return
+        seconds = POLL_SECONDS * max(len(self._limiter.queues) / MAX_PROMPT_QUEUES, 1)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(jitter(min(seconds, MAX_POLL_SECONDS))):
+                await self._wake.wait()
+
+    async def _update_if_needed(self) -> None:
+        self._wake.clear()
+        self._drop_late_starts()
+        if self._failures or self._needs_update():
+            async with self._limiter.requests:
+                await self._update()
+            self._failures = 0
+            self._limiter.failures = 0
 
     def _needs_update(self) -> bool:
         if not self._limit.concurrency:
@@ -489,7 +500,9 @@ class LimitQueue:
         starts = [first_ms + index * interval_ms for index in range(count)]
         return starts, first_ms + count * interval_ms if count else next_ms
 
-    def _log_failure(self, error: Exception) -> None:
+    def _note_failure(self, error: Exception, failures: int) -> None:
+        self._failures = failures
+        self._seen.clear()  # the others cannot renew their shares during an outage either
         self._limiter.failures += 1
         reason = str(error) if isinstance(error, TransactionError) else describe_error_type(error)
         level, name = retry_level(self._limiter.failures), self._limit.name

@@ -6,14 +6,15 @@ the marks, which only one can do. If it dies before it writes an entry, a scan f
 
 The processes that have the same code rank themselves for each run by a hash. The first claims it at
 once, and the others only if it stays in the queue. While the queue is empty, only the elected
-processes poll it. They call on the others through the roster, which those read anyway.
+processes poll it, and the others in their turns. The elected ones call on the others through the
+roster, which those read anyway.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import blake2b
@@ -24,9 +25,10 @@ from typing import TYPE_CHECKING
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.members.duties import CALL
+from syncpoint.coordinator.members.duties import CALL, HELP_SECONDS, JobTurns
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event, retry_level
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 from syncpoint.coordinator.values import stored
 
 from ..core.model import (
@@ -59,6 +61,10 @@ FULL_POLL_INTERVAL = 0.05
 """Seconds between checks, without I/O, whether a saga has begun to wait and so made room."""
 CALL_SWEEPS = 10
 """Sweep intervals after the last work for which all processes keep polling."""
+REWIND_DELAY_FACTOR = 100
+MAX_REWIND_DELAY = 5.0
+LATE_WRITE_MS = 2_000
+"""How far the cursor stays behind the clock, since a due time is chosen before it is written."""
 UNSHARED_SAGAS = 4
 """The sagas that the first elected process runs regardless of rank, while no other one polls."""
 
@@ -79,6 +85,47 @@ def may_wait(entries: Sequence[JournalEntry]) -> bool:
     return kinds.isdisjoint((OwnerChanged, CancelRequested, SagaCompensating))
 
 
+def _report_failed_poll(error: Exception, failures: int) -> None:
+    if not isinstance(error, LogUnavailable):  # scans report an outage
+        kind = describe_error_type(error)
+        message = "cannot claim sagas now: %s"
+        log_event(logger, retry_level(failures), "not-looked", message, kind, error=kind)
+
+
+class QueueCursor:
+    """Chooses the due time at which a poll begins, to skip the part of the index that was empty.
+
+    While PostgreSQL has an old snapshot open, a read visits every entry that was deleted since.
+    A saga can still appear behind the cursor, so polls rewind it: less often, the more that costs.
+    """
+
+    def __init__(self) -> None:
+        self._first_ms = PASSED_ON
+        self._rewound_at = -inf
+        self._whole_seconds = deque([0.0], maxlen=3)  # a single slow response proves nothing
+        self._partial_seconds = 0.0
+
+    def get_first_ms(self, now: float) -> int:
+        """Return the earliest due time that the next poll lists."""
+        extra_seconds = min(self._whole_seconds) - self._partial_seconds
+        delay = min(extra_seconds * REWIND_DELAY_FACTOR, MAX_REWIND_DELAY)
+        return PASSED_ON if now >= self._rewound_at + delay else self._first_ms
+
+    def advance(self, first_ms: int, next_ms: int, seconds: float, now: float) -> None:
+        """Note that a read from `first_ms` took `seconds`, and found nothing before `next_ms`."""
+        self._first_ms = max(next_ms, PASSED_ON)
+        if first_ms == PASSED_ON:
+            self._whole_seconds.append(seconds)
+            self._rewound_at = now
+            self._partial_seconds *= 0.9  # so that it is measured again
+        else:
+            self._partial_seconds = seconds
+
+    def include(self, due_ms: int) -> None:
+        """Make the next poll list a saga that is known to have this due time."""
+        self._first_ms = max(min(self._first_ms, due_ms), PASSED_ON)
+
+
 class WorkQueue:
     """Claims due sagas for one engine, and decides whether it has room for more."""
 
@@ -95,6 +142,10 @@ class WorkQueue:
         self._call = ""
         self._worked_at = self._members_read_at = -inf
         self._is_full = False
+        self._has_more = False
+        self._polled_at = 0.0
+        self._cursor = QueueCursor()
+        self._turns = JobTurns(host.engine.duties)
 
     def count_room(self) -> int:
         """Return how many more sagas may run here, up to a batch. One that waits takes no room."""
@@ -138,6 +189,7 @@ class WorkQueue:
         """Count a saga that this process has enqueued, and look at the queue."""
         stats = self._engine.stats.sagas
         stats.functions[stats.labels.function(start.definition)].enqueued += 1
+        self._cursor.include(start.due_ms)
         self.on_work()
         if self._host.clock.source is None:  # a test may advance its clock before the next poll
             self._is_ready(SagaRun(start))
@@ -163,6 +215,8 @@ class WorkQueue:
         try:
             service = codec.decode_start(start.body, run=start.run).service
         except ValueError:  # scans report it
+            if self._host.clock.now_ms() - saga_run.due_ms < 1000 * HELP_SECONDS:
+                self._host.ask_for_help()
             return False
         return not (service and self._sagas.services.explain_foreign(service, saga))
 
@@ -174,48 +228,65 @@ class WorkQueue:
     def should_pass_on(self, run: RunId) -> bool:
         """Return whether a scan leaves a saga to the queue, which counts the room per batch."""
         is_crowded = len(self._host.drivers) >= self._engine.settings.saga_concurrency
-        return is_crowded or rank(run, self._engine.member, self._list_peers()) > 0
+        # If the elected processes have left the saga, a peer may be unable to continue it too.
+        peers = self._list_peers() if self._host.is_elected("sagas") else ()
+        return is_crowded or rank(run, self._engine.member, peers) > 0
 
     async def put(self, saga_run: SagaRun, due_ms: int) -> None:
         """Put a saga without an owner into the queue."""
         with suppress(LogUnavailable):  # the next scan retries
             await self._host.journal.mark_waiting(saga_run.start.run, saga_run.entries, due_ms)
+        self._cursor.include(due_ms)
+        self._turns.extend()
         self._wake.set()
 
     async def run(self) -> None:
         """Poll the queue until cancelled, less often the longer it has been empty."""
-        clock, duties, failures = self._engine.loop.time, self._engine.duties, 0
-        interval = self._engine.settings.sweep_interval
         try:
-            while True:
-                self._wake.clear()
-                began = clock()
-                is_active = began - self._worked_at < CALL_SWEEPS * interval
-                duty = self._host.duty("sagas")
-                if self._call != CALL + duty or not is_active:
-                    duties.withdraw(self._call)
-                self._call = CALL + duty
-                if is_active and duties.holds(duty):
-                    duties.offer(self._call)
-                is_needed = is_active or duties.holds(duty) or duties.is_called(self._call)
-                try:
-                    has_more = is_needed and await self._poll()
-                    failures = 0
-                except Exception as error:
-                    has_more, failures, kind = False, failures + 1, describe_error_type(error)
-                    if not isinstance(error, LogUnavailable):  # scans report an outage
-                        level, message = retry_level(failures), "cannot claim sagas now: %s"
-                        log_event(logger, level, "not-looked", message, kind, error=kind)
-                is_standby = duties.holds(duty) and not (duties.leads(duty) or is_active)
-                longest = interval if is_standby else interval / 2
-                delay = min(max((clock() - self._worked_at) / 8, MIN_POLL_INTERVAL), longest)
-                delay = FULL_POLL_INTERVAL if self._is_full else max(delay, clock() - began)
-                # The pause lets a batch collect, and keeps a stream of wake-ups from spinning.
-                await asyncio.sleep(0 if has_more else MIN_POLL_INTERVAL)
-                if not has_more:
-                    await self._pause(delay - MIN_POLL_INTERVAL)
+            await run_background_job(
+                "saga-queue",
+                self._poll_if_needed,
+                self._wait_for_poll,
+                immediately=True,
+                expected=(Exception,),
+                report=_report_failed_poll,
+            )
         finally:
+            self._engine.duties.withdraw(self._call)
+
+    @property
+    def _is_active(self) -> bool:
+        idle_seconds = self._engine.loop.time() - self._worked_at
+        return idle_seconds < CALL_SWEEPS * self._engine.settings.sweep_interval
+
+    async def _poll_if_needed(self) -> None:
+        self._wake.clear()
+        self._polled_at = self._engine.loop.time()
+        self._has_more = False
+        duties = self._engine.duties
+        duty = self._host.duty("sagas")
+        if self._call != CALL + duty or not self._is_active:
             duties.withdraw(self._call)
+        self._call = CALL + duty
+        if self._is_active and duties.holds(duty):
+            duties.offer(self._call)
+        is_turn = self._turns.take_round()
+        if is_turn or self._is_active or duties.holds(duty) or duties.is_called(self._call):
+            self._has_more = await self._poll()
+
+    async def _wait_for_poll(self) -> None:
+        duties = self._engine.duties
+        duty = self._call.removeprefix(CALL)
+        now = self._engine.loop.time()
+        interval = self._engine.settings.sweep_interval
+        is_standby = duties.holds(duty) and not (duties.leads(duty) or self._is_active)
+        longest = interval if is_standby else interval / 2
+        delay = min(max((now - self._worked_at) / 8, MIN_POLL_INTERVAL), longest)
+        delay = FULL_POLL_INTERVAL if self._is_full else max(delay, now - self._polled_at)
+        # The pause lets a batch collect, and keeps a stream of wake-ups from spinning.
+        await asyncio.sleep(0 if self._has_more else MIN_POLL_INTERVAL)
+        if not self._has_more:
+            await self._pause(delay - MIN_POLL_INTERVAL)
 
     async def _pause(self, seconds: float) -> None:
         timer = self._engine.loop.call_later(seconds, self._wake.set)
@@ -249,12 +320,10 @@ class WorkQueue:
     async def _choose(self, room: int) -> list[SagaRun]:
         """Return the first due sagas for which it is this process's turn."""
         host, engine, chosen = self._host, self._engine, list[SagaRun]()
-        until_ms = host.clock.now_ms() + LOAD_AHEAD_MS if host.clock.source else DUE_AT_EVENT - 1
         interval, peers = engine.settings.sweep_interval, self._list_peers()
         seen_at: dict[RunId, float] = {}
         size = min(max(room * (len(peers) + 1), 16), PAGE_SIZE)
-        functions = self._sagas.functions.keys()
-        async for page in iter_due_pages(host.journal, PASSED_ON, until_ms, functions, size):
+        async for page in self._iter_pages(size):
             ready, now = [*filter(self._is_ready, page)], engine.loop.time()
             if ready and now - self._members_read_at > interval:
                 await engine.read_members(promptly=True)
@@ -274,6 +343,21 @@ class WorkQueue:
                 break
         self._seen_at = seen_at
         return chosen[:room]
+
+    async def _iter_pages(self, size: int) -> AsyncIterator[Sequence[SagaRun]]:
+        """Yield the sagas that are due soon, from the cursor on. On a test's clock, yield all."""
+        host, clock = self._host, self._engine.loop.time
+        began = clock()
+        now_ms = host.clock.now_ms()
+        first_ms = self._cursor.get_first_ms(began) if host.clock.source else PASSED_ON
+        until_ms = now_ms + LOAD_AHEAD_MS if host.clock.source else DUE_AT_EVENT - 1
+        pages = iter_due_pages(host.journal, first_ms, until_ms, self._sagas.functions.keys(), size)
+        page = await anext(pages)
+        next_ms = min(page[0].due_ms if page else now_ms, now_ms - LATE_WRITE_MS)
+        self._cursor.advance(first_ms, next_ms, clock() - began, clock())
+        yield page
+        async for page in pages:
+            yield page
 
     def _is_ready(self, saga_run: SagaRun) -> bool:
         host, run = self._host, saga_run.start.run

@@ -1,7 +1,9 @@
 """Start the occurrences of a service's schedules, in the processes that are elected for it.
 
 The election only saves work; see `journal.schedules` for why an occurrence starts once. A worker
-reads a schedule's register when an occurrence is due or the members change, and never polls it.
+reads a schedule's register when an occurrence is due or the members change, and never polls it. One
+that is not elected waits for its turn. If it then finds an occurrence to start, it acts as if it
+were elected, until another process starts one first.
 
 During a deploy, each version of the code has its own elected processes. All of them follow the
 stored schedule. A process replaces it with its own if it is younger than the author, or if the
@@ -24,13 +26,16 @@ from msgspec.structs import replace
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
 from syncpoint.coordinator.log.base import BelowHorizon, LockNotHeld, Proposal, Recorded
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue, RegisterVersion
+from syncpoint.coordinator.members.duties import JobTurns
 from syncpoint.coordinator.model import Decision, RunId, Verdict
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event, retry_level
 from syncpoint.coordinator.runtime.payloads import Payloads
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from ..definition.saga import SagaFunction
 from ..journal import envelopes
 from ..journal.schedules import (
+    MISSED_AFTER_MS,
     SPACE,
     Schedule,
     ScheduleRecord,
@@ -71,6 +76,8 @@ class LocalSchedule(msgspec.Struct):
     name: str = ""
     wake_ms: float = 0
     failures: int = 0
+    is_standing_in: bool = False
+    """True if this process claimed the last occurrence without being elected."""
 
 
 class Scheduler:
@@ -81,21 +88,30 @@ class Scheduler:
         self._registers = RegisterSpace(host.engine.log, SPACE)
         self._schedules: dict[str, LocalSchedule] = {}
         self._seen = host.engine.duties.changes
+        self._seen_at_tick = self._seen
+        self._wake_ms = math.inf
+        self._turns = JobTurns(host.engine.duties)
+        self._is_elected = True
+        self._ticked_ms = 0
+        self._standby_since_ms = 0
+        """Since when only the election has kept this process from starting occurrences."""
         self._ticking = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> asyncio.Task[None]:
         """Return a task that starts occurrences until it is cancelled."""
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        job = run_background_job("schedules", self._run_round, self._wait, immediately=True)
+        self._task = asyncio.create_task(job)
         return self._task
 
-    async def _run(self) -> None:
-        while True:
-            seen = self._engine.duties.changes
-            # A test's clock calls `tick` itself.
-            wake_ms = await self.tick(starts=self._host.clock.source is not None)
-            seconds = (wake_ms - self._host.clock.now_ms()) / 1000
-            await self._engine.duties.wait(seen, min(max(seconds, 0.001), CHECK_INTERVAL))
+    async def _run_round(self) -> None:
+        self._seen_at_tick = self._engine.duties.changes
+        # A test's clock calls `tick` itself.
+        self._wake_ms = await self.tick(starts=self._host.clock.source is not None)
+
+    async def _wait(self) -> None:
+        seconds = (self._wake_ms - self._host.clock.now_ms()) / 1000
+        await self._engine.duties.wait(self._seen_at_tick, min(max(seconds, 0.001), CHECK_INTERVAL))
 
     async def tick(self, *, starts: bool = True) -> float:
         """Start the occurrences that are due, and return the time of the next tick."""
@@ -106,15 +122,21 @@ class Scheduler:
             options = zlib.crc32(repr([local.saga._schedule for local in schedules]).encode())
             if not schedules or self._task is None or self._task.done():
                 return math.inf
-            if not self._host.is_elected(f"schedules-{options:x}"):
-                return math.inf
+            self._is_elected = self._host.is_elected(f"schedules-{options:x}")
             if self._engine.drain_state.current_order.drains:
                 return math.inf
+            was_paused = now_ms - self._ticked_ms > MISSED_AFTER_MS
+            if self._is_elected or was_paused or self._engine.is_heartbeat_failing:
+                self._standby_since_ms = now_ms
+            self._ticked_ms = now_ms
+            is_turn = self._turns.take_round() and not self._is_elected
+            if not (self._is_elected or is_turn):
+                schedules = [local for local in schedules if local.is_standing_in]
             has_changed, self._seen = self._seen != duties.changes, duties.changes
             for local in schedules:
                 if has_changed or not local.name or (starts and local.wake_ms <= now_ms):
                     await self._try_advance(local, now_ms, starts)
-            return min(local.wake_ms for local in schedules) if starts else math.inf
+            return min((local.wake_ms for local in schedules if starts), default=math.inf)
 
     def _collect(self, now_ms: int) -> list[LocalSchedule]:
         """Return the declared schedules. A module may define one at any time."""
@@ -127,6 +149,7 @@ class Scheduler:
         return [*self._schedules.values()]
 
     async def _try_advance(self, local: LocalSchedule, now_ms: int, starts: bool) -> None:
+        local.is_standing_in = False
         try:
             local.schedule = bind_schedule(local.saga, local.schedule)  # if defined after opening
             while not await self._advance(local, now_ms, starts):
@@ -134,6 +157,8 @@ class Scheduler:
             local.failures = 0
         except Exception as error:  # one schedule must not stop the others
             local.failures += 1
+            self._standby_since_ms = now_ms
+            self._engine.duties.report_failure(is_holder=self._is_elected)
             local.wake_ms = self._host.clock.now_ms() + int(CHECK_INTERVAL * 1000)
             level, message = retry_level(local.failures), "cannot run the schedule of %s now: %s"
             why = str(error) if isinstance(error, TransactionError) else describe_error_type(error)
@@ -162,7 +187,10 @@ class Scheduler:
             await self._start_claimed(name, record, value)
             return False
         if (next_ms := record.next_ms) is not None and next_ms <= now_ms:
-            await self._claim(name, record, value, now_ms)
+            # An occurrence does not count as missed because this process waited for its turn.
+            in_time_ms = max(next_ms, self._standby_since_ms) + MISSED_AFTER_MS - 1
+            if await self._claim(name, record, value, min(now_ms, in_time_ms)):
+                local.is_standing_in = not self._is_elected
             return False
         after_ms = max(now_ms, record.cursor_ms)
         upcoming = (each.iter_occurrences(after_ms) for each in (record.schedule, local.schedule))
@@ -194,7 +222,7 @@ class Scheduler:
         if not (is_newer or stored.removed) and (
             stored.author == engine.member
             or stored.author in engine.known_members
-            or stored.author in await engine.read_members()
+            or stored.author in await engine.read_members(promptly=True)
         ):
             return stored
         times = [(each.cron, each.timezone) for each in (schedule, stored.schedule)]
@@ -213,8 +241,8 @@ class Scheduler:
 
     async def _claim(
         self, name: str, record: ScheduleRecord, value: RegisterValue, now_ms: int
-    ) -> None:
-        """Decide which of the occurrences up to now start."""
+    ) -> bool:
+        """Decide which occurrences up to `now_ms` start. Return False if another process did."""
         due, missed = record.schedule.select_due(record.cursor_ms, now_ms)
         claimed = due
         if record.schedule.overlap == "skip":
@@ -224,7 +252,7 @@ class Scheduler:
             last_saga = format_occurrence_id(name, claimed[-1])
             record = replace(record, last_saga=last_saga, last_ms=claimed[-1])
         if not await write_record(self._engine.log, name, record, value):
-            return
+            return False
         stats, skipped = self._engine.stats.sagas, len(due) - len(claimed)
         for outcome, number in ("started", len(claimed)), ("skipped", skipped), ("missed", missed):
             stats.occurrences[stats.labels.function(record.function), outcome] += number
@@ -233,6 +261,7 @@ class Scheduler:
             fields: dict[str, Any] = {"schedule": name, "skipped": skipped, "missed": missed}
             level = logging.WARNING if missed else logging.INFO
             log_event(logger, level, "occurrences-dropped", message, *fields.values(), **fields)
+        return True
 
     async def _is_running(self, record: ScheduleRecord) -> bool:
         sagas = filter(None, (record.last_saga, record.triggered))

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.engine.stats import SagaStats, StepStats
 from syncpoint.coordinator.errors import LogUnavailable
+from syncpoint.coordinator.members.duties import JobTurns
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from ..core.events import CallCompleted, EntryRecorded, HeartbeatDue, JournalLoaded, SagaInput
 from ..core.failing import FailureThreshold
@@ -153,43 +155,76 @@ class SagaRecorder:
         self._stats.durations.add(seconds)
 
 
-async def run_census(host: SagaEngine, functions: Collection[str]) -> None:
-    """Count the unfinished sagas of `functions` until cancelled, if metrics are exported."""
-    engine, journal = host.engine, host.journal
-    stats, monitor, clock = engine.stats.sagas, SagaMonitor(), engine.loop.time
-    threshold = FailureThreshold.from_settings(engine.settings)
-    read = partial(read_status, read_timeline=partial(read_summary, journal))
-    pages = partial(iter_due_pages, journal, functions=functions)
-    waiting, recount_at = list[UnloadedCount](), 0.0
-    for name in functions:
-        stats.functions[stats.labels.function(name)]  # `rate()` needs the zeros
-    try:
-        while True:
-            started = clock()
-            try:
-                if stats.is_exported and stats.log_census is None and host.is_elected("census"):
-                    at_ms = host.clock.now_ms()
-                    if started >= recount_at:
-                        later = pages(at_ms + 1, DUE_AT_EVENT)
-                        waiting = await count_unloaded(later, SagaActivity.WAITING)
-                        recount_at = clock() + (clock() - started) * RECOUNT_DELAY_FACTOR
-                        started = clock()
-                    await monitor.track(pages(0, at_ms), read, at_ms)
-                    stopped = pages(DUE_AT_DEPLOY, DUE_AT_INTERVENTION)
-                    unloaded = waiting + await count_unloaded(stopped, SagaActivity.PARKED)
-                    statuses, at_ms = monitor.statuses, host.clock.now_ms()
-                    stuck = find_stuck(statuses, threshold, engine.known_members, at_ms)
-                    stats.censuses[monitor] = take_census(
-                        statuses, stuck, at_ms, functions, unloaded
-                    )
-                else:
-                    stats.censuses.pop(monitor, None)
-            except LogUnavailable:
-                pass  # the scan for takeovers reports outages
-            except Exception as error:
-                message, kind = "cannot count sagas now: %s", describe_error_type(error)
-                log_event(logger, logging.WARNING, "not-looked", message, kind, error=kind)
-            delay = min((clock() - started) * CENSUS_DELAY_FACTOR, MAX_CENSUS_DELAY)
-            await asyncio.sleep(max(engine.settings.sweep_interval, delay))
-    finally:
-        stats.censuses.pop(monitor, None)
+class SagaCensus:
+    """Counts the unfinished sagas of `functions`, if metrics are exported.
+
+    A process that is not elected counts in its turns, but only while a holder reports a failure.
+    Its older counts would otherwise hide the current ones when the gauges are aggregated.
+    """
+
+    def __init__(self, host: SagaEngine, functions: Collection[str]) -> None:
+        self._host = host
+        self._functions = functions
+        self._stats = host.engine.stats.sagas
+        self._clock = host.engine.loop.time
+        self._turns = JobTurns(host.engine.duties)
+        self._monitor = SagaMonitor()
+        self._waiting: list[UnloadedCount] = []
+        self._recount_at = 0.0
+        self._started_at = 0.0
+
+    async def run(self) -> None:
+        """Keep the counts up to date until cancelled."""
+        for name in self._functions:
+            self._stats.functions[self._stats.labels.function(name)]  # `rate()` needs the zeros
+        try:
+            await run_background_job(
+                "saga-census",
+                self._count_if_needed,
+                self._wait,
+                immediately=True,
+                expected=(Exception,),
+                report=self._report_failure,
+            )
+        finally:
+            self._stats.censuses.pop(self._monitor, None)
+
+    async def _wait(self) -> None:
+        delay = min((self._clock() - self._started_at) * CENSUS_DELAY_FACTOR, MAX_CENSUS_DELAY)
+        await asyncio.sleep(max(self._host.engine.settings.sweep_interval, delay))
+
+    def _report_failure(self, error: Exception, _failures: int) -> None:
+        self._host.engine.duties.report_failure(is_holder=self._host.is_elected("census"))
+        if not isinstance(error, LogUnavailable):  # the scan for takeovers reports outages
+            message, kind = "cannot count sagas now: %s", describe_error_type(error)
+            log_event(logger, logging.WARNING, "not-looked", message, kind, error=kind)
+
+    async def _count_if_needed(self) -> None:
+        self._started_at = self._clock()
+        is_turn = self._turns.take_round()
+        is_wanted = self._stats.is_exported and self._stats.log_census is None
+        is_elected = is_wanted and self._host.is_elected("census")
+        is_helping = is_wanted and self._host.engine.duties.is_help_needed
+        if is_elected or (is_helping and is_turn):
+            await self._count()
+        elif not is_helping:
+            self._stats.censuses.pop(self._monitor, None)
+
+    async def _count(self) -> None:
+        host, monitor, clock = self._host, self._monitor, self._clock
+        read = partial(read_status, read_timeline=partial(read_summary, host.journal))
+        pages = partial(iter_due_pages, host.journal, functions=self._functions)
+        at_ms = host.clock.now_ms()
+        if self._started_at >= self._recount_at:
+            later = pages(at_ms + 1, DUE_AT_EVENT)
+            self._waiting = await count_unloaded(later, SagaActivity.WAITING)
+            self._recount_at = clock() + (clock() - self._started_at) * RECOUNT_DELAY_FACTOR
+            self._started_at = clock()
+        await monitor.track(pages(0, at_ms), read, at_ms)
+        stopped = pages(DUE_AT_DEPLOY, DUE_AT_INTERVENTION)
+        unloaded = self._waiting + await count_unloaded(stopped, SagaActivity.PARKED)
+        statuses, at_ms = monitor.statuses, host.clock.now_ms()
+        threshold = FailureThreshold.from_settings(host.engine.settings)
+        stuck = find_stuck(statuses, threshold, host.engine.known_members, at_ms)
+        census = take_census(statuses, stuck, at_ms, self._functions, unloaded)
+        self._stats.censuses[monitor] = census

@@ -335,7 +335,10 @@ def _check_space(
     quota = min(known, default=DEFAULT_QUOTA)
     usage = f"{size // MEGABYTE} MB of a quota of {quota // MEGABYTE} MB"
     if size > QUOTA_WARNING_RATIO * quota:
-        fix = "raise --quota-backend-bytes, or lower retention and key_retention; then defragment"
+        fix = (
+            "raise --quota-backend-bytes, or lower retention and key_retention and run "
+            "`syncpoint log shorten-retention`; then defragment"
+        )
         return Finding("space", Level.NOTE, f"{usage}: when it is full nothing can begin", fix)
     return Finding("space", Level.OK, usage)
 

@@ -20,7 +20,7 @@ import msgspec
 from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...model import LogId, id_floor, id_time_ms
 from ...runtime.log_setup import log_event
-from ...runtime.scheduling import now_ms, stop_tasks
+from ...runtime.scheduling import now_ms, run_background_job, stop_tasks
 from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack
 from ...stores.operations import (
     Compare,
@@ -370,31 +370,35 @@ class RollbackGuard:
         raise ConfigurationError(f"{self._finding}. {_NOT_RECORDED}")
 
     async def _keep_recording(self, finding: StoreRolledBack) -> None:
-        is_logged = False
-        while True:
+        async def record() -> None:
             try:
                 self._is_recorded = await self._record(finding)
-            except (ConfigurationError, LogUnavailable) as error:
-                if not is_logged:
-                    is_logged = True
-                    cause, reason = str(finding), one_line(error)
-                    message = f"%s. {_NOT_RECORDED} (%s)"
-                    log_event(
-                        logger,
-                        logging.ERROR,
-                        "restore-not-recorded",
-                        message,
-                        cause,
-                        reason,
-                        cause=cause,
-                        error=reason,
-                    )
-            else:
                 self._finding = finding if self._is_recorded else None
-                return
             finally:
                 self._attempted.set()
-            await asyncio.sleep(RETRY_SECONDS)
+
+        def report(error: Exception, failures: int) -> None:
+            if failures == 1:
+                message = f"%s. {_NOT_RECORDED} (%s)"
+                fields = {"cause": str(finding), "error": one_line(error)}
+                log_event(
+                    logger,
+                    logging.ERROR,
+                    "restore-not-recorded",
+                    message,
+                    *fields.values(),
+                    **fields,
+                )
+
+        await run_background_job(
+            "restore recording",
+            record,
+            RETRY_SECONDS,
+            immediately=True,
+            expected=(ConfigurationError, LogUnavailable),
+            report=report,
+            until=lambda: True,
+        )
 
 
 _NOT_RECORDED = (

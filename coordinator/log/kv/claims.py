@@ -110,32 +110,35 @@ async def find_key(store: LogStore, transaction: TransactionId) -> str:
     return page.pairs[0].key[len(prefix) + 1 :].decode(errors="replace") if page.pairs else ""
 
 
-async def forget(store: LogStore, before: bytes, limit: int) -> None:
-    """Delete up to `limit` claims and `limit` attempts of ids below `before`, oldest first.
+async def forget(store: LogStore, since: bytes, before: bytes, limit: int) -> int:
+    """Delete up to `limit` claims and `limit` attempts in a range of ids; return the larger count.
 
     A claim is kept as long as its holder's record, which may be unresolved.
     """
     layout = store.layout
-    await _purge_by_age(
-        store, layout.claims, layout.claims_by_age, before, limit, while_recorded=False
+    claim_count = await _purge_by_age(
+        store, layout.claims, layout.claims_by_age, since, before, limit, while_recorded=False
     )
-    await _purge_by_age(
-        store, layout.attempts, layout.attempts_by_age, before, limit, while_recorded=True
+    attempt_count = await _purge_by_age(
+        store, layout.attempts, layout.attempts_by_age, since, before, limit, while_recorded=True
     )
+    return max(claim_count, attempt_count)
 
 
 async def _purge_by_age(
     store: LogStore,
     key_range: KeyRange,
     by_age: KeyRange,
+    since: bytes,
     before: bytes,
     limit: int,
     *,
     while_recorded: bool,
-) -> None:
-    start = by_age.start
-    while limit > 0:
-        (page,) = await store.read(Get(start, by_age.key(before), limit, keys_only=True))
+) -> int:
+    start = by_age.key(since)
+    purged = 0
+    while purged < limit:
+        (page,) = await store.read(Get(start, by_age.key(before), limit - purged, keys_only=True))
         steps = []
         for entry in page.pairs:
             entry_name = by_age.name(entry.key)
@@ -151,10 +154,11 @@ async def _purge_by_age(
             )
             steps.append(KVTransaction(tuple(compares), tuple(deletes)))
         outcomes = await store.write_all(steps, adds=False)
-        limit -= sum(len(result.results) == 2 for result in outcomes)
+        purged += sum(len(result.results) == 2 for result in outcomes)
         if not page.more:
-            return
+            break
         start = page.pairs[-1].key + b"\0"
+    return purged
 
 
 def _checked_claim_name(claim: Claim) -> bytes:

@@ -262,13 +262,15 @@ async def forget(
     store: LogStore,
     backlog: PurgeBacklog,
     limit: int,
+    since_ms: int,
     ended_before_ms: int,
     keep: TombstoneFactory | None,
 ) -> int:
-    """Delete up to `limit` runs that ended before `ended_before_ms`, earliest first."""
+    """Delete up to `limit` runs that ended in a range of times, earliest first."""
+    since = store.layout.runs_by_end_time.key(since_ms.to_bytes(_TIME_BYTES, "big"))
     before = store.layout.runs_by_end_time.key(ended_before_ms.to_bytes(_TIME_BYTES, "big"))
     while True:
-        endings = await backlog.take(limit, before)
+        endings = await backlog.take(limit, since, before)
         count = await _purge(store, endings, keep) if endings else 0
         if count or not backlog.discard():
             return count
@@ -305,14 +307,11 @@ async def _purge(store: LogStore, endings: Sequence[bytes], keep: TombstoneFacto
             steps.append(KVTransaction((is_present(layout.runs.key(run)),), changes))
     try:
         outcomes = await store.write_all(steps, adds=bool(tombstone_puts))
-    except LogFull:  # free the space anyway, without writing tombstones
-        steps = [
-            KVTransaction(
-                item.compares, tuple(step for step in item.then if isinstance(step, Delete))
-            )
-            for item in steps
-        ]
-        outcomes = await store.write_all(steps, adds=False)
+    except LogFull:  # a run that needs a tombstone stays, or its id could start again
+        others = [key for key, run in runs.items() if run not in tombstone_puts]
+        if not (others and tombstone_puts):
+            raise
+        return await _purge(store, others, None)
     cleaned = await store.write_all(cleanups, adds=False)
     return sum(item.succeeded for item in (cleaned if is_split else outcomes + cleaned))
 

@@ -95,8 +95,16 @@ async def forget(store: LogStore, limit: int, claims_before_ms: int) -> int:
     """Purge finished records and expired keys, as `LogMaintenance.forget` specifies."""
     horizon = pack_id(await read_horizon(store))
     purged = await records.forget(store, horizon, limit)
-    await claims.forget(store, min(horizon, pack_transaction(id_floor(claims_before_ms))), limit)
+    if claims_before_ms:
+        await forget_keys(store, limit, 0, claims_before_ms)
     return purged
+
+
+async def forget_keys(store: LogStore, limit: int, since_ms: int, before_ms: int) -> int:
+    """Purge expired keys, as `LogMaintenance.forget_keys` specifies."""
+    since = pack_transaction(id_floor(since_ms))
+    before = min(pack_id(await read_horizon(store)), pack_transaction(id_floor(before_ms)))
+    return await claims.forget(store, since, before, limit) if since < before else 0
 
 
 async def _count_records(store: LogStore, horizon: TransactionId) -> int | None:
@@ -403,6 +411,9 @@ class KeyValueLog(ABC):
         await self._run_write(self._reclaim_space(store))
         return purged
 
+    async def forget_keys(self, limit: int, *, since_ms: int, before_ms: int) -> int:
+        return await self._run_write(forget_keys(self._require_open(), limit, since_ms, before_ms))
+
     async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         return await self._run_write(
             metadata.register(self._require_open(), self, name, identity, now_ms)
@@ -509,10 +520,15 @@ class KeyValueLog(ABC):
         return await journals.oldest(self._require_open())
 
     async def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> int:
         operation = journals.forget(
-            self._require_open(), self._ended_runs, limit, ended_before_ms, keep
+            self._require_open(), self._ended_runs, limit, since_ms, ended_before_ms, keep
         )
         count = await self._run_write(operation)
         self._tombstone_purger.added += count
@@ -521,9 +537,9 @@ class KeyValueLog(ABC):
     async def forgotten_saga(self, saga: str) -> SagaRun | None:
         return await tombstones.find(self._require_open(), saga)
 
-    async def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
+    async def forget_ids(self, limit: int, *, ended_before_ms: int, since_ms: int = 0) -> int:
         self._require_open()
-        return await self._run_write(self._tombstone_purger.purge(limit, ended_before_ms))
+        return await self._run_write(self._tombstone_purger.purge(limit, since_ms, ended_before_ms))
 
     async def count_claims(self, space: str) -> int:
         """Return the number of claims in a space, such as that of idempotency keys."""

@@ -33,19 +33,20 @@ _EMPTY = msgspec.msgpack.encode([])
 _segments_decoder = msgspec.msgpack.Decoder(list[_Segment])
 
 
-async def count_excess(store: LogStore, maximum: int, *, added: int, expired: bytes) -> int:
+async def count_excess(store: LogStore, maximum: int, *, added: int, expired: KeyRange) -> int:
     """Return by how many the kept ids are known to exceed `maximum`.
 
     This avoids counting all of them. The key `id-count` divides the index `gone/` into consecutive
     segments, each with its last key and its size. Ids are added at the end of the index and deleted
-    from its beginning, so only the new ids and the first segment are ever counted. Deletions leave
-    the sum too high until that is recounted.
+    from its beginning, so mostly the new ids and the first segment are counted. Deletions leave
+    the sum too high until that is recounted. Only after the retention was lowered do ids expire in
+    later segments, which are then recounted too.
 
     Args:
         store: The log.
         maximum: The number of ids that may be kept.
         added: At most this many ids were added by this process since its last call.
-        expired: The key of the index below which ids are deleted by age.
+        expired: The range of the index in which ids are deleted by age.
     """
     key, index = store.layout.id_count, store.layout.tombstones_by_age
     (stored,) = await store.read_keys(key)
@@ -53,9 +54,13 @@ async def count_excess(store: LogStore, maximum: int, *, added: int, expired: by
     with suppress(msgspec.DecodeError):  # a damaged count is rebuilt
         segments = _segments_decoder.decode(stored.value) if stored else []
     await _count_new_ids(store, segments, 1 + added // COUNT_PAGE_SIZE)
+    is_prefix = expired.start <= index.key(_pack_time(0))
+    if not is_prefix:
+        segments = await _recount(store, segments, expired)
     while segments:
         end = index.key(segments[0].last + b"\0")
-        if end > expired and sum(segment.size for segment in segments) <= maximum:
+        is_expired = is_prefix and end <= expired.end
+        if not is_expired and sum(segment.size for segment in segments) <= maximum:
             break
         (first,) = await store.read(Get(index.start, end, count_only=True))
         segments[0].size = first.count
@@ -67,6 +72,19 @@ async def count_excess(store: LogStore, maximum: int, *, added: int, expired: by
         with suppress(LogFull):  # the next call counts them again
             await store.write(KVTransaction((is_unchanged(key, stored),), (Put(key, value),)))
     return max(sum(segment.size for segment in segments) - maximum, 0)
+
+
+async def _recount(store: LogStore, segments: list[_Segment], keys: KeyRange) -> list[_Segment]:
+    """Count the segments that overlap `keys` again, and return all that are not empty."""
+    index = store.layout.tombstones_by_age
+    start = index.start
+    for segment in segments:
+        end = index.key(segment.last + b"\0")
+        if start < keys.end and keys.start < end:
+            (result,) = await store.read(Get(start, end, count_only=True))
+            segment.size = result.count
+        start = end
+    return [segment for segment in segments if segment.size]
 
 
 async def _count_new_ids(store: LogStore, segments: list[_Segment], pages: int) -> None:
@@ -102,12 +120,16 @@ class PurgeBacklog:
         self._index = index
         self._keys: deque[bytes] = deque()
 
-    async def take(self, limit: int, before: bytes) -> list[bytes]:
-        """Return up to `limit` of the first keys of the index that are below the key `before`."""
-        if 0 < limit <= len(self._keys) and self._keys[limit - 1] < before:
+    async def take(self, limit: int, since: bytes, before: bytes) -> list[bytes]:
+        """Return up to `limit` of the first keys of the index from `since` to below `before`."""
+        if (
+            0 < limit <= len(self._keys)
+            and since <= self._keys[0]
+            and self._keys[limit - 1] < before
+        ):
             return [self._keys.popleft() for _ in range(limit)]
         size = max(limit, READ_AHEAD) if limit and self._store.limits.emulates_ranges else limit
-        (page,) = await self._store.read(Get(self._index.start, before, size, keys_only=True))
+        (page,) = await self._store.read(Get(since, before, size, keys_only=True))
         keys = [pair.key for pair in page.pairs]
         # A short backlog is cheap to list again.
         self._keys = deque(keys[limit:] if len(keys) > READ_AHEAD // 4 else ())
@@ -186,11 +208,11 @@ class TombstonePurger:
         self._backlog = PurgeBacklog(store, store.layout.tombstones_by_age)
         self.added = 0
 
-    async def purge(self, limit: int, ended_before_ms: int) -> int:
+    async def purge(self, limit: int, since_ms: int, ended_before_ms: int) -> int:
         """Delete up to `limit` of the oldest tombstones that expired or exceed `MAX_TOMBSTONES`."""
         store, index = self._store, self._store.layout.tombstones_by_age
-        expired = index.key(_pack_time(ended_before_ms))
-        keys = await self._backlog.take(limit, expired)
+        expired = KeyRange(index.key(_pack_time(since_ms)), index.key(_pack_time(ended_before_ms)))
+        keys = await self._backlog.take(limit, *expired)
         if len(keys) < limit:  # otherwise the caller calls again
             added, self.added = self.added, 0
             excess = await count_excess(store, MAX_TOMBSTONES, added=added, expired=expired)
@@ -206,5 +228,5 @@ class TombstonePurger:
         ]
         count = sum(outcome.succeeded for outcome in await store.write_all(steps, adds=False))
         if keys and not count and self._backlog.discard():
-            return await self.purge(limit, ended_before_ms)
+            return await self.purge(limit, since_ms, ended_before_ms)
         return count

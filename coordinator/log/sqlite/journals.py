@@ -224,9 +224,12 @@ class SQLiteJournals:
         run = self._connection.execute("SELECT min(run) FROM saga").get
         return None if run is None else _unpack_run(run)
 
-    def forget(self, limit: int, ended_before_ms: int, keep: TombstoneFactory | None) -> int:
+    def forget(
+        self, limit: int, since_ms: int, ended_before_ms: int, keep: TombstoneFactory | None
+    ) -> int:
         runs = self._select_runs(
-            "WHERE ended_ms < ? ORDER BY ended_ms, run LIMIT ?", (ended_before_ms, limit)
+            "WHERE ended_ms >= ? AND ended_ms < ? ORDER BY ended_ms, run LIMIT ?",
+            (since_ms, ended_before_ms, limit),
         )
         for saga_run in runs:
             name, saga = saga_run.start.run, saga_run.start.saga
@@ -260,11 +263,11 @@ class SQLiteJournals:
         run, definition, body, ended_ms = row
         return SagaRun(SagaStart(saga, _unpack_run(run), definition, body), 0, ended_ms)
 
-    def forget_ids(self, limit: int, ended_before_ms: int) -> int:
+    def forget_ids(self, limit: int, since_ms: int, ended_before_ms: int) -> int:
         self._connection.execute(
-            "DELETE FROM saga_id WHERE id IN (SELECT id FROM saga_id WHERE ended_ms < ? "
-            "ORDER BY ended_ms, id LIMIT ?)",
-            (ended_before_ms, limit),
+            "DELETE FROM saga_id WHERE id IN (SELECT id FROM saga_id "
+            "WHERE ended_ms >= ? AND ended_ms < ? ORDER BY ended_ms, id LIMIT ?)",
+            (since_ms, ended_before_ms, limit),
         )
         return self._connection.changes()
 

@@ -327,6 +327,11 @@ class SQLiteLog:
             lambda store: store.forget(limit, claims_before_ms=claims_before_ms)
         )
 
+    async def forget_keys(self, limit: int, *, since_ms: int, before_ms: int) -> int:
+        return await self._write(
+            lambda store: store.forget_keys(limit, since_ms=since_ms, before_ms=before_ms)
+        )
+
     async def register(self, name: str, identity: str, now_ms: int) -> RegisteredResource:
         return await self._write(lambda store: store.register(name, identity, now_ms))
 
@@ -461,15 +466,24 @@ class SQLiteLog:
         return await self._read(lambda store: store.journals.oldest())
 
     async def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> int:
-        return await self._write(lambda store: store.journals.forget(limit, ended_before_ms, keep))
+        return await self._write(
+            lambda store: store.journals.forget(limit, since_ms, ended_before_ms, keep)
+        )
 
     async def forgotten_saga(self, saga: str) -> SagaRun | None:
         return await self._read(lambda store: store.journals.find_forgotten(saga))
 
-    async def forget_ids(self, limit: int, *, ended_before_ms: int) -> int:
-        return await self._write(lambda store: store.journals.forget_ids(limit, ended_before_ms))
+    async def forget_ids(self, limit: int, *, ended_before_ms: int, since_ms: int = 0) -> int:
+        return await self._write(
+            lambda store: store.journals.forget_ids(limit, since_ms, ended_before_ms)
+        )
 
     def _require_open(self) -> tuple[SQLiteBatcher, LogIdentity]:
         batcher = self._batcher

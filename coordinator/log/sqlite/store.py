@@ -478,7 +478,13 @@ class SQLiteStore:
 
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         deleted = self._forget_records(limit)
-        before = min(self._horizon, pack_transaction(id_floor(claims_before_ms)))
+        self.forget_keys(limit, since_ms=0, before_ms=claims_before_ms)
+        return deleted
+
+    def forget_keys(self, limit: int, *, since_ms: int, before_ms: int) -> int:
+        deleted = 0
+        since = pack_transaction(id_floor(since_ms))
+        before = min(self._horizon, pack_transaction(id_floor(before_ms)))
         no_record = "NOT EXISTS (SELECT 1 FROM record WHERE record.id = claim.holder)"
         no_record += f" AND space <> '{STEP_CLAIM_SPACE}'"
         is_temporary = f"timeout_ms < {PERMANENT_TIMEOUT_MS}"
@@ -487,13 +493,14 @@ class SQLiteStore:
             ("attempt", "id", is_temporary),
         ):
             expired = self._connection.execute(
-                f"SELECT space, key FROM {table} WHERE {taken_by} < ? AND {is_purgeable} "
-                f"ORDER BY {taken_by}, space, key LIMIT ?",
-                (before, limit),
+                f"SELECT space, key FROM {table} WHERE {taken_by} >= ? AND {taken_by} < ? "
+                f"AND {is_purgeable} ORDER BY {taken_by}, space, key LIMIT ?",
+                (since, before, limit),
             ).fetchall()  # as a subquery of the DELETE, this would cause a full table scan
             self._connection.executemany(
                 f"DELETE FROM {table} WHERE space = ? AND key = ?", expired
             )
+            deleted = max(deleted, len(expired))
         return deleted
 
     def _forget_records(self, limit: int) -> int:

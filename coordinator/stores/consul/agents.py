@@ -15,6 +15,8 @@ from typing import NamedTuple
 import h11
 
 from ...errors import ConfigurationError, LogUnavailable, one_line
+from ...runtime.connecting import CONNECT_SECONDS, Connector
+from ..base import MIN_RESPONSE_SECONDS
 from ..tls import explain_tls_error, is_misconfigured, tls_context
 from ..url import split_endpoint
 from .keys import ConsulURL
@@ -84,12 +86,30 @@ class _AgentConnection:
 class _Agent:
     """The connections to one agent, and its recent failures."""
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, tls: ssl.SSLContext | None) -> None:
         self.endpoint = endpoint
+        self.connector = Connector(self._connect, _AgentConnection.abort)
+        self._tls = tls
         self.idle: deque[_AgentConnection] = deque()
         self.busy: set[_AgentConnection] = set()
         self.unanswered_since: float | None = None
         self.is_misconfigured = False
+
+    async def _connect(self) -> _AgentConnection:
+        """Connect and wait for a first response, since a proxy accepts before it has connected."""
+        headers = [(b"Host", self.endpoint.encode())]
+        probe = h11.Request(method="GET", target="/v1/status/leader?stale", headers=headers)
+        async with asyncio.timeout(CONNECT_SECONDS):
+            connection = await _AgentConnection.open(self.endpoint, self._tls)
+            try:
+                await connection.round_trip(self.endpoint, probe, b"")
+            except BaseException:
+                connection.abort()
+                raise
+            if connection.is_reusable:
+                return connection
+            connection.abort()  # the server allows only one request on each
+            return await _AgentConnection.open(self.endpoint, self._tls)
 
     def take_idle(self, now: float) -> _AgentConnection | None:
         """Return the connection that was used last, and close those that are not needed."""
@@ -115,8 +135,8 @@ class AgentPool:
     """
 
     def __init__(self, url: ConsulURL) -> None:
-        self._agents = [_Agent(endpoint) for endpoint in url.endpoints]
-        self._tls = tls_context(url)
+        tls = tls_context(url)
+        self._agents = [_Agent(endpoint, tls) for endpoint in url.endpoints]
         self._token = (url.password or "").strip()
         if not (self._token.isascii() and self._token.isprintable()):
             raise ConfigurationError(
@@ -132,6 +152,7 @@ class AgentPool:
         self._is_closed = True
         if not self._loop.is_closed():
             for agent in self._agents:
+                agent.connector.reset()
                 agent.disconnect()
 
     def demote(self, endpoint: str) -> None:
@@ -150,9 +171,9 @@ class AgentPool:
         """
         agent = None
         try:
-            async with asyncio.timeout(max(seconds, 0.001)), self._slots:
+            async with asyncio.timeout(max(seconds, 0.001)) as timeout, self._slots:
                 agent = self._agents[0]
-                return await self._send(agent, method, target, body)
+                return await self._send(agent, method, target, body, timeout)
         except (OSError, h11.RemoteProtocolError) as error:
             if agent is None:
                 raise LogUnavailable(
@@ -169,7 +190,9 @@ class AgentPool:
                 f"Consul at {agent.endpoint} cannot be reached: {reason}"
             ) from error
 
-    async def _send(self, agent: _Agent, method: str, target: str, body: bytes) -> ConsulResponse:
+    async def _send(
+        self, agent: _Agent, method: str, target: str, body: bytes, timeout: asyncio.Timeout
+    ) -> ConsulResponse:
         headers = [(b"Host", agent.endpoint.encode()), (b"Content-Length", b"%d" % len(body))]
         if self._token:
             headers.append((b"X-Consul-Token", self._token.encode()))
@@ -179,9 +202,12 @@ class AgentPool:
         connection = agent.take_idle(self._loop.time())
         try:
             if connection is None and not self._is_closed:
-                connection = await _AgentConnection.open(agent.endpoint, self._tls)
+                connection = await agent.connector.connect()
             if connection is None or self._is_closed:
                 raise LogUnavailable("Consul's client is not open")
+            earliest = self._loop.time() + MIN_RESPONSE_SECONDS
+            if earliest > (timeout.when() or 0):
+                timeout.reschedule(earliest)
             agent.busy.add(connection)
             response = await connection.round_trip(agent.endpoint, request, body)
         except BaseException as error:

@@ -18,7 +18,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...errors import ConfigurationError, LogUnavailable, one_line
+from ...runtime.connecting import CONNECT_SECONDS, Connector
 from .. import tls
+from ..base import MIN_RESPONSE_SECONDS
 from ..operations import Get
 from ..url import split_endpoint
 from .messages import (
@@ -144,7 +146,7 @@ _GET = b"/etcdserverpb.KV/Range"
 _AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
 
 _CONNECT_SECONDS = 2.0
-"""Timeout for connecting, after which a new attempt is more likely to succeed."""
+"""How long requests share one connection attempt before they start another."""
 
 _Rpc = Callable[[bytes, bytes], Awaitable[bytes]]
 """Takes a gRPC method and a request, and returns the response."""
@@ -170,6 +172,7 @@ class EtcdEndpoint:
         self._verify_identity = verify_identity
         self._connection: GrpcConnection | None = None
         self._connecting: asyncio.Task[GrpcConnection] | None = None
+        self._connector = Connector(self._open_connection, lambda connection: connection.close())
         self._connect_failure = ""
         self._renewing = asyncio.Lock()
         self._token = ""
@@ -183,6 +186,7 @@ class EtcdEndpoint:
         `ConfigurationError` if an operator must fix something before this endpoint can be used.
         """
         connection = await self.connect(connect_deadline)
+        deadline = max(deadline, asyncio.get_running_loop().time() + MIN_RESPONSE_SECONDS)
         token = self._token
         try:
             return await connection.call(method, request, deadline, token)
@@ -204,7 +208,8 @@ class EtcdEndpoint:
             return connection
         connecting = self._connecting
         if connecting is None or connecting.done():
-            self.close()
+            if self._connection is not None:
+                self._connection.close()
             self._connecting = connecting = asyncio.create_task(self._connect())
             connecting.add_done_callback(_retrieve_exception)
         remaining = deadline - asyncio.get_running_loop().time()
@@ -239,19 +244,23 @@ class EtcdEndpoint:
 
     def close(self) -> None:
         """Close the connection or stop connecting. Requests in progress fail."""
+        self._connector.reset()
         if self._connecting is not None and not self._connecting.get_loop().is_closed():
             self._connecting.cancel()
         if self._connection is not None:
             self._connection.close()
 
     async def _connect(self) -> GrpcConnection:
-        deadline = asyncio.get_running_loop().time() + _CONNECT_SECONDS
         try:
-            async with asyncio.timeout_at(deadline):
-                self._connection = await self._handshake(deadline)
-                return self._connection
+            self._connection = await self._connector.connect(_CONNECT_SECONDS)
+            return self._connection
         except TimeoutError as error:
             raise LogUnavailable(self._connect_timeout_message()) from error
+
+    async def _open_connection(self) -> GrpcConnection:
+        deadline = asyncio.get_running_loop().time() + CONNECT_SECONDS
+        async with asyncio.timeout_at(deadline):
+            return await self._handshake(deadline)
 
     async def _handshake(self, deadline: float) -> GrpcConnection:
         from h2.exceptions import ProtocolError

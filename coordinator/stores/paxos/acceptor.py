@@ -13,7 +13,7 @@ from ...errors import ConfigurationError, LogUnavailable
 from ...runtime.scheduling import IdleTimeout, get_deadline_timer
 from ..operations import Compare, KVTransaction, KVTransactionResult, PutIfAbsent, PutResult
 from ..postgresql.client import build_snapshot
-from ..postgresql.session import Rows, StoreSession, TransactionConflict
+from ..postgresql.session import Rows, SessionConnector, StoreSession, TransactionConflict
 from ..postgresql.url import PostgresURL
 from ..snapshot import collect_access_set
 from .messages import (
@@ -59,6 +59,8 @@ class SerialSession:
     def __init__(self, url: PostgresURL, init_sql: str) -> None:
         self._url = url
         self._init_sql = init_sql
+        self._connector = SessionConnector(url, self._prepare)
+        self._is_logged_in = False
         self._lock = asyncio.Lock()
         self._waiting = 0
         self._session: StoreSession | None = None
@@ -104,20 +106,20 @@ class SerialSession:
         if clock() < self._reconnect_at:
             raise type(self._failure)(str(self._failure))
         self._idle_timeout.note_connect(clock())
+        self._is_logged_in = False
         try:
-            self._session = await StoreSession.open(self._url, REQUEST_SECONDS)
-            # The server may have been replaced or have crashed since the last session.
-            await self._session.query(self._init_sql, REQUEST_SECONDS)
-            await self._session.inspect_backend(REQUEST_SECONDS)
-        except BaseException as error:
-            is_logged_in = self._session is not None
-            self._drop()
-            if isinstance(error, LogUnavailable) or (
-                isinstance(error, ConfigurationError) and not is_logged_in
-            ):
+            self._session = await self._connector.open(REQUEST_SECONDS)
+        except (LogUnavailable, ConfigurationError) as error:
+            if isinstance(error, LogUnavailable) or not self._is_logged_in:
                 self._reconnect_at, self._failure = clock() + RECONNECT_DELAY_SECONDS, error
             raise
         return self._session
+
+    async def _prepare(self, session: StoreSession) -> None:
+        self._is_logged_in = True
+        # The server may have been replaced or have crashed since the last session.
+        await session.query(self._init_sql, REQUEST_SECONDS)
+        await session.inspect_backend(REQUEST_SECONDS)
 
     @property
     def name(self) -> str:
@@ -131,6 +133,7 @@ class SerialSession:
 
     def close(self) -> None:
         self._is_closed = True
+        self._connector.reset()
         self._drop()
 
 
@@ -143,11 +146,13 @@ class Acceptor:
         self._statements = AcceptorSQL(url.schema)
         init_sql = self._statements.get_state()
         self._writing, self._reading = SerialSession(url, init_sql), SerialSession(url, init_sql)
+        self._copying = SessionConnector(url)
         self._notes_sent_at = float("-inf")
 
     def close(self) -> None:
         self._writing.close()
         self._reading.close()
+        self._copying.reset()
 
     def list_connections(self) -> list[str]:
         """Return the names of the open sessions that have one."""
@@ -297,9 +302,9 @@ class Acceptor:
     async def _join(self, join: JoinBallot, primary: Acceptor) -> LogPosition | None:
         """Copy the primary's current log, starting after the slots that both are known to have."""
         sql = self._statements
-        with closing(await StoreSession.open(self.url, REQUEST_SECONDS)) as target:
-            target_state = _parse_state(*(await target.query(sql.lock(), REQUEST_SECONDS))[-2:])
-            with closing(await StoreSession.open(primary.url, REQUEST_SECONDS)) as source:
+        with closing(await self._copying.open(REQUEST_SECONDS)) as target:
+            with closing(await primary._copying.open(REQUEST_SECONDS)) as source:
+                target_state = _parse_state(*(await target.query(sql.lock(), REQUEST_SECONDS))[-2:])
                 source_state = _parse_state(
                     (await source.query(sql.primary(join.ballot), REQUEST_SECONDS))[-1]
                 )

@@ -20,11 +20,17 @@ import psycopg
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...runtime.log_setup import log_event
-from ...runtime.scheduling import stop_tasks
+from ...runtime.scheduling import log_task_failure, stop_tasks
 from ..base import RetryingStore, StoreLimits, check_not_forked, is_transient, retry_until_timeout
 from ..operations import KVTransaction, KVTransactionResult, Put, PutIfAbsent
 from ..postgresql.client import check_log_table, query_server_state, run_create_script, table_exists
-from ..postgresql.session import Rows, StoreSession, TransactionConflict, parse_connections
+from ..postgresql.session import (
+    Rows,
+    StoreSession,
+    TransactionConflict,
+    parse_connections,
+    usual_login_seconds,
+)
 from ..postgresql.sql import LIST_CONNECTIONS
 from ..postgresql.url import PostgresURL
 from ..snapshot import collect_access_set
@@ -346,8 +352,9 @@ class PaxosStore(RetryingStore):
         check_not_forked(self._process, "the log's client")
         if not self.databases:
             raise LogUnavailable(f"{self.url} is not open")
+        login_seconds = max(map(usual_login_seconds, self.url.databases))
         try:
-            async with asyncio.timeout(max(seconds, 0.001)):
+            async with asyncio.timeout(max(seconds, 0.001) + login_seconds):
                 return await request()
         except TimeoutError as error:
             reason = f"{self.url} gave no answer within {seconds:.3g} s"
@@ -491,7 +498,7 @@ class PaxosStore(RetryingStore):
         now = asyncio.get_running_loop().time()
         if now - self._last_repair_at > REPAIR_INTERVAL_SECONDS:
             self._last_repair_at = now
-            self._spawn(self._repair())
+            self._spawn(self._repair()).add_done_callback(partial(log_task_failure, "paxos-repair"))
 
     async def _repair(self) -> None:
         proposer = self.proposer

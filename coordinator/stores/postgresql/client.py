@@ -27,6 +27,7 @@ from ...model import LogLocation
 from ...runtime.scheduling import IdleTimeout, get_deadline_timer
 from ..base import (
     ATTEMPT_SECONDS,
+    MIN_RESPONSE_SECONDS,
     REQUEST_SECONDS,
     KeysLocked,
     KeyValueStore,
@@ -36,6 +37,7 @@ from ..base import (
 )
 from ..operations import (
     Compare,
+    Delete,
     DeleteResult,
     Get,
     GetResult,
@@ -55,7 +57,14 @@ from ..snapshot import (
 )
 from .continuity import ContinuityChecker, RecordKeys, ServerState
 from .ddl import ADMIN_FIX
-from .session import Rows, StoreLockTimeout, StoreSession, TransactionConflict, parse_connections
+from .session import (
+    Rows,
+    SessionConnector,
+    StoreLockTimeout,
+    StoreSession,
+    TransactionConflict,
+    parse_connections,
+)
 from .sql import (
     BEGIN,
     COMMIT,
@@ -122,6 +131,8 @@ class PostgresStore(RetryingStore):
         self._durable = durable
         self._find_restore = find_restore
         self._idle: list[StoreSession] = []
+        identify = partial(self._identify_server, seconds=ATTEMPT_SECONDS)
+        self._connector = SessionConnector(url, identify, "log" if durable else "heartbeats")
         self._idle_timeout = IdleTimeout()
         self._inspected: WeakSet[StoreSession] = WeakSet()
         self._session_slots = asyncio.Semaphore(MAX_SESSIONS)
@@ -138,6 +149,7 @@ class PostgresStore(RetryingStore):
         self._is_open = False
         idle, self._idle = self._idle, []
         if self._process == os.getpid():
+            self._connector.reset()
             for session in idle:
                 session.close()
 
@@ -166,7 +178,11 @@ class PostgresStore(RetryingStore):
         return tuple(item.name for item in self._inspected if item.is_usable and item.name)
 
     async def read_connections(self) -> tuple[str, Collection[str]]:
-        return parse_connections(await self.select(LIST_CONNECTIONS))
+        async def execute(session: StoreSession, seconds: float) -> Rows:
+            (rows,) = await session.query(LIST_CONNECTIONS, seconds)  # the rows name their server
+            return rows
+
+        return parse_connections(await self._run_in_session(execute, ATTEMPT_SECONDS))
 
     async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
         return await self._run_in_session(
@@ -175,9 +191,9 @@ class PostgresStore(RetryingStore):
 
     async def _run_in_session(self, execute: _Request[_Result], seconds: float) -> _Result:
         async with self._session_slots:
-            # Queueing does not count: a timeout closes the session, which lengthens the queue.
-            deadline = asyncio.get_running_loop().time() + seconds
             session = await self._acquire_session(seconds)
+            # Queueing and connecting do not count: a timeout closes the session, adding to both.
+            deadline = asyncio.get_running_loop().time() + max(seconds, MIN_RESPONSE_SECONDS)
             while True:
                 remaining = deadline - asyncio.get_running_loop().time()
                 try:
@@ -244,8 +260,8 @@ class PostgresStore(RetryingStore):
                     True, (KVTransactionResult(True, (DeleteResult(1),)),) * len(deletions)
                 )
         access = collect_access_set(txn)
-        is_plain = not txn.compares and all(isinstance(step, Put | Get) for step in txn.then)
-        if is_plain and txn.then and not self._durable:
+        is_plain = all(isinstance(step, Put | Get | Delete) for step in txn.then)
+        if is_plain and txn.then and not (txn.compares or access.locked_ranges or self._durable):
             return await self._put_and_read(session, txn, access, seconds)
         if access.writes:
             return await self._write(session, txn, access, seconds)
@@ -400,14 +416,9 @@ class PostgresStore(RetryingStore):
         if self._idle:
             return self._idle.pop()
         self._idle_timeout.note_connect(asyncio.get_running_loop().time())
-        session = await StoreSession.open(
-            self.url, seconds, "log" if self._durable else "heartbeats"
-        )
-        try:
-            await self._identify_server(session, seconds)
-        except BaseException:
-            session.close()
-            raise
+        session = await self._connector.open(seconds)
+        if not self._durable:
+            self._inspected.add(session)
         return session
 
     def _release_session(self, session: StoreSession) -> None:
@@ -451,7 +462,6 @@ class PostgresStore(RetryingStore):
         session.note_backend(backend_pid)
         if not self._durable:
             await session.inspect_backend(seconds)
-            self._inspected.add(session)
         _check_same_postmaster(self.url, state.home.life, incarnation)
         self.continuity.accept(
             state,

@@ -8,8 +8,8 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from typing import Any
 
 import psycopg
@@ -18,6 +18,7 @@ from psycopg.pq import DiagnosticField, ExecStatus, Format
 from psycopg.pq.abc import PGconn, PGresult
 
 from ...errors import ConfigurationError, LogFull, LogUnavailable, one_line
+from ...runtime.connecting import CONNECT_SECONDS, Connector
 from ...runtime.posix import require_posix
 from . import sql
 from .ddl import ADMIN_FIX
@@ -131,6 +132,8 @@ _ROLLBACK_SECONDS = 1.0
 _POLL_SECONDS = 0.02
 _TERMINATION_POLLS = 5
 _RECONNECT_DELAY_SECONDS = 0.25
+_MAX_THROTTLE_SECONDS = 1.0
+_REMEMBERED_LOGINS = 8
 _LOST_STATEMENT_ERRORS = ("26000", "42P05")
 """A prepared statement is missing or exists already, so the session does not own its backend."""
 _RETRYABLE_ERRORS = {
@@ -192,14 +195,30 @@ class _SessionGroup:
         is_locked = False
         while self.may_linger and not (is_locked := self._connecting.acquire(blocking=False)):
             await asyncio.sleep(_POLL_SECONDS)
-        try:
-            yield
-        finally:
+        with ExitStack() as turn:
             if is_locked:
-                self._connecting.release()
+                turn.callback(self._connecting.release)
+                # An attempt whose packets were lost must not keep the next from the server.
+                timer = asyncio.get_running_loop().call_later(_MAX_THROTTLE_SECONDS, turn.close)
+                turn.callback(timer.cancel)
+            yield
 
 
 _groups: dict[tuple[int, PostgresURL, str], _SessionGroup] = {}
+_login_times: dict[PostgresURL, tuple[float, ...]] = {}
+
+
+def usual_login_seconds(url: PostgresURL) -> float:
+    """Return the time of the fastest recent login, which a passing stall does not raise."""
+    return min(_login_times.get(url, ()), default=0.0)
+
+
+async def _log_in(url: PostgresURL) -> psycopg.AsyncConnection[Any]:
+    began = time.monotonic()
+    raw = await psycopg.AsyncConnection.connect(url.conninfo, autocommit=True)
+    times = (*_login_times.get(url, ()), time.monotonic() - began)
+    _login_times[url] = times[-_REMEMBERED_LOGINS:]
+    return raw
 
 
 def _too_many_lingering(url: PostgresURL) -> LogUnavailable:
@@ -244,7 +263,7 @@ class StoreSession:
 
         Args:
             url: The database of the log.
-            seconds: The timeout.
+            seconds: The timeout, in addition to the time that a login usually takes.
             purpose: Abandoned requests of one purpose do not block sessions of another.
 
         Raises:
@@ -254,11 +273,13 @@ class StoreSession:
         require_posix("a decision log in PostgreSQL", 'use the log "memory:" in tests')
         group = _groups.setdefault((os.getpid(), url, purpose), _SessionGroup())
         try:
-            async with asyncio.timeout(seconds), group.throttle_connect():
+            async with (
+                asyncio.timeout(seconds + usual_login_seconds(url)),
+                group.throttle_connect(),
+            ):
                 if time.monotonic() < group.reconnect_after:
                     raise _too_many_lingering(url)
-                raw = await psycopg.AsyncConnection.connect(url.conninfo, autocommit=True)
-                session = cls(raw, url, group)
+                session = cls(await _log_in(url), url, group)
                 try:
                     await session._check_abandoned_backends(seconds)
                 except BaseException:
@@ -386,3 +407,36 @@ class StoreSession:
         self._group.open_sessions.discard(self._number)
         if not self._is_running:
             self._raw.pgconn.finish()
+
+
+class SessionConnector(Connector[StoreSession]):
+    """Opens the sessions of one client, and calls `prepare` with each before it is used."""
+
+    def __init__(
+        self,
+        url: PostgresURL,
+        prepare: Callable[[StoreSession], Awaitable[None]] | None = None,
+        purpose: str = "",
+    ) -> None:
+        super().__init__(self._open_and_prepare, StoreSession.close)
+        self._url = url
+        self._prepare = prepare
+        self._purpose = purpose
+
+    async def open(self, seconds: float) -> StoreSession:
+        """Return a new session. The timeout and the errors are those of `StoreSession.open`."""
+        try:
+            return await self.connect(seconds + usual_login_seconds(self._url))
+        except TimeoutError as error:
+            message = f"{self._url} cannot be reached: no answer within {seconds:.3g} s"
+            raise LogUnavailable(message) from error
+
+    async def _open_and_prepare(self) -> StoreSession:
+        session = await StoreSession.open(self._url, CONNECT_SECONDS, self._purpose)
+        try:
+            if self._prepare is not None:
+                await self._prepare(session)
+        except BaseException:
+            session.close()
+            raise
+        return session

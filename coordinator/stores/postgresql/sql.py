@@ -281,23 +281,36 @@ class StoreSQL:
     def put_and_read(self, puts: Sequence[Put], access: AccessSet, guard: Guard) -> str:
         """Return one statement that writes unconditionally and not durably, and reads `access`.
 
+        The keys that `access` writes and `puts` lacks are deleted.
+
         Its row `STEP_ROW` has the revision. If the guard fails, that row is missing and nothing is
         written. It needs no advisory lock, because it compares nothing. It is not prepared, because
         the settings that keep a cached plan on the index would be further statements.
         """
         step = (
-            f"SELECT {self._revision if puts else 0} AS revision, "
+            f"SELECT {self._revision if access.written else 0} AS revision, "
             "set_config('synchronous_commit', 'off', true), "
             f"set_config('lock_timeout', '{LOCK_TIMEOUT_MS}ms', true) WHERE {guard(LITERALS)}"
         )
         keys = LITERALS.bytea_array(put.key for put in puts)
         values = LITERALS.bytea_array(put.value for put in puts)
-        write = (
-            f", put AS (INSERT INTO {self._table} SELECT unnest({keys}), unnest({values}), "
-            f"revision, revision FROM step {_OR_UPDATE})"
-        )
+        write = ""
+        if puts:  # ON CONFLICT alone would also write a WAL record for its row lock
+            write += (
+                f", new (key, value) AS (SELECT * FROM unnest({keys}, {values})), "
+                f"updated AS (UPDATE {self._table} AS stored SET (value, modified) = "
+                "(SELECT value, revision FROM new, step WHERE new.key = stored.key) "
+                f"WHERE key = ANY ({keys}) AND EXISTS (SELECT FROM step) RETURNING key), "
+                f"put AS (INSERT INTO {self._table} SELECT key, value, revision, revision "
+                f"FROM new, step WHERE key NOT IN (SELECT key FROM updated) {_OR_UPDATE})"
+            )
+        if deletions := sorted(access.written.difference(map(_KEY, puts))):
+            write += (
+                f", gone AS (DELETE FROM {self._table} WHERE EXISTS (SELECT FROM step) "
+                f"AND key = ANY ({LITERALS.bytea_array(deletions)}))"
+            )
         return (
-            f"WITH step AS MATERIALIZED ({step}){write if puts else ''} "
+            f"WITH step AS MATERIALIZED ({step}){write} "
             f"SELECT {STEP_ROW}, NULL, NULL, revision, 0 FROM step "
             f"UNION ALL {select_keys(self._table, access)}"
         )

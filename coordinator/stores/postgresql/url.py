@@ -23,7 +23,7 @@ _NAME = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 # Detect a vanished server within seconds. Options in the URL take precedence.
 _DEFAULTS: dict[str, object] = {
     "application_name": "syncpoint log",
-    "connect_timeout": 2,
+    "connect_timeout": 10,
     "keepalives": 1,
     "keepalives_idle": 5,
     "keepalives_interval": 2,
@@ -82,6 +82,7 @@ class PostgresURL(msgspec.Struct, frozen=True):
             )
         if "," in params.get("host", ""):
             params.setdefault("target_session_attrs", "read-write")
+            params.setdefault("connect_timeout", "2")  # a silent host delays the next one
         conninfo = format_conninfo(_DEFAULTS | params)
         return cls(conninfo, _format_url(params, schema), schema, failover == LOSSLESS)
 

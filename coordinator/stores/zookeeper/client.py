@@ -13,13 +13,14 @@ import re
 import ssl
 import struct
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import ClassVar
 
 import msgspec
 
 from ...errors import ConfigurationError, LogFull, LogUnavailable, one_line
-from ..base import StoreLimits, StoreRolledBack, check_not_forked
+from ...runtime.connecting import CONNECT_SECONDS, Connector
+from ...runtime.scheduling import run_background_job
+from ..base import MIN_RESPONSE_SECONDS, StoreLimits, StoreRolledBack, check_not_forked
 from ..operations import KeyValue
 from ..optimistic import INLINE, ChunkedStore, VersionedKey
 from ..snapshot import AccessSet, KeyRange, RangeRead, plan_reads
@@ -130,7 +131,11 @@ class ZooKeeperConnection:
         loop = asyncio.get_running_loop()
         self._tasks = [
             loop.create_task(self._receive_loop()),
-            loop.create_task(self._ping_loop(milliseconds / 3000)),
+            loop.create_task(
+                run_background_job(
+                    "zookeeper-ping", self._ping, milliseconds / 3000, expected=(OSError,)
+                )
+            ),
         ]
         return self
 
@@ -182,14 +187,11 @@ class ZooKeeperConnection:
                     response.set_result((error, message[16:]))
         except asyncio.IncompleteReadError:
             self.close("was lost: it has hung up")
-        except (OSError, ConfigurationError, KeyError) as error:
+        except Exception as error:  # the next request opens another connection
             self.close(f"was lost: {one_line(error)}")
 
-    async def _ping_loop(self, seconds: float) -> None:
-        with suppress(OSError):
-            while True:
-                await asyncio.sleep(seconds)
-                self._writer.write(messages.ping())
+    async def _ping(self) -> None:
+        self._writer.write(messages.ping())
 
 
 _MAX_READS = 500
@@ -213,6 +215,7 @@ class ZooKeeperStore(ChunkedStore):
         random.shuffle(self._servers)
         self._connection: ZooKeeperConnection | None = None
         self._connecting = asyncio.Lock()
+        self._connector = Connector(self._connect_to_next, ZooKeeperConnection.close)
         self._last_zxid = 0
         """The highest zxid that any server has reported."""
         self._is_open = False
@@ -227,8 +230,10 @@ class ZooKeeperStore(ChunkedStore):
     async def close(self) -> None:
         self._is_open = False
         connection, self._connection = self._connection, None
-        if connection is not None and self._process == os.getpid():
-            connection.close()
+        if self._process == os.getpid():
+            self._connector.reset()
+            if connection is not None:
+                connection.close()
             await asyncio.sleep(0)  # the transport releases its socket in the next iteration
 
     async def _create_tables(self, seconds: float) -> None:
@@ -463,19 +468,28 @@ class ZooKeeperStore(ChunkedStore):
         async with self._connecting:
             if self._is_open and (self._connection is None or self._connection.failure):
                 server = self._servers[0]
-                self._servers.append(self._servers.pop(0))  # the next one, if this one fails
-                connect_seconds = seconds / len(self._servers)
+                seconds /= len(self._servers)
                 try:
-                    self._connection = await ZooKeeperConnection.open(
-                        server, self.url, self._last_zxid, connect_seconds
-                    )
-                except SessionRefused:
-                    await self._check_not_restored(server, connect_seconds)
-                    raise
+                    self._connection = await self._connector.connect(seconds)
+                except TimeoutError as error:
+                    raise LogUnavailable(
+                        f"ZooKeeper at {server} cannot be reached: no answer within {seconds:.3g} s"
+                    ) from error
             if not self._is_open or self._connection is None:
                 await self.close()  # the client may have been closed while it connected
                 raise LogUnavailable("ZooKeeper's client is not open")
             return self._connection
+
+    async def _connect_to_next(self) -> ZooKeeperConnection:
+        server = self._servers.pop(0)
+        self._servers.append(server)
+        try:
+            return await ZooKeeperConnection.open(
+                server, self.url, self._last_zxid, CONNECT_SECONDS
+            )
+        except SessionRefused:
+            await self._check_not_restored(server, CONNECT_SECONDS)
+            raise
 
     async def _check_not_restored(self, server: str, seconds: float) -> None:
         """Raise `StoreRolledBack` if the server is behind this client even after a quorum write."""
@@ -516,7 +530,7 @@ class ZooKeeperStore(ChunkedStore):
 async def _wait_for_responses(
     futures: Sequence[asyncio.Future[tuple[int, bytes]]], seconds: float
 ) -> list[tuple[int, bytes]]:
-    _, pending = await asyncio.wait(futures, timeout=max(seconds, 0.001))
+    _, pending = await asyncio.wait(futures, timeout=max(seconds, MIN_RESPONSE_SECONDS))
     if pending:
         raise LogUnavailable(f"ZooKeeper gave no answer within {seconds:.3g} s")
     return [future.result() for future in futures]

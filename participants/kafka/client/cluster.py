@@ -16,6 +16,7 @@ import random
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import chain, islice
 from operator import mul
 from typing import Any, NamedTuple, TypeVar
 
@@ -175,7 +176,9 @@ class KafkaCluster:
         unavailable: KafkaUnavailable | None = None
         addresses = list(dict.fromkeys((*known, *self._config.servers)))
         limit = self._config.request_timeout if seconds is None else seconds
-        for address in addresses:
+        # Evaluated last: a login may have finished while the other addresses were tried.
+        late = islice(filter(self._connections.has_late_connection, addresses), 1)
+        for address in chain(addresses, late):
             try:
                 return await self._connections.request(address, request, limit / len(addresses))
             except KafkaUnavailable as error:

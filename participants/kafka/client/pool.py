@@ -21,6 +21,7 @@ from itertools import chain
 from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
+from syncpoint.coordinator.runtime.connecting import CONNECT_SECONDS, Connector
 from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS, enable_keepalive
 from syncpoint.coordinator.runtime.retry import Backoff
 from syncpoint.coordinator.runtime.scheduling import IdleTimeout, get_deadline_timer
@@ -258,6 +259,7 @@ class BrokerConnectionPool:
         self._config = config
         self._open: defaultdict[Address, list[BrokerConnection]] = defaultdict(list)
         self._connect_locks: defaultdict[Address, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._connectors: dict[Address, Connector[BrokerConnection]] = {}
         self._retired: list[BrokerConnection] = []
         self._idle_timeout = IdleTimeout()
         self._closed = False
@@ -329,12 +331,20 @@ class BrokerConnectionPool:
         closing = [connection.abort() for connection in connections]
         self._open.clear()
         self._retired.clear()
+        for connector in self._connectors.values():
+            connector.reset()
         for lock in list(self._connect_locks.values()):
             async with lock:
                 pass  # the task that is connecting closes its own connection
+        for connector in self._connectors.values():
+            await connector.wait_closed()
         if closing:
             await asyncio.wait(closing, timeout=_CLOSE_TIMEOUT)
         await asyncio.sleep(0)  # let a handshake that just failed finish closing
+
+    def has_late_connection(self, address: Address) -> bool:
+        """Return whether a login has succeeded since its request timed out."""
+        return address in self._connectors and self._connectors[address].has_connection
 
     def get_nowait(self, address: Address, *, has_records: bool = False) -> BrokerConnection | None:
         """Return a connection to use now, or None if a new one should be opened first."""
@@ -377,7 +387,14 @@ class BrokerConnectionPool:
 
     async def _connect(self, address: Address) -> BrokerConnection:
         self._check_open()
-        connection = BrokerConnection(await self._handshake(address), self._idle_timeout)
+        if address not in self._connectors:
+            handshake = partial(self._handshake, address)
+            self._connectors[address] = Connector(handshake, BrokerConnection.abort)
+        is_late = self.has_late_connection(address)
+        connection = await self._connectors[address].connect()
+        if is_late and not connection.is_usable:
+            connection.abort()
+            connection = await self._connectors[address].connect()
         try:
             self._check_open()
         except KafkaUnavailable:
@@ -390,9 +407,10 @@ class BrokerConnectionPool:
         if self._closed:
             raise KafkaUnavailable(f"{self._name} is closed", sent=False)
 
-    async def _handshake(self, address: Address) -> Any:
+    async def _handshake(self, address: Address) -> BrokerConnection:
         try:
-            return await aiokafka_compat.connect(*address, self._config.security)
+            async with asyncio.timeout(max(CONNECT_SECONDS, self._config.request_timeout)):
+                raw = await aiokafka_compat.connect(*address, self._config.security)
         except TimeoutError as error:
             raise self._handshake_timeout_error(address) from error
         except ssl.SSLCertVerificationError as error:
@@ -427,6 +445,7 @@ class BrokerConnectionPool:
             problem = f"its response is not valid Kafka protocol: {one_line(error)}"
             fix = "correct bootstrap_servers and the sasl_ options"
             raise self._configuration_error(address, problem, fix) from error
+        return BrokerConnection(raw, self._idle_timeout)
 
     def _configuration_error(self, address: Address, problem: str, fix: str) -> ConfigurationError:
         return ConfigurationError(

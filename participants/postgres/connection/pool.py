@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import nullcontext
 from math import inf
 from time import monotonic
-from typing import cast
+from typing import Any, cast
 
 import psycopg
 
 from syncpoint.coordinator.engine.limiter import WaitQueue
+from syncpoint.coordinator.runtime.connecting import Connector
 from syncpoint.coordinator.runtime.scheduling import SHORT_IDLE_TIMEOUT, get_deadline_timer
 
 from ..sql.responses import DatabaseUnavailable, ServerUnresponsive, is_connection_limit
@@ -37,7 +38,7 @@ pooler, connections therefore have a short idle timeout and a short lifetime.
 
 MIN_IDLE_CHECK_INTERVAL = 0.01
 
-OpenConnection = Callable[[], Awaitable[ServerConnection]]
+OpenConnection = Callable[[], Coroutine[Any, Any, ServerConnection]]
 
 
 class PostgresPool:
@@ -65,6 +66,7 @@ class PostgresPool:
         self.expects_traffic = True
         """False until the participant's first branch. Unused connections then close sooner."""
         self._open_connection = open_connection
+        self._connector = Connector(open_connection, lambda connection: connection.close())
         self._configured_idle_seconds = idle_seconds
         self._min_idle = min_idle
         self._max_lifetime = inf if max_lifetime is None else max_lifetime
@@ -177,6 +179,7 @@ class PostgresPool:
     def close(self) -> None:
         """Close idle connections and fail all waiters; other connections close on release."""
         self._closed = True
+        self._connector.reset()
         self._close_idle()
         self._slot_queue.reject_all(CLOSED)
         for waiter in self._pending_waiters():
@@ -187,6 +190,7 @@ class PostgresPool:
         """Wait until the connection attempts cancelled by `close` have closed their sockets."""
         if self._tasks:
             await asyncio.wait(self._tasks)
+        await self._connector.wait_closed()
 
     @property
     def _must_queue(self) -> bool:
@@ -242,6 +246,7 @@ class PostgresPool:
         """Cancel the connection attempts that no waiter needs, oldest first.
 
         Attempts started during an outage may hang for long, so the next waiter starts a new one.
+        The connector lets one continue, in case the login is merely slow.
         """
         unneeded = max(len(self._openings) - len(self._pending_waiters()), 0)
         for opening in list(self._openings)[:unneeded]:
@@ -257,7 +262,7 @@ class PostgresPool:
         opened: ServerConnection | Exception
         try:
             with expecting:
-                opened = await self._open_connection()
+                opened = await self._connector.connect()
         except Exception as error:
             opened = error
         self._openings.pop(cast("asyncio.Task[None]", asyncio.current_task()), None)

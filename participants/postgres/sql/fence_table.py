@@ -157,9 +157,14 @@ SELECT NULL, pg_terminate_backend(pid) FROM former WHERE pid IS NOT NULL
 """
 
 
-def purge_sql(table: str, before: int, limit: int) -> str:
-    """Build a DELETE of unlocked rows whose tokens are too old for a smaller one to arrive."""
+def purge_sql(table: str, start: str, before: int, limit: int) -> str:
+    """Build a DELETE of unlocked rows whose tokens are too old for a smaller one to arrive.
+
+    It begins at the name `start`, and returns the last deleted name in hexadecimal, or NULL.
+    """
     return (
-        f"DELETE FROM {table} WHERE name IN (SELECT name FROM {table} "
-        f"WHERE token < {before:d} LIMIT {limit:d} FOR UPDATE SKIP LOCKED)"
+        f"WITH deleted AS (DELETE FROM {table} WHERE name = ANY (ARRAY(SELECT name FROM {table} "
+        f'WHERE name >= {text_literal(start)} COLLATE "default" AND token < {before:d} '
+        f"ORDER BY name LIMIT {limit:d} FOR UPDATE SKIP LOCKED)) RETURNING name) "
+        "SELECT encode(convert_to(max(name), 'UTF8'), 'hex') FROM deleted"
     )

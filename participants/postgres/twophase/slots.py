@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from time import monotonic
 
 from syncpoint.coordinator.engine.limiter import WaitQueue, format_holders
+from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import BranchId
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 RESERVE_FRACTION = 0.1
 POLL_INTERVAL = 0.1
@@ -87,11 +88,18 @@ class PreparedSlots:
         await self._queue.wait(branch, deadline, self._timeout_message)
 
     async def _poll_while_waiting(self) -> None:
+        async def poll() -> None:
+            if self._queue.waiters:
+                await self._poll()
+
         try:
-            while self._queue.waiters:
-                await asyncio.sleep(POLL_INTERVAL)
-                with suppress(Exception):  # retried at the next poll
-                    await self._poll()
+            await run_background_job(
+                "prepared-slots",
+                poll,
+                POLL_INTERVAL,
+                expected=(TransactionError,),  # the waiting transactions report an outage
+                until=lambda: not self._queue.waiters,
+            )
         finally:
             self._poll_task = None
 

@@ -19,10 +19,10 @@ from syncpoint.coordinator.engine.engine import generate_member_id
 from syncpoint.coordinator.engine.participants import ensure_distinct_resource
 from syncpoint.coordinator.engine.prepare_support import MOVE_LOG, ModeAdvisor
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
-from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log import open_log, retention
 from syncpoint.coordinator.log.base import Log
-from syncpoint.coordinator.members.base import Membership
-from syncpoint.coordinator.model import LogId, LogLocation
+from syncpoint.coordinator.members.base import Heartbeat, Membership
+from syncpoint.coordinator.model import LogId, LogLocation, MemberId
 from syncpoint.coordinator.participant import (
     Checkable,
     CheckableLog,
@@ -51,6 +51,7 @@ _NEEDS_PREPARE = (
 _AVOID_PREPARE = "use a saga or the outbox, or raise max_prepared_transactions"
 _MOVE_LOG = f"{MOVE_LOG}, with a postgresql:// URL"  # being a member of a Paxos log is not enough
 _MAX_LISTED = 5
+_RELEASES_IGNORING_RETENTION = ("", "0.4.0")
 
 
 class CheckResult(msgspec.Struct, frozen=True):
@@ -102,28 +103,60 @@ async def run_checks(coordinator: Coordinator) -> CheckReport:
         CheckResult(item.name, [*item.findings, *identity_findings.get(item.name, ())])
         for item in await asyncio.gather(*checks)
     ]
-    hidden = await _check_hidden_waits(members) if log_check.log else []
-    return CheckReport(CheckResult("decision log", [*log_check.findings, *hidden]), results)
+    processes = await _check_members(members, coordinator.settings) if log_check.log else []
+    return CheckReport(CheckResult("decision log", [*log_check.findings, *processes]), results)
 
 
-async def _check_hidden_waits(members: Membership) -> list[Finding]:
-    """Report the live processes that do not publish their lock waits."""
+async def _check_members(members: Membership, settings: Settings) -> list[Finding]:
+    """Report the live processes that weaken a guarantee for the others."""
     try:
         alive = await members.alive(promptly=True)
     except TransactionError as error:
         message = f"it is unknown whether all processes report their lock waits: {one_line(error)}"
         return [Finding("deadlocks", Level.NOTE, message)]
-    hiding = [
+    return [*_check_hidden_waits(alive), *_check_early_purges(alive, settings)]
+
+
+def _list_members(members: Mapping[MemberId, Heartbeat]) -> str:
+    listed = ", ".join(
         f"{member} (pid {heartbeat.process} on {heartbeat.host})"
-        for member, heartbeat in sorted(alive.items())
-        if not (heartbeat.reports_waits or heartbeat.is_daemon)
+        for member, heartbeat in sorted(members.items())[:_MAX_LISTED]
+    )
+    more = len(members) - _MAX_LISTED
+    return f"{listed} and {more} more" if more > 0 else listed
+
+
+def _check_early_purges(alive: Mapping[MemberId, Heartbeat], settings: Settings) -> list[Finding]:
+    """Report the processes that purge by their own settings, which they do not publish."""
+    older = {
+        member: heartbeat
+        for member, heartbeat in alive.items()
+        if heartbeat.release in _RELEASES_IGNORING_RETENTION
+    }
+    if not older:
+        return []
+    message = (
+        "these members run release 0.4.0 or earlier, and purge other processes' keys, sagas and "
+        f"ids early if their own retention is shorter: {_list_members(older)}"
+    )
+    values = ", ".join(f"{name} = {getattr(settings, name):.10g}" for name in retention.SETTINGS)
+    return [
+        Finding("retention", Level.NOTE, message, f"upgrade them, or give them at least {values}")
     ]
+
+
+def _check_hidden_waits(alive: Mapping[MemberId, Heartbeat]) -> list[Finding]:
+    """Report the processes that do not publish their lock waits."""
+    hiding = {
+        member: heartbeat
+        for member, heartbeat in alive.items()
+        if not (heartbeat.reports_waits or heartbeat.is_daemon)
+    }
     if not hiding:
         return []
-    more = f" and {len(hiding) - _MAX_LISTED} more" if len(hiding) > _MAX_LISTED else ""
     message = (
         "a deadlock ends only by a timeout if it involves one of these members, which hide their "
-        f"lock waits: {', '.join(hiding[:_MAX_LISTED])}{more}"
+        f"lock waits: {_list_members(hiding)}"
     )
     fix = "run them on release 0.4.0 or later, with deadlock_timeout above 0"
     return [Finding("deadlocks", Level.NOTE, message, fix)]

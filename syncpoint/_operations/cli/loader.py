@@ -247,12 +247,19 @@ async def open_only_log(coordinator: Coordinator) -> AsyncIterator[tuple[Log, Me
 
 
 def run_with_log(url: str, operation: LogOperation, timeout: float | None = None) -> None:
-    """Run an operation on the log, unless the log does not exist. It is never created."""
+    """Run an operation on the log, unless the log does not exist. It is never created.
+
+    Opening has the store's own timeouts. Its duration is added to the operation's `timeout`, since
+    both take longer with a distant server.
+    """
 
     async def run() -> None:
-        async with asyncio.timeout(timeout), open_existing_log(url) as log:
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        async with open_existing_log(url) as log:
             if log is not None:
-                await operation(log)
+                async with asyncio.timeout(None if timeout is None else timeout + clock() - began):
+                    await operation(log)
 
     asyncio.run(run())
 

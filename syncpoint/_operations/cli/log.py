@@ -197,6 +197,36 @@ async def _copy_log(
             return await import_log(file, start, keys, progress)
 
 
+@audited("shorten-retention", Role.ADMIN, recording=Recording.AFTERWARDS)
+def shorten_retention(config: ConfigFile = None, application: Application = None) -> int:
+    """Apply this configuration's retention settings to the existing data of all services.
+
+    Lowering a setting affects only new data. To free space sooner, deploy the lower settings to
+    every process and then run this command. The processes then purge the older data, so its
+    idempotency keys and saga ids can run again.
+    """
+    from .loader import load_coordinator
+
+    asyncio.run(_shorten_retention(load_coordinator(config, application)))
+    return ExitCode.OK
+
+
+async def _shorten_retention(coordinator: Coordinator) -> None:
+    from syncpoint.coordinator.log.registers import open_existing_log
+    from syncpoint.coordinator.log.retention import RetentionRegistry
+
+    async with open_existing_log(coordinator.log_url) as log:
+        if log is None:
+            raise ConfigurationError("the decision log does not exist: check its URL")
+        shortened = await RetentionRegistry(log, coordinator.settings).shorten()
+    for period in shortened:
+        old = period.retention_ms / 1000
+        new = getattr(coordinator.settings, period.setting)
+        print_line(f"Shortened {period.setting} of existing data from {old:.10g} to {new:.10g} s.")
+    if not shortened:
+        print_line("No data has a longer retention than these settings: nothing was shortened.")
+
+
 @audited("mark-log-restored", Role.ADMIN, recording=Recording.AFTERWARDS)
 def restored(
     config: ConfigFile = None,
@@ -456,7 +486,7 @@ log_app = typer.Typer(
     help="Create, copy, back up and restore the decision log.",
     rich_markup_mode="markdown",
 )
-for _command in (create, copy, backup, restore, restored):
+for _command in (create, copy, backup, restore, restored, shorten_retention):
     log_app.command()(_command)
 
 

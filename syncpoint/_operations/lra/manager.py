@@ -29,7 +29,7 @@ from syncpoint.coordinator.runtime.log_setup import (
     log_event,
     retry_level,
 )
-from syncpoint.coordinator.runtime.scheduling import now_ms, stop_tasks
+from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job, stop_tasks
 from syncpoint.participants.lra.protocol import ActionStatus, Links, ParticipantStatus
 from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.retention import build_tombstone, purge_sagas
@@ -99,6 +99,7 @@ class LRAManager:
         self._cache: dict[RunId, LRAJournalState] = {}
         """The last known state of each unfinished LRA."""
         self._being_ended: set[RunId] = set()
+        self._scan_started_at = 0.0
         self._liveness_wait = 0.0
         """Seconds that the current scan has waited to learn which members are alive."""
         self._scan_lock = asyncio.Lock()
@@ -125,6 +126,7 @@ class LRAManager:
         """Start an LRA with an id under the URL `base`, nested in `parent` if that is given."""
         self._engine.drain_state.ensure_not_drained("an action")
         run = RunId(self._engine.generate_id())
+        await self._engine.retention.record("saga_retention")
         began = LRAStarted(f"{base}/{run}", client, due_ms=self.due_ms(limit_ms))
         if parent:
             parent_lra = (await self.find(parse_run_id(parent))).lra
@@ -331,35 +333,33 @@ class LRAManager:
     # Recovery of abandoned and expired LRAs.
 
     async def _scan_loop(self) -> None:
-        clock, failures = asyncio.get_running_loop().time, 0
-        while True:
-            began, self._liveness_wait = clock(), 0.0
-            self._wakeup.clear()
-            try:
-                await self._scan_once()
-                failures = 0
-            except LogUnavailable as error:
-                failures += 1
-                level, message = retry_level(failures), "cannot scan long running actions now: %s"
-                log_event(logger, level, "not-looked", message, error, error=str(error))
-            except Exception as error:
-                message = (
-                    "a bug stopped a scan of long running actions, and the next one tries again: "
-                    "%s at %s"
-                )
-                where = describe_error_type(error), format_traceback_locations(error)
-                log_event(logger, logging.ERROR, "look-failed", message, *where)
-            scan_seconds = clock() - began - self._liveness_wait
-            delay = next_poll_delay(scan_seconds, self._engine.settings.sweep_interval)
-            dying = wait_for_member_failure(
-                self._engine.live_member_ids, self._alive, delay * random.uniform(0.5, 1)
-            )
-            waiting = [asyncio.ensure_future(dying), asyncio.ensure_future(self._wakeup.wait())]
-            try:
-                await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                for future in waiting:
-                    future.cancel()
+        await run_background_job(
+            "lra-scan",
+            self._run_scan,
+            self._wait_for_scan,
+            immediately=True,
+            expected=(Exception,),
+            report=_report_failed_scan,
+        )
+
+    async def _run_scan(self) -> None:
+        self._scan_started_at = self._engine.loop.time()
+        self._liveness_wait = 0.0
+        self._wakeup.clear()
+        await self._scan_once()
+
+    async def _wait_for_scan(self) -> None:
+        scan_seconds = self._engine.loop.time() - self._scan_started_at - self._liveness_wait
+        delay = next_poll_delay(scan_seconds, self._engine.settings.sweep_interval)
+        dying = wait_for_member_failure(
+            self._engine.live_member_ids, self._alive, delay * random.uniform(0.5, 1)
+        )
+        waiting = [asyncio.ensure_future(dying), asyncio.ensure_future(self._wakeup.wait())]
+        try:
+            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for future in waiting:
+                future.cancel()
 
     async def _read_latest(self, saga_run: SagaRun) -> LRAJournalState | None:
         """Bring an LRA's cached state up to date, or return None if its journal is unreadable.
@@ -417,15 +417,30 @@ class LRAManager:
                 self._start_driver(current, maybe_called=True)
 
     async def _purge_loop(self) -> None:
-        while True:
-            await asyncio.sleep(PURGE_INTERVAL * random.uniform(0.5, 1.5))
-            try:
-                await purge_sagas(self._coordinator, self.actions.journal, build_tombstone)
-            except LogUnavailable as error:
-                message = "finished actions will be purged later: %s"
-                log_event(
-                    logger, logging.WARNING, "not-forgotten", message, error, error=str(error)
-                )
+        await run_background_job(
+            "lra-purge",
+            lambda: purge_sagas(self._coordinator, self.actions.journal, build_tombstone),
+            lambda: asyncio.sleep(PURGE_INTERVAL * random.uniform(0.5, 1.5)),
+            expected=(LogUnavailable,),
+            report=_report_failed_purge,
+        )
+
+
+def _report_failed_scan(error: Exception, failures: int) -> None:
+    if isinstance(error, LogUnavailable):
+        message = "cannot scan long running actions now: %s"
+        log_event(logger, retry_level(failures), "not-looked", message, error, error=str(error))
+    else:
+        message = (
+            "a bug stopped a scan of long running actions, and the next one tries again: %s at %s"
+        )
+        where = describe_error_type(error), format_traceback_locations(error)
+        log_event(logger, logging.ERROR, "look-failed", message, *where)
+
+
+def _report_failed_purge(error: Exception, _failures: int) -> None:
+    message = "finished actions will be purged later: %s"
+    log_event(logger, logging.WARNING, "not-forgotten", message, error, error=str(error))
 
 
 _TIMEOUT_CAUSE = "its time limit has passed"

@@ -17,6 +17,7 @@ import msgspec
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue
+from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from .access.tokens import Principal
 from .audit import (
@@ -324,14 +325,17 @@ class DaemonAuditLog(AuditLog):
     async def run(self, interval: float) -> None:
         """Load the ring, then keep publishing lines that other writers or an outage left."""
         is_loaded = False
-        while True:
+
+        async def synchronize() -> None:
+            nonlocal is_loaded
             if not is_loaded:
                 with suppress(TransactionError):
                     async with self._lock:
                         await self._cluster.ring.refresh(self._get_log())
                     is_loaded = True
             await self.publish_changes(None)
-            await asyncio.sleep(interval)
+
+        await run_background_job("shared-audit", synchronize, interval, immediately=True)
 
 
 def _cursor(entry: AuditEntry) -> int:

@@ -17,6 +17,7 @@ import shutil
 import signal
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 from syncpoint.coordinator.embedded.mysql import FLAVORS
@@ -105,12 +106,17 @@ async def _run(options: Options, directory: Path) -> None:
 def print_report(report: TortureReport) -> int:
     """Print the result and return the exit code."""
     print_line(report.seen)
-    for violation in report.violations[:MAX_PRINTED_VIOLATIONS]:
+    return print_violations(report.violations)
+
+
+def print_violations(violations: Sequence[object]) -> int:
+    """Print the first violations and return the exit code."""
+    for violation in violations[:MAX_PRINTED_VIOLATIONS]:
         print_line(f"VIOLATION {violation}")
-    if len(report.violations) > MAX_PRINTED_VIOLATIONS:
-        print_line(f"... and {len(report.violations) - MAX_PRINTED_VIOLATIONS} more")
-    print_line("violations were found" if report.violations else "no violations")
-    return 1 if report.violations else 0
+    if len(violations) > MAX_PRINTED_VIOLATIONS:
+        print_line(f"... and {len(violations) - MAX_PRINTED_VIOLATIONS} more")
+    print_line("violations were found" if violations else "no violations")
+    return 1 if violations else 0
 
 
 if __name__ == "__main__":

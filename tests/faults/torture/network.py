@@ -1,8 +1,8 @@
 """A faulty network between the clients and one server.
 
-It can reset connections, and silently drop requests or responses. A rule waits for the next request
-with certain bytes, and then loses it, loses its response, or delivers it after the sender has seen
-the connection break.
+It can reset, refuse and delay connections, and silently drop requests or responses. A rule waits
+for the next request with certain bytes, and then loses it, loses its response, or delivers it after
+the sender has seen the connection break.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import socket
 import struct
 from enum import Enum
 from urllib.parse import urlsplit, urlunsplit
+
+from tests.faults.timing import pace
 
 _RESET = struct.pack("ii", 1, 0)
 
@@ -32,6 +34,8 @@ class Network:
         self.rules: list[Rule] = []
         self.loses_requests = False
         self.loses_answers = False
+        self.refuses_connections = False
+        self.connect_delay = 0.0
         self._listener: asyncio.Server | None = None
 
     async def open(self) -> None:
@@ -42,14 +46,18 @@ class Network:
     def close(self) -> None:
         if self._listener is not None:
             self._listener.close()
+        self.cut()
+
+    def cut(self) -> None:
+        """Reset all links."""
         for link in list(self.links):
             link.cut()
 
     def url(self, direct: str) -> str:
         """The same database through this network."""
         parts = urlsplit(direct)
-        credentials = parts.netloc.rpartition("@")[0]
-        return urlunsplit(parts._replace(netloc=f"{credentials}@127.0.0.1:{self.port}"))
+        credentials, at, _ = parts.netloc.rpartition("@")
+        return urlunsplit(parts._replace(netloc=f"{credentials}{at}127.0.0.1:{self.port}"))
 
     def cut_broken(self) -> None:
         """Reset the links on which something was lost."""
@@ -87,6 +95,11 @@ class Link:
         self._opening = asyncio.get_running_loop().create_task(self._open())
 
     async def _open(self) -> None:
+        if self.network.refuses_connections:
+            self.cut()
+            return
+        if self.network.connect_delay:
+            await pace(self.network.connect_delay)
         try:
             await asyncio.get_running_loop().create_connection(
                 lambda: self.server, "127.0.0.1", self.network.server_port

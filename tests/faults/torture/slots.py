@@ -8,7 +8,7 @@ import re
 import signal
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,6 +20,7 @@ from tests.support.servers.signals import suspend_process
 
 if TYPE_CHECKING:
     from tests.faults.torture.environment import TortureEnvironment
+    from tests.faults.torture.soak.environment import SoakEnvironment
 
 ROOT = Path(__file__).parents[3]
 _MEMBER = re.compile(rb"is member ([0-9a-f]{16})")
@@ -31,8 +32,10 @@ class Slot(ABC):
 
     kind: str
     has_history = True
+    interpreter: Sequence[str] = (sys.executable,)
+    variables: Mapping[str, str] | None = None
 
-    def __init__(self, stage: TortureEnvironment, number: int) -> None:
+    def __init__(self, stage: TortureEnvironment | SoakEnvironment, number: int) -> None:
         self.number = number
         self.lock = asyncio.Lock()
         """Held by a fault while it kills or pauses the process."""
@@ -45,6 +48,7 @@ class Slot(ABC):
         self._running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
+        self._ends_by = None
         self._running = asyncio.get_running_loop().create_task(self._keep_running())
 
     async def _keep_running(self) -> None:
@@ -66,9 +70,9 @@ class Slot(ABC):
         self._sent = set()
         with self.output.open("wb") as output:
             self._process = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", *self._command(),
+                *self.interpreter, "-m", *self._command(),
                 cwd=ROOT, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output,
-                start_new_session=True,
+                env=self.variables, start_new_session=True,
             )  # fmt: skip
 
     @abstractmethod
@@ -97,7 +101,7 @@ class Slot(ABC):
         return True
 
     async def end(self, how: signal.Signals, seconds: float = 30.0) -> None:
-        """Stop the process permanently, and kill it if that takes more than `seconds`."""
+        """Stop the process until the next `start`, and kill it after `seconds`."""
         self._ends_by = how
         if self._running is None:
             return

@@ -271,3 +271,15 @@ async def tombstone_prevents_restart(harness: LogHarness) -> None:
     assert await one.forgotten_saga("17") is None
     assert await one.start_saga(again, b"first") == SagaRun(again, 1)
     assert (await one.start_saga(new_start(harness, "18"))).is_forgotten
+
+
+@journal_check
+async def sagas_and_ids_are_purged_within_a_time_range(harness: LogHarness) -> None:
+    log = await open_with_journal(harness)
+    times = range(1, 6)
+    for ended_ms in times:
+        await create_finished_saga(harness, log, f"{ended_ms}", ended_ms)
+    assert await log.forget_sagas(10, since_ms=2, ended_before_ms=5, keep=make_tombstone) == 3
+    assert [time for time in times if await log.find_saga(f"{time}")] == [1, 5]
+    assert await log.forget_ids(10, since_ms=3, ended_before_ms=4) == 1
+    assert [time for time in times if await log.forgotten_saga(f"{time}")] == [2, 4]

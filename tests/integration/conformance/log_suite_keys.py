@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from syncpoint.coordinator.log.base import ClaimHeld, KeyAttempt, KeyState, Proposal, Recorded
-from syncpoint.coordinator.model import ABORT, Claim, TransactionId, Verdict, id_time_ms
+from syncpoint.coordinator.model import ABORT, Claim, TransactionId, Verdict, id_floor, id_time_ms
 from tests.integration.conformance.log_suite import (
     KEY,
     MEMBER,
@@ -266,3 +266,24 @@ async def key_purge_is_limited_and_oldest_first(harness: LogHarness) -> None:
         states = {claim: await log.read_key(claim) for claim in by_age + unclaimed}
         assert [claim for claim, state in states.items() if state.holder] == claims_left
         assert [claim for claim, state in states.items() if state.attempt] == names_left
+
+
+@check
+async def keys_are_purged_within_a_time_range(harness: LogHarness) -> None:
+    log = await harness.open()
+    first_ms = id_time_ms(harness.draw()) + 1
+    claims = [Claim(KEY.space, f"order {number}") for number in range(5)]
+    for number, claim in enumerate(claims):
+        transaction = id_floor(first_ms + number)
+        decision = harness.commit(transaction, "orders")
+        await log.name_attempt(claim, new_attempt(transaction), None)
+        await log.propose(Proposal(transaction, decision, (claim,)))
+        await finish_all(log, decision)
+    times = {"since_ms": first_ms + 1, "before_ms": first_ms + 4}
+    assert await log.forget_keys(2, **times) == 0, "they are above the horizon"
+    await log.raise_horizon(id_floor(first_ms + 5))
+    await log.forget(10, claims_before_ms=0)
+    assert [await log.forget_keys(2, **times) for _ in range(3)] == [2, 1, 0]
+    first, *purged, last = [await log.read_key(claim) for claim in claims]
+    assert purged == [KeyState()] * 3
+    assert first.committed and first.attempt and last.committed and last.attempt

@@ -118,10 +118,15 @@ class ForgetsTheStartOnly(JournalState):
     _left: dict[RunId, list[bytes]] | None = None
 
     def forget(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> list[RunId]:
         self._left = {run: stored.entries for run, stored in self._runs.items()}
-        return super().forget(limit, ended_before_ms=ended_before_ms, keep=keep)
+        return super().forget(limit, ended_before_ms=ended_before_ms, since_ms=since_ms, keep=keep)
 
     def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
         left = () if self._left is None or run in self._runs else self._left.get(run, ())
@@ -130,7 +135,12 @@ class ForgetsTheStartOnly(JournalState):
 
 class PurgesRunningSagas(JournalState):
     def forget(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> list[RunId]:
         purged = sorted(self._runs)[:limit]
         for run in purged:
@@ -140,7 +150,12 @@ class PurgesRunningSagas(JournalState):
 
 class ForgetsTheFirstStarted(JournalState):
     def forget(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> list[RunId]:
         purged = [
             run
@@ -232,20 +247,34 @@ class StepClaimsExpireWithKeys(LogState):
 
 class StepClaimsNeverPurged(LogState):
     def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> int:
-        return len(self.sagas.forget(limit, ended_before_ms=ended_before_ms, keep=keep))
+        return len(
+            self.sagas.forget(limit, ended_before_ms=ended_before_ms, since_ms=since_ms, keep=keep)
+        )
 
 
 class PurgesAllStepClaims(LogState):
     def forget_sagas(
-        self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
+        self,
+        limit: int,
+        *,
+        ended_before_ms: int,
+        since_ms: int = 0,
+        keep: TombstoneFactory | None = None,
     ) -> int:
         kept = {
             claim: held for claim, held in self._claims.items() if claim.space != STEP_CLAIM_SPACE
         }
         self._claims = kept
-        return super().forget_sagas(limit, ended_before_ms=ended_before_ms, keep=keep)
+        return super().forget_sagas(
+            limit, ended_before_ms=ended_before_ms, since_ms=since_ms, keep=keep
+        )
 
 
 class EntryComparedOutsideTheWrite(MemoryLog):

@@ -214,7 +214,7 @@ async def test_waits_of_dead_member_are_deleted_and_those_of_live_one_restored(
     one = make()
     await one.join(ONE, FIRST)
     await one.publish_waits(b"one")
-    store, own, dead = one._store, one._waits + ONE.encode(), one._waits + OTHER.encode()
+    store, own, dead = one._rounds.store, one._waits + ONE.encode(), one._waits + OTHER.encode()
     assert store is not None
     await store.perform(KVTransaction(then=(Delete(own), Put(dead, b"left behind"))))
     assert await one.read_waits() == {}

@@ -16,7 +16,7 @@ from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.members.base import Heartbeat, Membership
-from syncpoint.coordinator.members.kv import MIN_FAILURE_TIMEOUT
+from syncpoint.coordinator.members.detector import MIN_FAILURE_TIMEOUT
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.runtime.scheduling import stop_tasks
 from syncpoint.coordinator.stores.operations import Get
@@ -141,13 +141,13 @@ async def test_etcd_outage_declares_no_member_dead(
     etcd[0].resume()
     await asyncio.to_thread(etcd.start)
     await until(sends_heartbeat)
-    other = watcher._detector._members[watcher._key(OTHER)]
+    other = watcher._rounds.detector._members[OTHER]
     assert other.silent_seconds == 0 and not other.is_dead
     await until(sees_other)
 
     async def other_has_written() -> bool:
         await sees_other()
-        return watcher._detector._members[watcher._key(OTHER)].pair != other.pair
+        return watcher._rounds.detector._members[OTHER].pair != other.pair
 
     process.send_signal(signal.SIGCONT)
     await until(other_has_written)

@@ -105,8 +105,10 @@ async def test_full_log_purges_below_horizon(small_etcd: EmbeddedEtcd) -> None:
     await log.swept("orders", harness.draw(), 1)
     assert await log.raise_horizon(harness.draw()) == horizon
     assert await log.forget(10, claims_before_ms=0) == 1
-    assert await log.forget_sagas(10, ended_before_ms=11, keep=make_tombstone) == 1
-    assert await log.forgotten_saga("order-42") is None, "its tombstone would need space"
+    with pytest.raises(LogFull):
+        await log.forget_sagas(10, ended_before_ms=11, keep=make_tombstone)
+    assert await log.find_saga("order-42"), "its id stays reserved until a tombstone fits"
+    assert await log.forget_sagas(10, ended_before_ms=11, keep=lambda run, last: None) == 1
     full = harness.draw()
     with pytest.raises(LogFull):
         await log.propose(Proposal(full, harness.commit(full, "orders")))

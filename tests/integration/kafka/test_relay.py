@@ -220,6 +220,7 @@ def test_relay_query_uses_index(database: str) -> None:
         f"FROM generate_series(1, 20000); ANALYZE {TABLE}",
     )
     parameters = {"participant": "events", "topics": [], "ids": [], "rows": 500, "bytes": 10**6}
+    parameters["floor"] = 0
     with psycopg.connect(database) as connection:
         plan = "\n".join(
             row[0] for row in connection.execute(f"EXPLAIN {TAKE}".encode(), parameters)

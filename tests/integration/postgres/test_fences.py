@@ -21,11 +21,13 @@ from syncpoint import (
     Coordinator,
     Lock,
     LockLost,
+    Settings,
     TransactionAborted,
     TransactionError,
 )
 from syncpoint.coordinator.log.base import KeyState, scan_all_records
 from syncpoint.coordinator.model import Claim, HeldLock
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.postgres import fencing
 from syncpoint.participants.postgres.sql import fence_table
 from syncpoint.postgres import PostgreSQL
@@ -275,6 +277,27 @@ async def test_old_tokens_are_purged_while_lock_is_used(open_shop: Callable[...,
     async with coordinator.lock("alice") as lock, accounts.fenced(lock):
         pass
     await until(lambda: query(shop.url, "SELECT name FROM syncpoint_fence") == [("alice",)])
+
+
+async def test_token_purge_clears_a_backlog_but_respects_longer_retention(
+    open_shop: Callable[..., Any],
+) -> None:
+    shop = await open_shop()
+    coordinator, accounts = shop.first
+    async with Coordinator(
+        "memory:fences", cluster="shop", settings=Settings(key_retention=604_800)
+    ):
+        pass
+    count = 3 * fencing.PURGE_BATCH_SIZE
+    query(
+        shop.url,
+        f"INSERT INTO syncpoint_fence SELECT 'é' || n, 1 FROM generate_series(0, {count}) n",
+    )
+    query(shop.url, f"INSERT INTO syncpoint_fence VALUES ('bob', {now_ms() - 2 * 86_400_000})")
+    async with coordinator.lock("alice") as lock, accounts.fenced(lock):
+        pass
+    await until(lambda: not query(shop.url, "SELECT 1 FROM syncpoint_fence WHERE token = 1"))
+    assert query(shop.url, "SELECT name FROM syncpoint_fence ORDER BY 1") == [("alice",), ("bob",)]
 
 
 async def test_transactional_lock_checks_token_automatically(

@@ -11,7 +11,7 @@ import pytest
 
 from syncpoint import Coordinator, LockLost, LockTimeout
 from syncpoint.coordinator.members import kv
-from syncpoint.coordinator.members.kv import ProcessIdentity, has_exited, identify_process
+from syncpoint.coordinator.members.processes import ProcessIdentity, has_exited, identify_process
 from tests.support.coordinator.lock_members import HOLDER, WATCHER, join
 from tests.support.coordinator.optimistic_store import MemoryStoreState
 from tests.support.virtual_time import virtual

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.members import kv
-from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.kv import MIN_FAILURE_TIMEOUT
+from syncpoint.coordinator.members import detector
+from syncpoint.coordinator.members.base import Heartbeat, drop_disconnected
+from syncpoint.coordinator.members.detector import MIN_FAILURE_TIMEOUT
 from syncpoint.coordinator.model import MemberId
 from tests.support.marks import long
 from tests.support.servers.clusters import shared_log
@@ -51,21 +51,21 @@ def start_member(url: str, evidence: str) -> subprocess.Popen[bytes]:
 async def test_stopped_member_lives_and_killed_one_is_dead(
     store: str, evidence: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kv, "RECONNECT_SHARE", 0.0)
+    monkeypatch.setattr(detector, "RECONNECT_SHARE", 0.0)
     url = shared_log(store, request)
     watcher = open_log(url)[1]
     await watcher.join(WATCHER, Heartbeat(1, 1))
     with start_member(url, evidence) as process:
 
         def has_been_silent() -> bool:
-            observed = watcher._detector._members[watcher._key(OTHER)]
-            return observed.silent_seconds > 1.5 * MIN_FAILURE_TIMEOUT
+            observed = watcher._rounds.detector._members[OTHER]
+            return observed.overdue_seconds > 1.5 * MIN_FAILURE_TIMEOUT
 
         def is_listed() -> bool:
-            return OTHER in watcher._detector.heartbeats()
+            return OTHER in drop_disconnected(watcher._rounds.detector.heartbeats())
 
         def is_gone() -> bool:
-            for observed in watcher._detector.suspects:
+            for observed in watcher._rounds.detector.suspects:
                 observed.predates_outage = False  # a slow machine can time a write out
             return not is_listed()
 

@@ -147,6 +147,23 @@ async def test_id_limit_holds_across_segments_and_processes(monkeypatch):
     await harness.close()
 
 
+async def test_id_limit_does_not_count_ids_that_expired_out_of_order(monkeypatch):
+    monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 10)
+    monkeypatch.setattr(tombstones, "SEGMENT_SIZE", 4)
+    shelf = MemoryStoreState()
+    harness = LogHarness(lambda: OptimisticLog(shelf))
+    log = await open_with_journal(harness)
+    for end in range(4, 24, 4):
+        for number in range(end - 4, end):
+            await create_finished_saga(harness, log, f"{number}", number)
+        await log.forget_sagas(10, ended_before_ms=end, keep=make_tombstone)
+        assert await log.forget_ids(3, ended_before_ms=0) == 0
+        while await log.forget_ids(3, since_ms=4, ended_before_ms=end + 1):
+            pass
+    assert [number for number in range(20) if await log.forgotten_saga(f"{number}")] == [0, 1, 2, 3]
+    await harness.close()
+
+
 async def test_read_ahead_survives_a_purge_by_another_process(monkeypatch):
     monkeypatch.setattr(tombstones, "READ_AHEAD", 8)
     shelf = MemoryStoreState()

@@ -23,6 +23,7 @@ from syncpoint._operations.lra.model import LongRunningAction, LRAOutcome
 from syncpoint._operations.lra.rules import LRARequestError, ParticipantResponse
 from syncpoint.coordinator.engine.stats import CoordinatorStats
 from syncpoint.coordinator.log.memory import MemoryLog
+from syncpoint.coordinator.log.retention import RetentionRegistry
 from syncpoint.coordinator.model import MemberId, TransactionId
 from syncpoint.participants.lra.protocol import Links
 
@@ -82,7 +83,8 @@ class LRASimulation:
             generate_id=lambda: TransactionId(str(uuid7())),
             drain_state=SimpleNamespace(ensure_not_drained=lambda callback: None),
             live_member_ids=living,
-            alive=lambda: asyncio.sleep(0, {}),
+            read_members=lambda promptly=False: asyncio.sleep(0, {}),
+            retention=RetentionRegistry(self.log, Settings()),
             refresh_clock=lambda: asyncio.sleep(0),
             clock=SimpleNamespace(expiry_ms=lambda: int(self.now * 1000)),
             participants={},

@@ -114,10 +114,14 @@ class Process:
         self.awaited_locks: dict[object, object] = {}
         self.releasing: set[object] = set()
         self.members = self
+        self.retention = self
         self.skew_ms = world.random.choice((-3, 0, 0, 3)) * HOUR_MS
 
     def engine(self) -> Any:
         return self
+
+    async def record(self, setting: str) -> None:
+        """All simulated processes have the same retention."""
 
     def refuse_lock(self) -> None:
         """Locks can be taken."""

@@ -30,7 +30,7 @@ from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.runtime.posix import exclusive_file_lock, replace_file
-from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job
 
 from .state_dir import StateDirectory
 from .tokens import AccessToken, read_logouts, store_logouts
@@ -222,9 +222,9 @@ class AccessReplicator:
 
     async def run(self) -> None:
         """Synchronize until cancelled."""
-        while True:
-            await self._synchronize()
-            await asyncio.sleep(SYNC_INTERVAL)
+        await run_background_job(
+            "shared-access", self._synchronize, SYNC_INTERVAL, immediately=True
+        )
 
     async def catch_up(self) -> None:
         """Synchronize now, or give up after `REQUEST_TIMEOUT`."""

@@ -24,7 +24,7 @@ from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import MemberId, Outcome, Status, TransactionId, id_floor
 from syncpoint.coordinator.runtime.log_setup import log_event
-from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job
 from syncpoint.saga.journal.monitor import SagaMonitor
 
 from ...admin.collect import take_snapshot
@@ -168,6 +168,7 @@ class ClusterPoller:
         self._sagas = SagaMonitor()
         self._locks_read = float("-inf")
         self._sample_seconds = 0.0
+        self._pause = MIN_POLL_INTERVAL
         self._updated = asyncio.Condition()
         self._closing = False
         self._wakeup = asyncio.Event()
@@ -182,37 +183,40 @@ class ClusterPoller:
         root_logger = logging.getLogger("syncpoint")
         root_logger.addHandler(self.timelines)
         try:
-            await self._poll_loop()
+            await run_background_job(
+                "dashboard", self._refresh, self._wait_for_demand, immediately=True
+            )
         finally:
             root_logger.removeHandler(self.timelines)
 
-    async def _poll_loop(self) -> None:
-        while True:
-            started = time.thread_time()
-            try:
-                result = await self._poll()
-            except TransactionError as error:
-                # Polling begins before the coordinator opens, which is not a failure.
-                is_early = self._coordinator.is_closed and self.latest.snapshot is None
-                result = self.latest if is_early else self._failed_result(one_line(error))
-            except Exception as error:
-                message = "the dashboard could not be brought up to date"
-                log_event(logger, logging.ERROR, "look-failed", message, exc_info=error)
-                result = self._failed_result(f"{type(error).__name__}: see the log of the daemon")
-            async with self._updated:
-                self.latest, self._is_idle = result, False
-                self._updated.notify_all()
-            self._wakeup.clear()
-            cpu_seconds = time.thread_time() - started
-            while not await self._wait_for_wakeup(
-                max(MIN_POLL_INTERVAL, cpu_seconds / MAX_CPU_SHARE - cpu_seconds)
-            ):
-                if self._streams or time.monotonic() - self._last_request < ACTIVE_SECONDS:
-                    break
-                self._is_idle = True
-                delay = max(IDLE_POLL_INTERVAL, self._sample_seconds / MAX_IDLE_SHARE)
-                if not await self._wait_for_wakeup(min(delay, MAX_IDLE_DELAY)):
-                    await self._sample_counters()
+    async def _refresh(self) -> None:
+        started = time.thread_time()
+        try:
+            result = await self._poll()
+        except TransactionError as error:
+            # Polling begins before the coordinator opens, which is not a failure.
+            is_early = self._coordinator.is_closed and self.latest.snapshot is None
+            result = self.latest if is_early else self._failed_result(one_line(error))
+        except Exception as error:
+            message = "the dashboard could not be brought up to date"
+            log_event(logger, logging.ERROR, "look-failed", message, exc_info=error)
+            result = self._failed_result(f"{type(error).__name__}: see the log of the daemon")
+        async with self._updated:
+            self.latest, self._is_idle = result, False
+            self._updated.notify_all()
+        self._wakeup.clear()
+        cpu_seconds = time.thread_time() - started
+        self._pause = max(MIN_POLL_INTERVAL, cpu_seconds / MAX_CPU_SHARE - cpu_seconds)
+
+    async def _wait_for_demand(self) -> None:
+        """Wait until a client needs a new result, and sample the counters meanwhile."""
+        while not await self._wait_for_wakeup(self._pause):
+            if self._streams or time.monotonic() - self._last_request < ACTIVE_SECONDS:
+                break
+            self._is_idle = True
+            delay = max(IDLE_POLL_INTERVAL, self._sample_seconds / MAX_IDLE_SHARE)
+            if not await self._wait_for_wakeup(min(delay, MAX_IDLE_DELAY)):
+                await self._sample_counters()
 
     async def _wait_for_wakeup(self, seconds: float) -> bool:
         """Wait up to `seconds`; return True if a new poll was requested."""

@@ -27,7 +27,10 @@ READ_ONLY = {
 SERVICES = {"serve", "worker", "outbox relay", "demo", "bench"}
 TABLE_SETUP = {"schema", "log create", "outbox create", "barrier create", "locks create"}
 NOT_AUDITED = READ_ONLY | SERVICES | TABLE_SETUP
-WITH_OWN_TEST = {"log copy", "log restore", "log restored", "token create", "token revoke"}
+WITH_OWN_TEST = {
+    "log copy", "log restore", "log restored", "log shorten-retention",
+    "token create", "token revoke",
+}  # fmt: skip
 ARGUMENTS = {
     "recover": [],
     "drain": ["--timeout", "5"],
@@ -42,7 +45,7 @@ ARGUMENTS = {
 
 def find_commands(group: typer.Typer, prefix: str = "") -> Iterator[tuple[str, object]]:
     for command in group.registered_commands:
-        name = command.name or command.callback.__name__
+        name = command.name or command.callback.__name__.replace("_", "-")
         yield prefix + name, getattr(command.callback, "audited", None)
     for child in group.registered_groups:
         yield from find_commands(child.typer_instance, f"{child.typer_instance.info.name} ")
@@ -167,6 +170,12 @@ def test_unrecordable_command_is_refused_except_recovery(
     monkeypatch.setattr(SQLiteLog, "name_attempt", refuse)
     assert laptop.act("forget") == 1 and "the log is full" in laptop.errors
     assert laptop.act("recover") == 0 and "missing from the audit log" in laptop.errors
+
+
+def test_shorten_retention_is_audited(laptop: Machine) -> None:
+    assert laptop.run("log", "shorten-retention") == 0
+    done = [row["action"] for row in laptop.audit() if row["outcome"] == "done"]
+    assert done == ["shorten-retention"]
 
 
 def test_restore_and_copy_are_audited_in_the_resulting_log(

@@ -1,4 +1,4 @@
-"""Only elected members sweep and scan, and the work of the others is still finished and purged."""
+"""Between turns only elected members sweep and scan. They finish and purge the others' work."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from syncpoint import Coordinator, Settings
-from syncpoint.coordinator.engine.recovery_rules import HAND_OVER_SECONDS
 from syncpoint.coordinator.log.base import scan_all_records
 from syncpoint.coordinator.runtime.scheduling import (
     LONG_IDLE_TIMEOUT,
@@ -24,12 +23,9 @@ pytestmark = virtual_clock
 
 class CountingMemory(Memory):
     listings = 0
-    is_down = False
 
     async def recover(self):
         self.listings += 1
-        if self.is_down:
-            raise ConnectionError("down")
         return await super().recover()
 
 
@@ -65,12 +61,12 @@ async def test_unelected_member_lists_participants_only_after_a_transaction() ->
     member, a, b = create_member("memory:elected none", [MemoryStore(), MemoryStore()])
     async with member:
         elect(member)
-        await asyncio.sleep(60)
+        await asyncio.sleep(40)
         assert (a.listings, member.latest_round) == (0, None)
         async with member.transaction():
             await a.put("key", 1)
             await b.put("key", 1)
-        await asyncio.sleep(60)
+        await asyncio.sleep(40)
         assert a.listings == 1
         assert (await member.recover()).clean and a.listings == 2
 
@@ -144,19 +140,6 @@ async def test_idle_sweeper_raises_the_horizon_to_the_ids_of_others(monkeypatch)
         elect(worker)
         transaction = worker.engine().generate_id()
         await until(lambda: transaction in bounds)
-
-
-async def test_sweeper_that_cannot_list_stands_down_for_a_while_and_keeps_trying() -> None:
-    stores = [MemoryStore(), MemoryStore()]
-    member, a, _ = create_member("memory:elected failing", stores)
-    async with member:
-        duties, duty = member.engine().duties, f"sweep/a/{stores[0].identity}"
-        await until(lambda: duties.holds(duty))
-        a.is_down = True
-        await until(lambda: not duties.holds(duty))
-        listings = a.listings
-        await until(lambda: duties.holds(duty))
-        assert a.listings - listings > HAND_OVER_SECONDS
 
 
 async def test_unelected_worker_does_not_scan_but_sees_a_cancellation(monkeypatch) -> None:

@@ -148,8 +148,10 @@ async def test_participant_unreachable_at_start_joins_later(
     await coordinator.open(tolerate_unreachable=True)
     try:
         assert coordinator.unreachable == {
-            "late": "late is away", "slow": "slow did not answer in time",
-        }  # fmt: skip
+            "late": "late is away",
+            "slow": "slow did not answer in time: if its logins are slow, raise the setting "
+            "scan_timeout",
+        }
         async with asyncio.timeout(5), coordinator.transaction():
             await there.put("a", 1)
         await until(lambda: not coordinator.unreachable)

@@ -212,6 +212,19 @@ async def test_late_release_does_not_mark_the_next_block_as_lost(pair, monkeypat
         assert lock.token
 
 
+async def test_local_waiter_that_overtakes_a_release_causes_no_lock_lost(pair, monkeypatch):
+    log = pair[0].engine().log
+    name_attempt = log.name_attempt
+
+    async def let_waiter_overtake(*arguments):
+        monkeypatch.setattr(log, "name_attempt", name_attempt)
+        async with pair[0].lock("a"):
+            return await name_attempt(*arguments)
+
+    async with pair[0].lock("a"):
+        monkeypatch.setattr(log, "name_attempt", let_waiter_overtake)
+
+
 async def test_long_failure_detection_timeout_does_not_stall_a_restarted_process():
     shelf, clock = MemoryStoreState(), asyncio.get_running_loop().time
     crashed = await join(

@@ -7,12 +7,9 @@ import math
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.kv import (
-    KEEPALIVE_SECONDS,
-    MIN_FAILURE_TIMEOUT,
-    FailureDetector,
-    KVMembership,
-)
+from syncpoint.coordinator.members.detector import MIN_FAILURE_TIMEOUT, FailureDetector
+from syncpoint.coordinator.members.keys import KEEPALIVE_SECONDS
+from syncpoint.coordinator.members.kv import KVMembership
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.stores.operations import KeyValue, KVTransaction, KVTransactionResult
 from tests.support.coordinator.optimistic_store import MemoryStore, MemoryStoreState
@@ -68,19 +65,19 @@ def test_timeout_restarts_after_outage() -> None:
     assert live_members(detector) == "a"
 
 
-def test_stale_response_revives_no_member() -> None:
-    detector = FailureDetector()
-    detector.observe(keys(a=5), 0.0)
-    detector.observe(keys(a=5), MIN_FAILURE_TIMEOUT)
-    detector.observe(keys(a=4), 0.0)
-    assert live_members(detector) == ""
+def test_older_of_two_keys_of_a_member_is_removed() -> None:
+    for pairs in keys(**{"1/a": 4, "2/a": 5}), keys(**{"1/a": 5, "2/a": 4}):
+        detector = FailureDetector()
+        detector.observe(pairs, 0.0)
+        assert [pair.modified for pair in detector.live] == [5]
+        assert [pair.modified for pair in detector.dead] == [4]
 
 
 def test_revision_that_goes_back_after_failover_is_a_heartbeat() -> None:
     detector = FailureDetector()
     detector.observe(keys(a=500), 0.0)
     for revision in range(1, 10):
-        detector.observe(keys(a=revision), KEEPALIVE_SECONDS, is_latest=True)
+        detector.observe(keys(a=revision), KEEPALIVE_SECONDS)
         assert live_members(detector) == "a"
 
 

@@ -21,6 +21,7 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.description import NOT_DECODED, NOT_RECORDED, UNNAMED, decode_description
 from syncpoint.coordinator.engine import driver, names
 from syncpoint.coordinator.engine import engine as engine_module
+from syncpoint.coordinator.log import retention
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.model import Status
 from syncpoint.coordinator.transaction.labels import check_labels
@@ -360,7 +361,8 @@ async def test_catalog_is_bounded_and_branch_ids_stay_unique(monkeypatch):
         for number in range(100):
             async with shop.coordinator.transaction(name=f"order {number}"):
                 await shop.write()
-        (catalog,) = (await shop.coordinator.engine().log.read_metadata()).values()
+        metadata = await shop.coordinator.engine().log.read_metadata()
+    (catalog,) = (value for name, value in metadata.items() if name != retention.METADATA_NAME)
     assert len(catalog) <= 500 and "order 49" in catalog and "order 50" not in catalog
     assert len(shop.stock.store.ended.keys() | shop.ledger.store.ended.keys()) == 200
     assert (await shop.descriptions())[-1].name == "order 99"

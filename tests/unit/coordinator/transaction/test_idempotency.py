@@ -202,21 +202,21 @@ async def test_previous_attempt_below_horizon_is_resolved_by_claim(
 async def test_recovery_purges_only_keys_older_than_key_retention(
     stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log's conformance suite checks that `forget` keeps the keys after this cutoff."""
+    """The log's conformance suite checks that a purge keeps the keys after this cutoff."""
     monkeypatch.setattr("syncpoint.coordinator.engine.recovery.HOUSEKEEPING_SECONDS", 0.0)
     settings = Settings(key_retention=7_200)
     shop = Coordinator("memory:", cluster="shop", participants=[stock], settings=settings)
     async with shop:
         engine, cutoffs = shop.engine(), []
-        forget = engine.log.forget
+        forget = engine.log.forget_keys
         now_ms = engine.clock.expiry_ms() - 3_600_000  # recovery uses the earliest of all clocks
 
-        async def record_cutoff(limit: int, *, claims_before_ms: int) -> int:
-            cutoffs.append(claims_before_ms)
-            return await forget(limit, claims_before_ms=claims_before_ms)
+        async def record_cutoff(limit: int, *, since_ms: int, before_ms: int) -> int:
+            cutoffs.append(before_ms)
+            return await forget(limit, since_ms=since_ms, before_ms=before_ms)
 
         monkeypatch.setattr(engine.clock, "expiry_ms", lambda: now_ms)
-        monkeypatch.setattr(engine.log, "forget", record_cutoff)
+        monkeypatch.setattr(engine.log, "forget_keys", record_cutoff)
         await shop.recover()
     assert now_ms - 7_200_000 in cutoffs
 

@@ -17,7 +17,7 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.saga.worker.driver import SagaDriver
-from syncpoint.saga.worker.queue import WorkQueue
+from syncpoint.saga.worker.queue import MAX_REWIND_DELAY, PASSED_ON, WorkQueue
 from syncpoint.testing import saga_clock
 from tests.support.virtual_time import virtual_clock
 
@@ -207,8 +207,31 @@ async def test_unelected_worker_claims_what_the_elected_cannot_read(monkeypatch)
         duties = worker.coordinator.engine().duties
         monkeypatch.setattr(duties, "holds", lambda name: False)
         monkeypatch.setattr(duties, "is_called", lambda name: False)
-        monkeypatch.setattr("syncpoint.saga.worker.engine.UNELECTED_SCAN_INTERVAL", 20.0)
+        monkeypatch.setattr("syncpoint.coordinator.members.duties.TURN_SECONDS", 20.0)
         assert await results([await client.job.enqueue(1)], 100) == [1]
+
+
+async def test_polls_skip_a_slow_start_of_the_index_but_find_a_saga_there(monkeypatch):
+    async with Cluster() as cluster:
+        client, worker = await cluster.add(run=False), await cluster.add()
+        journal, slow_reads = worker.sagas.engine().journal, []
+        read = journal.runnable_sagas
+
+        async def read_past_deleted_rows(last_ms, after, *arguments, **options):
+            if after is None:  # hide the saga from scans
+                return []
+            if after.due_ms == PASSED_ON:
+                slow_reads.append(after)
+                await asyncio.sleep(0.05)
+            return await read(last_ms, after, *arguments, **options)
+
+        monkeypatch.setattr(journal, "runnable_sagas", read_past_deleted_rows)
+        await asyncio.sleep(10 * MAX_REWIND_DELAY)
+        assert len(slow_reads) < 15
+        handle = await client.job.at(timedelta(days=1)).enqueue(1)
+        await journal.mark_waiting((await journal.find_saga(handle.id)).start.run, 0, PASSED_ON)
+        await asyncio.sleep(MAX_REWIND_DELAY + 1)
+        assert (await journal.find_saga(handle.id)).due_ms != PASSED_ON
 
 
 async def test_full_worker_does_not_count_beyond_its_bound(monkeypatch):

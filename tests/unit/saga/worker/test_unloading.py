@@ -10,6 +10,7 @@ import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError, Unknown
 from syncpoint._operations.admin.sagas import SagaReader, describe_saga
+from syncpoint.coordinator.members.duties import TURN_ROUNDS, TURN_SECONDS
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.timeline import read_timeline
 from syncpoint.saga.journal.store import (
@@ -20,7 +21,6 @@ from syncpoint.saga.journal.store import (
     read_entries,
     send_event,
 )
-from syncpoint.saga.worker.engine import UNELECTED_SCAN_INTERVAL
 from syncpoint.saga.worker.ownership import find_crashes, find_owner
 from syncpoint.testing import QUICK, saga_clock
 from tests.support.virtual_time import virtual_clock
@@ -267,5 +267,5 @@ async def test_only_an_elected_process_reads_the_marks_of_all_sagas(launch, monk
     assert pages
     monkeypatch.setattr(engine.engine.duties, "holds", lambda name: False)
     pages.clear()
-    await asyncio.sleep(2 * UNELECTED_SCAN_INTERVAL)
-    assert not pages
+    await asyncio.sleep(TURN_SECONDS)
+    assert 0 < len(pages) <= TURN_ROUNDS and set(pages) == {"more"}

@@ -1,0 +1,95 @@
+"""The id at which a relay begins to search the outbox.
+
+While any old snapshot is open, vacuum keeps the published rows, and a search from the beginning
+visits all of them. It cannot simply begin after the last published row, because transactions do not
+commit in the order of their ids. The floor therefore rises in three steps:
+
+1. Read the highest id. A transaction that has drawn a lower one already holds a lock on the table.
+2. If every such lock's holder has an xid, take a new xid, which is higher than theirs.
+3. Once all lower xids have ended, no lower id can appear: the ids up to that one are *settled*.
+
+The floor is the first id that is unpublished or not settled. It is forgotten when the server, the
+table or its sequence is replaced. An occasional search from the beginning finds rows that were
+given a lower id manually.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from .outbox import TABLE, fetch_rows
+
+MIN_ID = -(2**63)
+MIN_STEP = 1000
+"""Visiting fewer published rows costs less than raising the floor."""
+FULL_SEARCH_SECONDS = 10.0
+
+_ROWS = f"FROM {TABLE} WHERE participant = %(participant)s AND id >= %(floor)s::bigint"
+
+# Returns no row if ids are not drawn in order, or if the role may not list locks.
+_INSPECT = f"""
+SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
+                 pg_relation_filenode('{TABLE}'), pg_relation_filenode(seqrelid)),
+       txid_snapshot_xmin(txid_current_snapshot()),
+       (SELECT id {_ROWS} ORDER BY id LIMIT 1)
+  FROM pg_catalog.pg_sequence
+ WHERE seqrelid = pg_get_serial_sequence('{TABLE}', 'id')::regclass
+   AND seqcache = 1 AND seqincrement > 0 AND NOT seqcycle
+   AND has_table_privilege('pg_catalog.pg_locks', 'SELECT')
+   AND has_function_privilege('pg_catalog.pg_lock_status()', 'EXECUTE')
+"""
+
+_TAKE_XID = f"""
+SELECT (SELECT id {_ROWS} ORDER BY id DESC LIMIT 1),
+       CASE WHEN txid_current_if_assigned() IS NULL AND NOT EXISTS (
+           SELECT FROM pg_catalog.pg_locks WHERE pid IS NOT NULL GROUP BY virtualtransaction
+           HAVING bool_or(relation = '{TABLE}'::regclass AND mode = 'RowExclusiveLock')
+              AND NOT bool_or(locktype = 'transactionid' AND mode = 'ExclusiveLock')
+       ) THEN txid_current() END
+"""
+
+
+class OutboxFloor:
+    """The lowest id that an unpublished row of one participant can have."""
+
+    def __init__(self, participant: str) -> None:
+        self._participant = participant
+        self._last_read = 0
+        self._full_search_at = 0.0
+        self._reset("")
+
+    def _reset(self, source: str) -> None:
+        self._source = source
+        self._floor = MIN_ID
+        self._first_unsettled = MIN_ID
+        self._pending: tuple[int, int] | None = None
+        """The id and the xid from the first two steps."""
+
+    def note_read(self, id: int) -> None:
+        """Note the last id of a batch."""
+        self._last_read = id
+
+    async def advance(self, connection: Any) -> int:
+        """Return the floor. The caller holds the relay lock, and has not written yet."""
+        if self._last_read < MIN_STEP:
+            return MIN_ID
+        parameters = {"participant": self._participant, "floor": self._floor}
+        now = asyncio.get_running_loop().time()
+        if now >= self._full_search_at:
+            self._full_search_at = now + FULL_SEARCH_SECONDS
+            parameters["floor"] = MIN_ID
+        rows = await fetch_rows(connection, _INSPECT, parameters)
+        source, oldest_xid, first = rows[0] if rows else ("", 0, None)
+        if source != self._source or (first is not None and first < self._floor):
+            self._reset(source)
+        if self._pending is not None and oldest_xid > self._pending[1]:
+            self._first_unsettled = self._pending[0] + 1
+            self._pending = None
+        self._floor = self._first_unsettled if first is None else min(first, self._first_unsettled)
+        is_behind = self._last_read >= self._first_unsettled + MIN_STEP
+        if is_behind and first is not None and self._pending is None:
+            ((last, xid),) = await fetch_rows(connection, _TAKE_XID, parameters)
+            if last is not None and xid is not None:
+                self._pending = last, xid
+        return self._floor

@@ -1,0 +1,226 @@
+"""The evidence of a soak, and its pure checks. Times are seconds on one monotonic clock."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate, pairwise
+from statistics import median
+from typing import NamedTuple
+
+import msgspec
+
+from tests.faults.torture.soak.model import EFFECTS, PAYMENT_LIMIT, POOL_SIZE, kind_of
+
+RECOVERY_BOUND = 20.0
+"""The time in which one healthy process finishes the work of others."""
+REQUEST_BOUND = 10.0
+BOUNDS = {
+    **dict.fromkeys(EFFECTS, RECOVERY_BOUND),
+    **dict.fromkeys(("transfer", "key", "repeat", "lock"), REQUEST_BOUND),
+    "backlog": 60.0,
+}
+STEADY_KINDS = ("transfer", "key", "repeat", "lock", "event", "saga", "limit", "schedule")
+"""The kinds of work that run during every fault."""
+MIN_SAMPLES = 9
+MAX_SAMPLES = 600
+
+
+class Allowance(NamedTuple):
+    """The permitted use of a resource."""
+
+    ceiling: float = math.inf
+    growth: float = math.inf
+    """The rise, from one third of a period to the next, that must not occur twice in a row."""
+    warm_up: float = 0.0
+    """The seconds at the start of a period in which any growth is expected."""
+
+
+ALLOWANCES = {
+    "log connections": Allowance(ceiling=8),
+    "database connections": Allowance(ceiling=POOL_SIZE + 4),
+    "descriptors": Allowance(ceiling=100, growth=8),
+    "threads": Allowance(ceiling=30, growth=3),
+    "memory in MB": Allowance(ceiling=300, growth=4),
+    "prepared branches": Allowance(growth=4),
+    "age of a prepared branch": Allowance(ceiling=RECOVERY_BOUND),
+    "outbox and fence rows": Allowance(growth=10),
+    "log rows": Allowance(growth=1000, warm_up=150),
+    "versions of a heartbeat": Allowance(growth=20),
+}
+
+
+class Violation(NamedTuple):
+    name: str
+    detail: str
+
+    def __str__(self) -> str:
+        return f"{self.name}: {self.detail}"
+
+
+class Work(msgspec.Struct):
+    """A request, or an occurrence of the schedule."""
+
+    started: float
+    bound: float
+    finished: float | None = None
+    """When it had its response and all its rows were visible."""
+    awaits_response: bool = False
+    is_affected: bool = False
+    """Whether it runs in a process that the fault slows down, so that it has no bound."""
+    error: str = ""
+
+    def duration(self, now: float) -> float:
+        return (now if self.finished is None else self.finished) - self.started
+
+    def is_late(self, now: float) -> bool:
+        return not self.is_affected and self.duration(now) > self.bound
+
+
+class ProviderCall(msgspec.Struct):
+    """One execution of a plain step."""
+
+    work: str
+    key: str
+    process: str
+    started: float
+    ended: float
+
+
+class Series:
+    """The samples of one resource, which are thinned evenly to bound their memory."""
+
+    def __init__(self) -> None:
+        self.samples: list[tuple[float, float]] = []
+        self.peak = 0.0
+        self._count = 0
+        self._stride = 1
+
+    def add(self, time: float, value: float) -> None:
+        self.peak = max(self.peak, value)
+        if self._count % self._stride == 0:
+            self.samples.append((time, value))
+        self._count += 1
+        if len(self.samples) > MAX_SAMPLES:
+            self.samples = self.samples[::2]
+            self._stride *= 2
+
+
+Usage = dict[tuple[str, str], Series]
+"""The series of each resource and its owner, which is a process or a server."""
+
+
+class Round(msgspec.Struct):
+    """The evidence of one scenario."""
+
+    work: dict[str, Work] = {}
+    calls: list[ProviderCall] = []
+    usage: Usage = {}
+    interrupted: set[str] = set()
+    """The processes that were stopped or could be presumed dead, whose steps may be repeated."""
+    slowed: set[str] = set()
+    effects: list[tuple[str, str]] = []
+    counter: int = 0
+    """The value that the holders of the lock incremented."""
+    deaths: list[str] = []
+    ended_loops: list[str] = []
+
+
+def check_progress(work: Mapping[str, Work], now: float) -> Iterator[Violation]:
+    """Report the slowest piece of each kind of work that exceeded its bound."""
+    late = defaultdict(list)
+    for name, item in work.items():
+        if item.is_late(now):
+            late[kind_of(name)].append(name)
+    for names in late.values():
+        name = max(names, key=lambda name: work[name].duration(now))
+        item = work[name]
+        state = "is unfinished after" if item.finished is None else "took"
+        detail = f"{name} {state} {item.duration(now):.1f} s (bound {item.bound:g} s)"
+        yield Violation("progress", f"{detail}; {len(names)} late. {item.error}".strip())
+
+
+def check_fault(evidence: Round, now: float) -> Iterator[Violation]:
+    """Check progress and resources while the fault still lasts."""
+    yield from check_progress(evidence.work, now)
+    yield from check_usage(evidence.usage)
+    for kind in sorted(set(STEADY_KINDS) - set(map(kind_of, evidence.work))):
+        yield Violation("evidence", f"no work of kind {kind} ran")
+
+
+def check_usage(usage: Usage) -> Iterator[Violation]:
+    for (resource, owner), series in usage.items():
+        ceiling = ALLOWANCES[resource].ceiling
+        if series.peak > ceiling:
+            yield Violation("ceiling", f"{owner}: {resource} is {series.peak:g}, above {ceiling:g}")
+    yield from check_growth(usage)
+
+
+def check_growth(usage: Usage) -> Iterator[Violation]:
+    """Report resources that keep rising. A single step or a spike is not growth."""
+    for (resource, owner), series in usage.items():
+        allowance = ALLOWANCES[resource]
+        start = series.samples[0][0] + allowance.warm_up
+        values = [value for time, value in series.samples if time >= start]
+        if len(values) < MIN_SAMPLES:
+            continue
+        third = len(values) // 3
+        levels = [median(part) for part in (values[:third], values[third:-third], values[-third:])]
+        if all(later - earlier > allowance.growth for earlier, later in pairwise(levels)):
+            shown = ", ".join(f"{level:.0f}" for level in levels)
+            yield Violation("growth", f"{owner}: {resource} did not level off: {shown}")
+
+
+def check_data(evidence: Round) -> Iterator[Violation]:
+    """Check the rows, the provider's calls and the processes after the fault has ended."""
+    yield from _check_effects(evidence)
+    yield from _check_repeated_steps(evidence)
+    yield from _check_limit(evidence)
+    for death in evidence.deaths:
+        yield Violation("process", death)
+
+
+def _check_effects(evidence: Round) -> Iterator[Violation]:
+    counts = Counter(evidence.effects)
+    expected = {(work, name) for work in evidence.work for name in EFFECTS[kind_of(work)]}
+    for work, name in sorted(expected - counts.keys()):
+        yield Violation("lost", f"{work} has no row {name!r}")
+    for (work, name), count in counts.items():
+        if count > 1:
+            yield Violation("once", f"{work} has the row {name!r} {count} times")
+        # The schedule also fires between faults.
+        if (work, name) not in expected and kind_of(work) != "schedule":
+            yield Violation("once", f"{work} has the row {name!r}, which was not requested")
+    increments = sum(name == "increment" for _, name in evidence.effects)
+    if evidence.counter != increments:
+        yield Violation("lock", f"the counter is {evidence.counter} after {increments} increments")
+
+
+def _check_repeated_steps(evidence: Round) -> Iterator[Violation]:
+    latest: dict[str, ProviderCall] = {}
+    for call in evidence.calls:
+        previous = latest.get(call.work)
+        latest[call.work] = call
+        if previous is None:
+            continue
+        if previous.key != call.key:
+            yield Violation("step", f"{call.work} ran with two idempotency keys")
+        if previous.process not in evidence.interrupted:
+            detail = f"{call.work} ran in {previous.process}, and again in {call.process}"
+            yield Violation("step", detail)
+
+
+def _check_limit(evidence: Round) -> Iterator[Violation]:
+    calls = [
+        call
+        for call in evidence.calls
+        if kind_of(call.work) == "limit" and call.process not in evidence.interrupted
+    ]
+    if (peak := _peak_concurrency(calls)) > PAYMENT_LIMIT:
+        yield Violation("limit", f"{peak} concurrent calls under a limit of {PAYMENT_LIMIT}")
+
+
+def _peak_concurrency(calls: Sequence[ProviderCall]) -> int:
+    changes = [(call.started, 1) for call in calls] + [(call.ended, -1) for call in calls]
+    return max(accumulate((change for _, change in sorted(changes)), initial=0))

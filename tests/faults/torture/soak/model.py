@@ -1,0 +1,111 @@
+"""The configuration of the soak's service, and the messages that it exchanges with the run."""
+
+from __future__ import annotations
+
+import msgspec
+
+ACCOUNTS = "accounts"
+LEDGER = "ledger"
+DATABASES = (ACCOUNTS, LEDGER)
+TOPIC = "orders"
+POOL_SIZE = 4
+PAYMENT_LIMIT = 3
+SCHEDULE_INTERVAL = 2
+KEY_RETENTION = 90.0
+
+TABLES = """
+CREATE TABLE effect (work text NOT NULL, name text NOT NULL);
+CREATE TABLE counter AS SELECT 0 AS value;
+"""
+
+EFFECTS = {
+    "transfer": ("debit", "credit"),
+    "key": ("debit", "credit"),
+    "repeat": (),
+    "lock": ("increment",),
+    "event": ("sent", "consumed"),
+    "saga": ("booked",),
+    "limit": ("booked",),
+    "schedule": ("booked",),
+    "backlog": ("booked",),
+    "slow-saga": ("booked",),
+    "crashed-transfer": ("debit", "credit"),
+    "crashed-saga": ("booked",),
+}
+"""The rows that each kind of work writes to the tables `effect`, exactly once."""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """The configuration of one process."""
+
+    port: int
+    log: str
+    urls: dict[str, str]
+    brokers: str
+    key_version: int
+    key_retention: float
+    has_outbox: bool
+    loop: str
+    """The loop that it runs beside its requests: `relay`, `consumer` or an empty string."""
+    creates_tables: bool
+    extra_participant: str
+    """The name of a participant that no other process has, or an empty string."""
+
+
+class Request(msgspec.Struct, frozen=True, tag=True):
+    """A client's request for one piece of work."""
+
+    kind: str
+    work: str
+    key: str = ""
+
+
+class Configure(msgspec.Struct, frozen=True, tag=True):
+    """A change to a running process."""
+
+    key_version: int | None = None
+    busy_seconds: float | None = None
+    """How long each iteration of the event loop blocks."""
+
+
+class Ready(msgspec.Struct, frozen=True, tag=True):
+    """The first message of a process, once its coordinator is open."""
+
+    pid: int
+    """Its pid in the namespace of the run."""
+    package: str
+    """The path from which it imported Syncpoint."""
+
+
+class Response(msgspec.Struct, frozen=True, tag=True):
+    """The result of an attempt at a request."""
+
+    work: str
+    error: str = ""
+
+
+class Call(msgspec.Struct, frozen=True, tag=True):
+    """A plain step's call to the external provider, which responds with the same message."""
+
+    number: int
+    work: str
+    key: str
+
+
+class LoopEnded(msgspec.Struct, frozen=True, tag=True):
+    """The relay or the consumer raised an exception, and is started again."""
+
+    error: str
+
+
+Message = Request | Configure | Ready | Response | Call | LoopEnded
+decode_message = msgspec.json.Decoder(Message).decode
+
+
+def encode_message(message: Message) -> bytes:
+    return msgspec.json.encode(message) + b"\n"
+
+
+def kind_of(work: str) -> str:
+    """Return the kind in a work id such as `transfer/17`."""
+    return work.partition("/")[0]

@@ -1,0 +1,219 @@
+"""The scenarios of the soak. To add one, write its fault or event and list it in `SCENARIOS`."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
+
+import msgspec
+
+from tests.faults.timing import pace
+from tests.faults.torture.network import OnRequest, Rule
+from tests.faults.torture.soak.checker import RECOVERY_BOUND
+from tests.faults.torture.soak.environment import (
+    LOG,
+    LOGS,
+    OLDEST_ROLE,
+    REPORTS,
+    ServiceSlot,
+    SoakEnvironment,
+)
+from tests.faults.torture.soak.model import ACCOUNTS, LEDGER, Configure
+from tests.faults.torture.soak.workload import Workload
+from tests.support.waiting import PATIENCE
+
+BACKLOG = 300
+LOGIN_SECONDS = 1.5
+PROXY_RESTART_SECONDS = 2.0
+BUSY_SECONDS = 0.15
+"""The duration of an overloaded event loop's iteration, which still lets heartbeats through."""
+SILENT_HOLDER = {"limit": 30 + RECOVERY_BOUND}
+"""The manual lets a silent process keep its share of a limit for 30 seconds."""
+
+
+class Scenario(msgspec.Struct, frozen=True):
+    """A lasting fault, an event or both, under the steady workload.
+
+    Attributes:
+        fault: Begins before the workload, and lasts until progress has been checked.
+        event: Runs beside the workload, which continues until it returns.
+        seconds: The minimum duration of the workload.
+        bounds: The kinds of work whose documented bound differs under this fault.
+        logs: The logs to which the scenario applies.
+    """
+
+    fault: Callable[[SoakEnvironment], AbstractAsyncContextManager[object]] = nullcontext
+    event: Callable[[Workload], Awaitable[None]] | None = None
+    seconds: float = 9.0
+    bounds: Mapping[str, float] = {}
+    logs: Sequence[str] = LOGS
+
+
+@contextmanager
+def disconnected(slots: Sequence[ServiceSlot], target: str) -> Iterator[None]:
+    for slot in slots:
+        slot.networks[target].refuses_connections = True
+        slot.networks[target].cut()
+    yield
+    for slot in slots:
+        slot.networks[target].refuses_connections = False
+
+
+async def isolate_oldest(stage: SoakEnvironment, *, may_lose_sagas: bool) -> None:
+    """Send the oldest processes no more requests, and start the process that will crash."""
+    await stage.victim.launch()
+    for slot in stage.oldest:
+        slot.is_serving = False
+        if may_lose_sagas:
+            stage.round.interrupted.add(slot.name)
+
+
+@asynccontextmanager
+async def outdated_password(stage: SoakEnvironment) -> AsyncIterator[None]:
+    """Leave the oldest processes only their heartbeat connections, as after an idle period."""
+    await isolate_oldest(stage, may_lose_sagas=True)
+    await stage.query(f"ALTER ROLE {OLDEST_ROLE} PASSWORD 'rotated'")
+    sessions = f"FROM pg_stat_activity WHERE usename = '{OLDEST_ROLE}'"
+    is_heartbeat = f"query LIKE '%{b'member'.hex()}%'"
+    assert await stage.query(f"SELECT pid {sessions} AND {is_heartbeat}"), "found no heartbeats"
+    await stage.query(f"SELECT pg_terminate_backend(pid) {sessions} AND NOT {is_heartbeat}")
+    yield
+    password = stage.databases[ACCOUNTS].server.password
+    await stage.query(f"ALTER ROLE {OLDEST_ROLE} PASSWORD '{password}'")
+
+
+@asynccontextmanager
+async def unreachable_log(stage: SoakEnvironment) -> AsyncIterator[None]:
+    await isolate_oldest(stage, may_lose_sagas=True)
+    stage.is_reordered = True
+    with disconnected(stage.oldest, LOG):
+        yield
+
+
+@asynccontextmanager
+async def missing_payload_key(stage: SoakEnvironment) -> AsyncIterator[None]:
+    """Rotate the key, and give the oldest processes the new one only afterwards."""
+    stage.key_version += 1
+    for slot in stage.healthy:
+        slot.send(Configure(key_version=stage.key_version))
+    await isolate_oldest(stage, may_lose_sagas=False)
+    yield
+    for slot in stage.oldest:
+        slot.send(Configure(key_version=stage.key_version))
+
+
+@asynccontextmanager
+async def unreachable_database(stage: SoakEnvironment) -> AsyncIterator[None]:
+    await isolate_oldest(stage, may_lose_sagas=False)
+    with disconnected(stage.oldest, LEDGER):
+        yield
+
+
+@asynccontextmanager
+async def overload(stage: SoakEnvironment) -> AsyncIterator[None]:
+    await isolate_oldest(stage, may_lose_sagas=True)
+    for slot in stage.oldest:
+        stage.round.slowed.add(slot.name)
+        slot.send(Configure(busy_seconds=BUSY_SECONDS))
+    yield
+    for slot in stage.oldest:
+        slot.send(Configure(busy_seconds=0.0))
+
+
+@asynccontextmanager
+async def pause(stage: SoakEnvironment) -> AsyncIterator[None]:
+    await isolate_oldest(stage, may_lose_sagas=True)
+    stage.is_reordered = True
+    for slot in stage.oldest:
+        slot.signal(signal.SIGSTOP)
+    yield
+    for slot in stage.oldest:
+        slot.signal(signal.SIGCONT)
+
+
+@asynccontextmanager
+async def slow_login(stage: SoakEnvironment) -> AsyncIterator[None]:
+    """Reset all connections to the log, and delay each new one."""
+    for slot in stage.permanent:
+        slot.networks[LOG].connect_delay = LOGIN_SECONDS
+        slot.networks[LOG].cut()
+    yield
+    for slot in stage.permanent:
+        slot.networks[LOG].connect_delay = 0.0
+
+
+@asynccontextmanager
+async def old_snapshot(stage: SoakEnvironment) -> AsyncIterator[None]:
+    async with await stage.databases[ACCOUNTS].session() as session:
+        await session.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT 1")
+        yield
+
+
+@asynccontextmanager
+async def short_key_retention(stage: SoakEnvironment) -> AsyncIterator[None]:
+    """Add a process that keeps keys for a second. It has its own participant, so it sweeps."""
+    stage.guest.key_retention = 1.0
+    stage.guest.extra_participant = REPORTS
+    await stage.guest.launch()
+    yield
+    await stage.guest.stop(signal.SIGTERM)
+
+
+async def crash(workload: Workload) -> None:
+    """Kill a healthy process in a saga's step, and between a decision and the ledger's commit.
+
+    It is not replaced, because a starting process would recover its work.
+    """
+    victim = workload.stage.victim
+    saga = workload.submit("crashed-saga", victim)
+    await workload.wait_for_calls([saga])
+    rule = Rule(b"COMMIT PREPARED", OnRequest.LOSE_REQUEST)
+    victim.networks[LEDGER].rules.append(rule)
+    transfer = workload.submit("crashed-transfer", victim)
+    async with asyncio.timeout(PATIENCE):
+        await rule.fired.wait()
+    for name in (saga, transfer):
+        workload.stage.round.work[name].started = time.monotonic()
+        workload.stage.round.work[name].awaits_response = False
+    with disconnected([victim], LEDGER):
+        await victim.stop(signal.SIGKILL)
+    await workload.wait_for_work([saga, transfer])
+
+
+async def restart_proxy(workload: Workload) -> None:
+    """Disconnect some processes from the log in a running step, while the others watch."""
+    slots = [*workload.stage.oldest[2:], workload.stage.healthy[0]]
+    sagas = [workload.submit("slow-saga", slot) for slot in slots]
+    await workload.wait_for_calls(sagas)
+    with disconnected(slots, LOG):
+        await pace(PROXY_RESTART_SECONDS)
+    await workload.wait_for_work(sagas)
+
+
+async def restart_in_turn(workload: Workload) -> None:
+    """Replace all processes but the first, in which a slow leak can then accumulate."""
+    for slot in workload.stage.permanent[1:]:
+        await slot.restart()
+
+
+async def enqueue_backlog(workload: Workload) -> None:
+    await workload.wait_for_work([workload.submit("backlog") for _ in range(BACKLOG)])
+
+
+SCENARIOS = {
+    "outdated-password": Scenario(outdated_password, crash, logs=["postgresql"]),
+    "missing-payload-key": Scenario(missing_payload_key, crash),
+    "unreachable-database": Scenario(unreachable_database, crash),
+    "overloaded": Scenario(overload, crash),
+    "unreachable-log": Scenario(unreachable_log, crash, bounds=SILENT_HOLDER),
+    "paused": Scenario(pause, crash, bounds=SILENT_HOLDER),
+    "slow-login": Scenario(slow_login),
+    "proxy-restart": Scenario(event=restart_proxy),
+    "old-snapshot": Scenario(old_snapshot, seconds=24, logs=["postgresql"]),
+    "short-key-retention": Scenario(short_key_retention, seconds=26),
+    "rolling-restart": Scenario(event=restart_in_turn),
+    "backlog": Scenario(event=enqueue_backlog),
+}

@@ -1,0 +1,282 @@
+"""One process of the soak's service. It uses only the public API, so it also runs on a release.
+
+Its connection to the run carries the clients' requests and the calls to an external provider. On
+SIGTERM it finishes its requests and closes the coordinator. It exits at once if the run has died.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import itertools
+import logging
+import os
+import signal
+import sys
+from collections.abc import Awaitable, Callable
+from datetime import datetime
+
+import msgspec
+import psycopg
+from aiokafka import ConsumerRecord
+
+import syncpoint
+from syncpoint import Coordinator, LockLost, OutcomeUnknown, Sagas, Settings, TransactionError
+from syncpoint.kafka import Consumer, Kafka, Relay
+from syncpoint.postgres import PostgreSQL
+from syncpoint.schema import schema_statements
+from tests.faults.timing import pace, pace_blocking
+from tests.faults.torture.soak.model import (
+    ACCOUNTS,
+    LEDGER,
+    PAYMENT_LIMIT,
+    POOL_SIZE,
+    SCHEDULE_INTERVAL,
+    TOPIC,
+    Call,
+    Configure,
+    LoopEnded,
+    Message,
+    Plan,
+    Ready,
+    Request,
+    Response,
+    decode_message,
+    encode_message,
+)
+
+PR_SET_PDEATHSIG = 1
+RETRY_DELAY = 0.5
+
+
+class VersionedCodec:
+    """A payload codec that cannot read the payloads of a key that it has not received yet."""
+
+    def __init__(self, version: int) -> None:
+        self.version = version
+
+    def encode(self, data: bytes) -> bytes:
+        return b"%d:%b" % (self.version, data[::-1])
+
+    def decode(self, data: bytes) -> bytes:
+        version, _, payload = data.partition(b":")
+        if int(version) > self.version:
+            raise KeyError(version)
+        return payload[::-1]
+
+
+class Channel:
+    """The connection to the run."""
+
+    def __init__(self) -> None:
+        self.requests: set[asyncio.Task[None]] = set()
+        self._numbers = itertools.count()
+        self._calls: dict[int, asyncio.Event] = {}
+        self._busy_seconds = 0.0
+
+    async def connect(self) -> None:
+        self._reader, self._writer = await asyncio.open_connection("127.0.0.1", plan.port)
+
+    def send(self, message: Message) -> None:
+        self._writer.write(encode_message(message))
+
+    async def call_provider(self, work: str) -> None:
+        call = Call(next(self._numbers), work, sagas.idempotency_key())
+        self._calls[call.number] = asyncio.Event()
+        self.send(call)
+        await self._calls[call.number].wait()
+
+    async def serve(self) -> None:
+        async for line in self._reader:
+            match decode_message(line):
+                case Request() as request:
+                    task = asyncio.create_task(respond(request))
+                    self.requests.add(task)
+                    task.add_done_callback(self.requests.discard)
+                case Call(number=number):
+                    self._calls.pop(number).set()
+                case Configure(key_version=int(version)):
+                    codec.version = version
+                case Configure(busy_seconds=float(seconds)):
+                    self._busy_seconds = seconds
+                    self._block_loop()
+        os._exit(1)  # in a pid namespace, the run is not the parent
+
+    def _block_loop(self) -> None:
+        if self._busy_seconds:
+            pace_blocking(self._busy_seconds)
+            asyncio.get_running_loop().call_soon(self._block_loop)
+
+
+plan = msgspec.json.decode(sys.argv[1], type=Plan)
+channel = Channel()
+codec = VersionedCodec(plan.key_version)
+accounts = PostgreSQL(ACCOUNTS, plan.urls[ACCOUNTS], pool_size=POOL_SIZE)
+ledger = PostgreSQL(LEDGER, plan.urls[LEDGER], pool_size=POOL_SIZE)
+if plan.has_outbox:
+    events = Kafka("events", plan.brokers, mode="outbox", outbox=accounts)
+else:
+    events = Kafka("events", plan.brokers)
+participants = [accounts, ledger, events]
+if plan.extra_participant:
+    participants.append(PostgreSQL(plan.extra_participant, plan.urls[plan.extra_participant]))
+
+# Retention is short, so that purges run. The settings that affect recovery have their defaults.
+settings = Settings(
+    timeout=6,
+    max_timeout=6,
+    retention=13,
+    key_retention=plan.key_retention,
+    saga_retention=30,
+    saga_id_retention=60,
+)
+coordinator = Coordinator(
+    plan.log, cluster="shop", participants=participants, settings=settings, payload_codec=codec
+)
+sagas = Sagas(coordinator, service="shop")
+payments = sagas.limit("payments", concurrency=PAYMENT_LIMIT)
+
+
+async def write_effect(database: PostgreSQL, work: str, name: str) -> None:
+    connection = await database.connection()
+    await connection.execute("INSERT INTO effect VALUES (%s, %s)", (work, name))
+
+
+@coordinator.transactional
+async def transfer(work: str) -> None:
+    await write_effect(accounts, work, "debit")
+    await write_effect(ledger, work, "credit")
+
+
+@coordinator.transactional(idempotency_key=lambda work: work, record_result=True)
+async def transfer_once(work: str) -> None:
+    await transfer(work)
+
+
+async def increment(work: str) -> None:
+    async with coordinator.lock("counter", wait=5, ttl=8) as lock, coordinator.transaction():
+        connection = await accounts.connection(lock=lock)
+        cursor = await connection.execute("SELECT value FROM counter")
+        (value,) = await cursor.fetchone()
+        await connection.execute("UPDATE counter SET value = %s", (value + 1,))
+        await write_effect(accounts, work, "increment")
+
+
+@coordinator.transactional
+async def publish(work: str) -> None:
+    await write_effect(accounts, work, "sent")
+    await events.send(TOPIC, value=work.encode(), key=work.encode())
+
+
+async def consume(record: ConsumerRecord) -> None:
+    await write_effect(ledger, record.value.decode(), "consumed")
+
+
+@sagas.step(pivot=True)
+async def ship(work: str) -> None:
+    await channel.call_provider(work)
+
+
+@sagas.step(pivot=True, limit=payments)
+async def charge(work: str) -> None:
+    await channel.call_provider(work)
+
+
+@sagas.step(transactional=True, retriable=True)
+async def book(work: str) -> None:
+    await write_effect(accounts, work, "booked")
+
+
+@sagas.saga
+async def order(work: str) -> None:
+    await ship(work)
+    await book(work)
+
+
+@sagas.saga
+async def payment(work: str) -> None:
+    await charge(work)
+    await book(work)
+
+
+@sagas.saga(cron=f"*/{SCHEDULE_INTERVAL} * * * * *")
+async def subscription(due: datetime) -> None:
+    work = f"schedule/{due.timestamp():.0f}"
+    await ship(work)
+    await book(work)
+
+
+HANDLERS: dict[str, Callable[[str], Awaitable[object]]] = {
+    "transfer": transfer,
+    "key": transfer_once,
+    "repeat": transfer_once,
+    "lock": increment,
+    "event": publish,
+    "saga": lambda work: order.with_id(work).enqueue(work),
+    "limit": lambda work: payment.with_id(work).enqueue(work),
+    "backlog": lambda work: order.with_id(work).enqueue(work),
+    "slow-saga": lambda work: order.with_id(work).start(work),
+    "crashed-transfer": transfer,
+    "crashed-saga": lambda work: order.with_id(work).start(work),
+}
+NOT_IDEMPOTENT = (transfer, increment, publish)
+
+
+async def respond(request: Request) -> None:
+    """Run a request, and retry it for as long as that is safe."""
+    handler = HANDLERS[request.kind]
+    while True:
+        try:
+            await handler(request.key or request.work)
+        except (TransactionError, psycopg.OperationalError) as error:
+            channel.send(Response(request.work, repr(error)))
+            if isinstance(error, OutcomeUnknown | LockLost) and handler in NOT_IDEMPOTENT:
+                return
+            await pace(RETRY_DELAY)
+        else:
+            channel.send(Response(request.work))
+            return
+
+
+async def keep_loop_running() -> None:
+    while plan.loop:
+        try:
+            if plan.loop == "relay":
+                await Relay(coordinator, events).run()
+            else:
+                await Consumer(coordinator, events, TOPIC, group="ledger").run(consume)
+        except TransactionError as error:
+            channel.send(LoopEnded(repr(error)))
+        await pace(RETRY_DELAY)
+
+
+def create_tables() -> None:
+    with psycopg.connect(plan.urls[ACCOUNTS]) as connection:
+        for statement in schema_statements(coordinator, participants=[ACCOUNTS, events.name]):
+            connection.execute(statement)
+
+
+async def main() -> None:
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    await channel.connect()
+    async with asyncio.TaskGroup() as group:
+        serving = group.create_task(channel.serve())
+        async with coordinator:
+            background = group.create_task(keep_loop_running())
+            channel.send(Ready(int(os.readlink("/proc/self")), syncpoint.__file__))
+            await stop.wait()
+            while channel.requests:
+                await asyncio.wait(channel.requests)
+            background.cancel()
+            await asyncio.wait([background])
+        serving.cancel()
+
+
+if __name__ == "__main__":
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    logging.getLogger("syncpoint").setLevel(logging.INFO)
+    if plan.creates_tables:
+        create_tables()
+    asyncio.run(main())

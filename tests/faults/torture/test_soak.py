@@ -1,0 +1,124 @@
+"""The soak's checker detects each planted bug, and a short soak passes on real servers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from tests.faults.torture.soak.checker import (
+    ALLOWANCES,
+    BOUNDS,
+    MAX_SAMPLES,
+    ProviderCall,
+    Round,
+    Series,
+    Work,
+    check_data,
+    check_fault,
+)
+from tests.faults.torture.soak.model import EFFECTS, PAYMENT_LIMIT
+from tests.faults.torture.soak.run import Options, soak
+
+NOW = 100.0
+SHIPMENT = ProviderCall("saga/1", "key", "worker", 1.0, 2.0)
+INTERRUPTED = replace(SHIPMENT, work="crashed-saga/1", process="victim")
+CAPPED = [name for name, each in ALLOWANCES.items() if each.ceiling < math.inf]
+LEVELLING = [name for name, each in ALLOWANCES.items() if each.growth < math.inf]
+
+
+def correct_round() -> Round:
+    """Return evidence that just meets every bound."""
+    payments = [replace(SHIPMENT, work=f"limit/{number}") for number in range(PAYMENT_LIMIT)]
+    next_payment = replace(SHIPMENT, work="limit/next", started=2.0, ended=3.0)
+    effects = [(f"{kind}/1", name) for kind, names in EFFECTS.items() for name in names]
+    return Round(
+        work={f"{kind}/1": Work(0.0, bound, finished=bound) for kind, bound in BOUNDS.items()},
+        calls=[SHIPMENT, *payments, next_payment, INTERRUPTED],
+        interrupted={"victim"},
+        effects=[*effects, ("schedule/0", "booked")],
+        counter=1,
+    )
+
+
+def violated(evidence: Round) -> list[str]:
+    return [violation.name for violation in (*check_fault(evidence, NOW), *check_data(evidence))]
+
+
+def using(resource: str, values: Iterable[float]) -> Round:
+    series = Series()
+    for second, value in enumerate(values):
+        series.add(second, value)
+    return replace(correct_round(), usage={(resource, "worker"): series})
+
+
+def test_checker_accepts_repeated_step_of_interrupted_process() -> None:
+    evidence = correct_round()
+    evidence.calls.append(replace(INTERRUPTED, process="worker"))
+    assert violated(evidence) == []
+
+
+PLANTED: dict[str, Callable[[Round], object]] = {
+    "evidence: a kind never ran": lambda run: run.work.pop("repeat/1"),
+    "lost: half a transfer": lambda run: run.effects.remove(("transfer/1", "credit")),
+    "once: a key commits twice": lambda run: run.effects.append(("key/1", "debit")),
+    "once: an occurrence runs twice": lambda run: run.effects.append(("schedule/0", "booked")),
+    "once: earlier work runs again": lambda run: run.effects.append(("event/0", "consumed")),
+    "lock: an update is lost": lambda run: setattr(run, "counter", 0),
+    "step: it runs twice": lambda run: run.calls.append(replace(SHIPMENT, process="other")),
+    "step: its key changes": lambda run: run.calls.append(replace(INTERRUPTED, key="other")),
+    "limit: one call too many": lambda run: run.calls.append(replace(SHIPMENT, work="limit/9")),
+    "process: it dies": lambda run: run.deaths.append("worker died with 1"),
+}
+
+
+@pytest.mark.parametrize("bug", PLANTED)
+def test_checker_detects_planted_bug(bug: str) -> None:
+    evidence = correct_round()
+    PLANTED[bug](evidence)
+    assert violated(evidence) == [bug.partition(":")[0]]
+
+
+@pytest.mark.parametrize("kind", BOUNDS)
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_checker_detects_late_work_unless_affected(kind: str, is_finished: bool) -> None:
+    evidence = correct_round()
+    work = evidence.work[f"{kind}/1"]
+    work.finished = work.bound + 0.1 if is_finished else None
+    assert violated(evidence) == ["progress"]
+    work.is_affected = True
+    assert violated(evidence) == []
+
+
+@pytest.mark.parametrize("resource", CAPPED)
+def test_checker_detects_resource_above_ceiling(resource: str) -> None:
+    ceiling = ALLOWANCES[resource].ceiling
+    assert violated(using(resource, [0, ceiling, 0])) == []
+    assert violated(using(resource, [0, ceiling + 1, 0])) == ["ceiling"]
+
+
+@pytest.mark.parametrize("resource", LEVELLING)
+def test_checker_detects_growth_but_not_a_step(resource: str) -> None:
+    top = 5 * ALLOWANCES[resource].growth
+    assert violated(using(resource, [top * second / 900 for second in range(900)])) == ["growth"]
+    assert violated(using(resource, [0] * 400 + [top] * 500)) == []
+
+
+def test_checker_lets_log_fill_until_retention_has_passed() -> None:
+    assert violated(using("log rows", [100 * min(second, 150) for second in range(180)])) == []
+
+
+def test_series_shows_slow_leak_in_bounded_memory() -> None:
+    day = 86_400
+    evidence = using("memory in MB", (20 * second / day for second in range(day)))
+    assert len(evidence.usage["memory in MB", "worker"].samples) <= MAX_SAMPLES
+    assert violated(evidence) == ["growth"]
+
+
+@pytest.mark.long
+async def test_short_soak_finds_no_violation(tmp_path: Path) -> None:
+    options = Options(seed=1, scenarios=("missing-payload-key", "proxy-restart"))
+    assert await soak(options, tmp_path, print) == [], f"logs and evidence are in {tmp_path}"

@@ -1,0 +1,116 @@
+"""The relay neither revisits published rows behind an old snapshot nor skips unpublished ones."""
+
+from __future__ import annotations
+
+from math import inf
+
+import psycopg
+import pytest
+
+from syncpoint.participants.kafka import outbox_floor, relay
+from syncpoint.participants.kafka.outbox import fetch_rows
+from tests.support.marks import long
+from tests.support.participants.kafka.outbox import TABLE, Shop, create_outbox_table, rows
+from tests.support.servers.postgres import query
+from tests.support.waiting import until
+
+BUFFERS = (
+    f"SELECT pg_stat_get_xact_blocks_fetched('{TABLE}'::regclass) "
+    f"+ pg_stat_get_xact_blocks_fetched('{TABLE}_pkey'::regclass)"
+)
+NEXT_ID = f"SELECT nextval('{TABLE}_id_seq')"
+
+
+class Outbox:
+    def __init__(self, shop, topic):
+        self.database = shop.database
+        self.relay = shop.relay()
+        self._topic = topic
+
+    def insert_sql(self, id="DEFAULT"):
+        columns = f"{TABLE} (id, participant, topic, value) OVERRIDING SYSTEM VALUE"
+        return f"INSERT INTO {columns} VALUES ({id}, 'events', '{self._topic}', '')"
+
+    async def publish(self, count=3000):
+        values = f"'events', '{self._topic}', repeat('x', 200)::bytea"
+        insert = f"INSERT INTO {TABLE} (participant, topic, value) SELECT {values}"
+        query(self.database, f"{insert} FROM generate_series(1, {count})")
+        assert await self.relay.once() == count
+
+
+@pytest.fixture
+async def outbox(database, broker, topic, monkeypatch):
+    monkeypatch.setattr(outbox_floor, "FULL_SEARCH_SECONDS", inf)
+    shop = Shop(create_outbox_table(database), broker.bootstrap_servers)
+    async with shop.coordinator:
+        yield Outbox(shop, topic)
+
+
+@pytest.mark.parametrize("is_analyzed", [False, long(True)])
+async def test_poll_behind_old_snapshot_reads_few_buffers(outbox, is_analyzed, monkeypatch):
+    buffers = []
+
+    async def count_buffers(connection, statement, parameters):
+        ((before,),) = await fetch_rows(connection, BUFFERS, {})
+        result = await fetch_rows(connection, statement, parameters)
+        ((after,),) = await fetch_rows(connection, BUFFERS, {})
+        buffers.append(after - before)
+        return result
+
+    async def poll():
+        buffers.clear()
+        assert await outbox.relay.once() == 0
+        return sum(buffers)
+
+    async def is_cheap():
+        return await poll() < 20
+
+    with psycopg.connect(outbox.database) as backup:
+        backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        await outbox.publish(10_000)
+        if is_analyzed:
+            query(outbox.database, f"VACUUM ANALYZE {TABLE}")
+        for module in (relay, outbox_floor):
+            monkeypatch.setattr(module, "fetch_rows", count_buffers)
+        await until(is_cheap)
+        monkeypatch.setattr(outbox_floor, "MIN_STEP", inf)
+        assert await poll() > 300
+
+
+@pytest.mark.parametrize("state", ["open", long("prepared"), "without xid", long("cached id")])
+async def test_row_that_commits_late_is_published(outbox, state):
+    await outbox.publish()
+    with psycopg.connect(outbox.database, autocommit=True) as late:
+        if state == "open":
+            late.execute(f"BEGIN; {outbox.insert_sql()}")
+            finish = "COMMIT"
+        elif state == "prepared":
+            late.execute(f"BEGIN; {outbox.insert_sql()}; PREPARE TRANSACTION 'late'")
+            finish = "COMMIT PREPARED 'late'"
+        elif state == "without xid":  # an INSERT between drawing its id and writing its row
+            late.execute(f"BEGIN; LOCK {TABLE} IN ROW EXCLUSIVE MODE")
+            finish = f"{outbox.insert_sql(query(outbox.database, NEXT_ID)[0][0])}; COMMIT"
+        else:
+            late.execute(f"ALTER TABLE {TABLE} ALTER id SET CACHE 10; {NEXT_ID}")
+            finish = outbox.insert_sql()
+        await outbox.publish()
+        late.execute(finish)
+    assert await outbox.relay.once() == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "restart", [f"TRUNCATE {TABLE} RESTART IDENTITY", f"ALTER TABLE {TABLE} ALTER id RESTART"]
+)
+async def test_rows_are_published_after_ids_restart(outbox, restart):
+    await outbox.publish()
+    query(outbox.database, restart)
+    await outbox.publish(1)
+
+
+async def test_full_search_finds_row_with_manual_id(outbox, monkeypatch):
+    monkeypatch.setattr(outbox_floor, "FULL_SEARCH_SECONDS", 0)
+    await outbox.publish()
+    query(outbox.database, outbox.insert_sql(5))
+    assert await outbox.relay.once() == 1
+    assert rows(outbox.database) == []

@@ -1,0 +1,66 @@
+"""Earlier releases do not take members that write rarely for dead."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+
+import pytest
+
+from syncpoint import Coordinator
+from syncpoint.coordinator.members.keys import KEEPALIVE_SECONDS
+from tests.released.versions import run
+from tests.support.marks import long, long_except
+from tests.support.waiting import until
+
+pytestmark = [
+    pytest.mark.parametrize("log_url", ["postgresql", long("paxos")], indirect=True),
+    pytest.mark.parametrize(
+        "release", long_except(("second", "third", "fourth"), "third"), indirect=True
+    ),
+]
+
+WATCH = """
+import asyncio, sys
+from syncpoint import Coordinator
+
+async def main(url, *expected):
+    async with Coordinator(url, cluster="shop") as coordinator:
+        for _ in range(60):
+            alive = await coordinator.engine().members.alive()
+            assert alive.keys() >= set(expected), list(alive)
+            await asyncio.sleep(0.05)
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+async def are_quiet(engine) -> bool:
+    members = await engine.read_members()
+    return all(beat.write_interval > KEEPALIVE_SECONDS for beat in members.values())
+
+
+@pytest.fixture
+async def engines(log_url):
+    async with AsyncExitStack() as stack:
+        coordinators = [Coordinator(log_url, cluster="shop") for _ in range(3)]
+        for coordinator in coordinators:
+            await stack.enter_async_context(coordinator)
+        await until(lambda: are_quiet(coordinators[0].engine()))
+        yield [coordinator.engine() for coordinator in coordinators]
+
+
+async def test_release_that_joins_later_sees_every_member(log_url, release, engines, tmp_path):
+    members = [engine.member for engine in engines]
+    await asyncio.to_thread(run, release, "-c", WATCH, log_url, *members, cwd=tmp_path)
+    await until(lambda: are_quiet(engines[0]))
+
+
+@pytest.mark.long
+async def test_release_copies_the_log_only_after_its_members_stop(log_url, release, tmp_path):
+    copy = ("-m", "syncpoint", "log", "copy", log_url, "sqlite:///copy.db")
+    (tmp_path / "syncpoint.toml").write_text(f'cluster = "shop"\nlog = "{log_url}"\n')
+    async with Coordinator(log_url, cluster="shop") as coordinator:
+        await until(lambda: are_quiet(coordinator.engine()))
+        await asyncio.to_thread(run, release, *copy, cwd=tmp_path, codes=(1, 2))
+    await asyncio.to_thread(run, release, *copy, cwd=tmp_path)

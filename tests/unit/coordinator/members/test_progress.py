@@ -1,0 +1,365 @@
+"""I6: one healthy member does every duty in time, although the seven older ones cannot."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from datetime import datetime, timedelta
+from itertools import pairwise
+
+import pytest
+
+from syncpoint import Coordinator, Sagas, Settings
+from syncpoint.coordinator.engine.recovery import STARTUP_WAIT_SECONDS
+from syncpoint.coordinator.errors import LogUnavailable
+from syncpoint.coordinator.members.duties import Duties
+from syncpoint.coordinator.members.kv import KVMembership
+from syncpoint.coordinator.runtime.scheduling import LONG_IDLE_TIMEOUT, SHORT_IDLE_TIMEOUT
+from syncpoint.participants.memory import Memory, MemoryStore
+from syncpoint.testing import crash_at
+from tests.support.coordinator import optimistic_store
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
+
+PROMPT, SLOW, COSTLY = 20, 150, 900
+"""The seconds that docs/internals/design.md states."""
+
+
+class LogClient(optimistic_store.MemoryStore):
+    """The log's connections of one process. Its heartbeats have their own."""
+
+    def __init__(self, process: Process) -> None:
+        super().__init__(process.cluster.state)
+        self.process = process
+
+    async def _read_snapshot(self, accesses, seconds):
+        self.process.request_times.append(time.time())
+        if self.process.fault == "login":
+            raise LogUnavailable("wrong password")
+        if self.process.fault == "overload":
+            await asyncio.sleep(4)
+        return await super()._read_snapshot(accesses, seconds)
+
+
+class Database(Memory):
+    def __init__(self, name: str, process: Process) -> None:
+        super().__init__(name, process.cluster.stores[name])
+        self.process = process
+
+    async def _connect(self) -> None:
+        if self.process.fault == "route":
+            raise ConnectionError("no route")
+        while self.process.fault == "hang":
+            await asyncio.sleep(1)
+
+    async def recover(self):
+        await self._connect()
+        return await super().recover()
+
+    async def commit(self, branch):
+        await self._connect()
+        return await super().commit(branch)
+
+    async def _repair_lost_markers(self, log, *, dry_run):
+        await self._connect()
+        self.process.done.append("markers")
+        return {}
+
+
+class Codec:
+    def __init__(self, process: Process) -> None:
+        self.process = process
+
+    def encode(self, data: bytes) -> bytes:
+        if self.process.fault == "key":
+            raise KeyError("unknown key")
+        return data[::-1]
+
+    decode = encode
+
+
+class Process:
+    def __init__(self, cluster: Cluster, fault: str, runs_sagas: bool) -> None:
+        cluster.processes.append(self)
+        self.cluster = cluster
+        self.fault = fault
+        self.done: list[object] = []
+        self.request_times: list[float] = []
+        self.databases = [Database(name, self) for name in cluster.stores]
+        self.coordinator = Coordinator(
+            "memory:",
+            cluster="shop",
+            participants=self.databases,
+            settings=Settings(saga_retention=30),
+            payload_codec=Codec(self),
+        )
+        self.sagas = sagas = Sagas(self.coordinator, service="shop", run=runs_sagas)
+
+        @sagas.step(harmless=True)
+        async def note(value: float) -> None:
+            self.done.append(value)
+
+        @sagas.saga
+        async def job(seconds: float) -> None:
+            await asyncio.sleep(seconds)
+            await note(1)
+
+        @sagas.saga
+        async def listen() -> None:
+            await note(await sagas.event("number", int))
+
+        @sagas.saga(cron=cluster.cron, **({"overlap": "allow"} if cluster.cron else {}))
+        async def report(due: datetime) -> None:
+            await note(due.timestamp())
+
+        self.job = job
+        self.listen = listen
+
+    async def transfer(self) -> None:
+        async with self.coordinator.transaction():
+            for database in self.databases:
+                await database.put("key", 1)
+
+    async def crash(self, point: str) -> None:
+        async with crash_at(self.coordinator, point):
+            await self.transfer()
+
+
+class Cluster:
+    def __init__(self) -> None:
+        self.state = optimistic_store.MemoryStoreState()
+        self.stores = {"a": MemoryStore(), "b": MemoryStore()}
+        self.processes: list[Process] = []
+        self.cron: str | None = None
+        self.fault = ""
+
+    def open_log(self, url: str):
+        log = optimistic_store.OptimisticLog(self.state)
+        process = self.processes[-1]
+        log._connect = lambda: LogClient(process)
+        return log, KVMembership("log", lambda: optimistic_store.MemoryStore(self.state))
+
+    async def add(self, fault: str = "", *, is_client: bool = False) -> Process:
+        process = Process(self, fault, not is_client)
+        await process.coordinator.open(sweep=not is_client)
+        return process
+
+    async def impair(self) -> None:
+        """Make the oldest seven unfit. Silent ones cannot log in, and like 0.4.0 do not say so."""
+        await asyncio.sleep(5)
+        assert not self.processes[7].coordinator.engine().swept
+        for process in self.processes[:7]:
+            process.fault = "login" if self.fault == "silent" else self.fault
+            if self.fault == "silent":
+                process.coordinator.engine().duties.report_failure = lambda is_holder: None
+
+    def is_committed(self) -> bool:
+        return all(store.committed for store in self.stores.values())
+
+
+@pytest.fixture
+async def cluster(monkeypatch) -> AsyncIterator[Cluster]:
+    cluster = Cluster()
+    monkeypatch.setattr("syncpoint.coordinator.coordinator.open_log", cluster.open_log)
+    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.MARKER_CHECK_SECONDS", 30.0)
+    yield cluster
+    for process in cluster.processes:
+        process.fault = ""
+    for process in cluster.processes:
+        await process.coordinator.close()
+
+
+# Each of these creates work for one duty, and returns the condition that it is done.
+
+
+async def decided_crash(cluster, healthy):
+    victim = await cluster.add()
+    await cluster.impair()
+    await victim.crash("decide:after")
+    return cluster.is_committed
+
+
+async def undecided_crash(cluster, healthy):
+    victim = await cluster.add()
+    await cluster.impair()
+    await victim.crash("decide:before")
+    return lambda: not any(store.prepared for store in cluster.stores.values())
+
+
+async def commit_of_live_owner(cluster, healthy):
+    owner = await cluster.add("route", is_client=True)
+    await cluster.impair()
+    owner.coordinator.engine().run_until_closed(owner.transfer())
+    return cluster.is_committed
+
+
+async def housekeeping(cluster, healthy):
+    await cluster.impair()
+    since_ms = time.time() * 1000
+
+    async def is_swept() -> bool:
+        resources = await healthy.coordinator.engine().log.resources()
+        return min(resource.swept_ms for resource in resources) > since_ms
+
+    return is_swept
+
+
+async def lost_markers(cluster, healthy):
+    await cluster.impair()
+    return lambda: "markers" in healthy.done
+
+
+async def takeover(cluster, healthy):
+    victim = await cluster.add()
+    await cluster.impair()
+    await victim.job.start(2)
+    await victim.crash("decide:before")
+    return lambda: 1 in healthy.done
+
+
+async def queue(cluster, healthy):
+    client = await cluster.add(is_client=True)
+    await cluster.impair()
+    for _ in range(20):
+        await client.job.enqueue(0)
+    return lambda: healthy.done.count(1) == 20
+
+
+async def timer(cluster, healthy):
+    client = await cluster.add(is_client=True)
+    await client.job.at(timedelta(seconds=10)).enqueue(0)
+    await cluster.impair()
+    await asyncio.sleep(5)
+    return lambda: 1 in healthy.done
+
+
+async def start_listener(cluster) -> Process:
+    client = await cluster.add(is_client=True)
+    await cluster.processes[0].listen.with_id("listener").start()
+    await asyncio.sleep(10)
+    assert not cluster.processes[0].sagas.engine().drivers
+    await cluster.impair()
+    return client
+
+
+async def woken_saga(cluster, healthy):
+    client = await start_listener(cluster)
+    await client.sagas.send("listener", "number", 7)
+    return lambda: 7 in healthy.done
+
+
+async def event_delivery(cluster, healthy):
+    client = await start_listener(cluster)
+    async with crash_at(client.coordinator, "decide:after"), client.coordinator.transaction():
+        await client.sagas.send("listener", "number", 7)
+    return lambda: 7 in healthy.done
+
+
+async def schedule(cluster, healthy):
+    await cluster.impair()
+    await asyncio.sleep(10 - time.time() % 10)
+    due = round(time.time())
+    return lambda: due in healthy.done
+
+
+async def purge(cluster, healthy):
+    await cluster.impair()
+    await healthy.job.with_id("old")(0)
+
+    async def is_purged() -> bool:
+        return await healthy.sagas.engine().journal.find_saga("old") is None
+
+    return is_purged
+
+
+async def census(cluster, healthy):
+    for process in cluster.processes:
+        process.coordinator.engine().stats.sagas.is_exported = True
+    await cluster.impair()
+    return lambda: healthy.coordinator.engine().stats.sagas.censuses
+
+
+BOUNDS = {
+    decided_crash: dict.fromkeys(["login", "silent", "route", "hang", "overload"], PROMPT),
+    undecided_crash: dict.fromkeys(["login", "silent", "route", "hang", "overload"], PROMPT),
+    commit_of_live_owner: {"login": PROMPT, "silent": SLOW, "route": PROMPT, "hang": SLOW},
+    housekeeping: {"login": PROMPT, "silent": SLOW, "route": SLOW},
+    lost_markers: {"route": COSTLY},
+    takeover: {"login": PROMPT, "silent": PROMPT, "key": PROMPT},
+    queue: {"login": PROMPT, "silent": SLOW, "key": PROMPT},
+    timer: {"login": PROMPT, "silent": SLOW, "key": PROMPT},
+    woken_saga: {"login": PROMPT, "silent": SLOW, "key": PROMPT},
+    event_delivery: {"login": PROMPT, "silent": PROMPT, "key": PROMPT},
+    schedule: {"login": PROMPT, "silent": SLOW, "key": PROMPT},
+    purge: {"silent": COSTLY},
+    census: {"login": PROMPT},
+}
+
+
+@pytest.mark.parametrize(
+    ("duty", "fault", "seconds"),
+    [
+        pytest.param(duty, fault, seconds, marks=[pytest.mark.long] if seconds > PROMPT else [])
+        for duty, bounds in BOUNDS.items()
+        for fault, seconds in bounds.items()
+    ],
+)
+async def test_one_healthy_member_does_the_duty_in_time(cluster, duty, fault, seconds) -> None:
+    cluster.fault = fault
+    cluster.cron = "*/10 * * * * *" if duty is schedule else None
+    *_, healthy = [await cluster.add() for _ in range(8)]
+    is_done = await duty(cluster, healthy)
+    async with asyncio.timeout(seconds):
+        while not (await result if inspect.isawaitable(result := is_done()) else result):
+            await asyncio.sleep(0.5)
+
+
+async def test_crash_stays_unrecovered_without_turns(cluster, monkeypatch) -> None:
+    monkeypatch.setattr(Duties, "poll_turn", lambda self: 0)
+    with pytest.raises(TimeoutError):
+        await test_one_healthy_member_does_the_duty_in_time(cluster, decided_crash, "route", PROMPT)
+
+
+async def test_healthy_sweepers_finish_a_crash_within_two_seconds(cluster) -> None:
+    *_, victim = [await cluster.add() for _ in range(8)]
+    await asyncio.sleep(5)
+    await victim.crash("decide:after")
+    await asyncio.sleep(2)
+    assert cluster.is_committed()
+
+
+async def test_turns_of_an_idle_member_let_its_connections_close(cluster) -> None:
+    cluster.cron = "* * * * *"
+    *_, idle = [await cluster.add() for _ in range(3)]
+    await asyncio.sleep(300)
+    gaps = [later - earlier for earlier, later in pairwise(idle.request_times)]
+    pauses = [gap for gap in gaps if gap > SHORT_IDLE_TIMEOUT]
+    assert len(pauses) >= 2 and min(pauses) > SHORT_IDLE_TIMEOUT + LONG_IDLE_TIMEOUT
+
+
+async def test_turns_stay_spread_while_a_member_of_200_ends_every_second() -> None:
+    members = [Duties() for _ in range(200)]
+    turns = [0] * 200
+    per_ten_seconds = Counter[int]()
+    for second in range(402):
+        for number, duties in enumerate(members):
+            duties.member_count = 200
+            duties.request_turn()
+            per_ten_seconds[second // 10] += duties.poll_turn() - turns[number]
+            turns[number] = duties.poll_turn()
+        await asyncio.sleep(1)
+    assert 2 <= min(turns) <= max(turns) <= 3
+    assert max(per_ten_seconds.values()) < 70
+
+
+@pytest.mark.parametrize("fault", ["", "hang"])
+async def test_short_script_finishes_a_commit_unless_its_database_hangs(cluster, fault) -> None:
+    await (await cluster.add()).crash("decide:after")
+    await asyncio.sleep(2)
+    async with asyncio.timeout(0.1 + (STARTUP_WAIT_SECONDS if fault else 0)):
+        await (await cluster.add(fault)).coordinator.close()
+    assert cluster.is_committed() == (not fault)
