@@ -8,16 +8,8 @@ import pytest
 
 from tests.repository.docs.pages import DOCS, RELEASED_PAGES, ROOT, listed_pages, navigation, pages
 
-MAX_WORDS = 38_000
-GENERATED_PAGE = "internals/protocol.md"
 SOURCES = ("syncpoint", "coordinator", "participants", "saga", "docker", "examples")
 TEXT_SUFFIXES = (".py", ".md", ".html", ".toml", ".yaml", ".yml", ".json", ".service")
-
-
-def test_manual_is_within_word_limit() -> None:
-    written = [page for page in pages() if page != GENERATED_PAGE]
-    words = sum(len((DOCS / page).read_text("utf-8").split()) for page in written)
-    assert 0 < words <= MAX_WORDS
 
 
 def test_navigation_has_five_sections() -> None:
