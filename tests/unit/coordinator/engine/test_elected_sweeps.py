@@ -57,11 +57,12 @@ async def test_member_lists_only_the_resource_that_it_is_elected_for() -> None:
         assert (b.listings, member.engine().swept) == (0, ("a",))
 
 
-async def test_unelected_member_lists_participants_only_after_a_transaction() -> None:
+async def test_unelected_member_lists_participants_only_after_a_transaction(monkeypatch) -> None:
+    monkeypatch.setattr("syncpoint.coordinator.members.duties.TURN_SECONDS", 3600.0)
     member, a, b = create_member("memory:elected none", [MemoryStore(), MemoryStore()])
     async with member:
         elect(member)
-        await asyncio.sleep(40)
+        await asyncio.sleep(40.25)  # a round during the transaction would cause a second listing
         assert (a.listings, member.latest_round) == (0, None)
         async with member.transaction():
             await a.put("key", 1)
