@@ -59,7 +59,7 @@ from ..members.base import (
     Membership,
     drop_disconnected,
 )
-from ..members.duties import Duties
+from ..members.duties import Duties, find_unmonitored
 from ..model import (
     Branch,
     BranchOutcome,
@@ -656,6 +656,7 @@ class TransactionEngine:
         ):
             self._note_departure()
         self.known_members = alive
+        self.duties.unmonitored = find_unmonitored(alive)
         self._members_read_at = self.loop.time()
         self.names.observe(self.known_members)
         if self.drain_state.update(self.known_members):

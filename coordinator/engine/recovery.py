@@ -245,6 +245,8 @@ class RecoveryLoop:
         self._is_elected = True
         self._left_in_turn: Set[TransactionId] = set()
         self._failed_scans: Set[str] = set()
+        self._failed_sweeps: Mapping[str, int] = {}
+        """By participant or transaction, the consecutive sweeps in which it has failed."""
         self._is_closing = False
         self._has_started = asyncio.Event()
         self.unreachable = unreachable
@@ -312,14 +314,26 @@ class RecoveryLoop:
         is_turn = self._turns.take_round() and not sweeps_all
         if is_turn or self._is_elected:
             kind = SweepKind.TURN if is_turn else SweepKind.ELECTED
-            report = await self.sweep(seconds=RECOVERY_WAIT_SECONDS, kind=kind)
+            with engine.duties.reporting_delay(is_holder=self._is_elected):
+                report = await self.sweep(seconds=RECOVERY_WAIT_SECONDS, kind=kind)
             if is_turn:
                 self._continue_turn(report)
-            elif any(attempts.count == 2 for attempts in report.tries.values()):
-                engine.duties.report_failure(is_holder=True)  # once, and not for a single error
+            if self._is_elected:
+                self._report_repeated_failures(report)
         else:
             await self._follow_own_work()
         self._logger.clear_warning("the log")
+
+    def _report_repeated_failures(self, report: SweepResult) -> None:
+        """Call for help with what has failed in two sweeps in a row.
+
+        One call is enough for a transaction, since the others return for as long as it stays.
+        """
+        unlisted = report.unreachable.keys() & self._engine.swept
+        counts = {key: self._failed_sweeps.get(key, 0) + 1 for key in (*unlisted, *report.tries)}
+        self._failed_sweeps = counts
+        if 2 in counts.values() or any(counts[name] > 2 for name in unlisted):
+            self._engine.duties.report_failure(is_holder=True)
 
     def _continue_turn(self, report: SweepResult) -> None:
         """Keep sweeping while that finishes work, and return soon for work that stays."""
@@ -354,13 +368,28 @@ class RecoveryLoop:
         cases = [
             RecoveryCase(r.transaction, (), r) for r in overdue if not _is_parked(r, incidents)
         ]
+        pending = iter(cases)
+
+        async def drive_pending() -> None:
+            for case in pending:
+                if case.transaction not in engine.drivers:  # a requested sweep may have begun it
+                    await self._drive_or_abandon(case, report)
+
+        workers = min(len(cases), MAX_CONCURRENT_RECOVERIES)
+        with suppress(TimeoutError):  # sweeps do the rest, and put hung participants last
+            async with asyncio.timeout(RECOVERY_WAIT_SECONDS):
+                await run_concurrently(*(drive_pending() for _ in range(workers)))
+
+    async def _drive_or_abandon(self, case: RecoveryCase, report: SweepResult) -> None:
+        """Leave no driver in the background, where a hung participant would delay closing."""
         try:
-            await self._drive(cases, report, None, RECOVERY_WAIT_SECONDS)
+            await self._drive_one(case, report, self._wrap_unlisted(report), None)
+        except Exception as error:
+            self._logger.record_failure(case.transaction, f"cannot be driven: {error}")
         finally:
-            for case in cases:  # or closing would wait for a participant that hangs
-                if (driver := engine.drivers.get(case.transaction)) is not None:
-                    driver.abandon()
-                    engine.on_driver_done(driver)
+            if (driver := self._engine.drivers.get(case.transaction)) is not None:
+                driver.abandon()
+                self._engine.on_driver_done(driver)
 
     def _offer_duties(self) -> bool:
         """Update `engine.swept`, and return whether this member is elected for any sweep."""
@@ -567,11 +596,7 @@ class RecoveryLoop:
     ) -> None:
         semaphore = asyncio.Semaphore(MAX_CONCURRENT_RECOVERIES)
         done = 0
-        participants, timeout = self._engine.participants, self._engine.settings.scan_timeout
-        unlisted = {
-            name: UnlistedParticipant(participants.get(name), reason, timeout)
-            for name, reason in report.unreachable.items()
-        }
+        unlisted = self._wrap_unlisted(report)
 
         async def drive_case(case: RecoveryCase) -> None:
             nonlocal done
@@ -591,6 +616,13 @@ class RecoveryLoop:
 
         # Transactions that may wait for a timeout go last.
         await asyncio.gather(*(drive_case(case) for case in sorted(cases, key=needs_unlisted)))
+
+    def _wrap_unlisted(self, report: SweepResult) -> dict[str, UnlistedParticipant]:
+        participants, timeout = self._engine.participants, self._engine.settings.scan_timeout
+        return {
+            name: UnlistedParticipant(participants.get(name), reason, timeout)
+            for name, reason in report.unreachable.items()
+        }
 
     async def _drive_one(
         self,

@@ -6,8 +6,8 @@ computes the same result from them.
 
 A heartbeat does not prove that its member can do the work, so progress cannot depend on the
 election either. Every member takes *turns*, in which it also does the duties that it does not hold:
-at a slow interval, and sooner after a member has ended or a holder has failed. All jobs of a member
-share its turns, so that its connections can close in between.
+at a slow interval, and sooner after a member has ended, or while a holder fails or is slow. All
+jobs of a member share its turns, so that its connections can close in between.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import asyncio
 import math
 import random
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager, suppress
 
 import msgspec
 
@@ -33,6 +33,10 @@ CALL = "call/"
 HELP = CALL + "turn"
 """The call of a holder that has failed at its work. It lasts for `HELP_SECONDS`."""
 HELP_SECONDS = 10.0
+SLOW_SECONDS = 5.0
+"""How long a holder may take for one round before it calls for help."""
+SILENT_RELEASE = "0.4.0"
+"""The release that holds duties, but does not report its failures."""
 
 TURN_SECONDS = 120.0
 """The longest time between a member's turns, unless `TURN_SPACING` requires more. Even with jitter
@@ -62,6 +66,14 @@ def elect(candidates: Mapping[MemberId, Heartbeat]) -> Election:
         for duty in heartbeat.offers:
             (drained if heartbeat.obeys.drains else active).setdefault(duty, []).append(member)
     return {duty: members[:HOLDERS] for duty, members in (drained | active).items()}
+
+
+def find_unmonitored(alive: Mapping[MemberId, Heartbeat]) -> set[str]:
+    """Return the duties for which no holder would report a failure."""
+    silent = {member for member, beat in alive.items() if beat.release == SILENT_RELEASE}
+    if not silent:
+        return set()
+    return {duty for duty, holders in elect(alive).items() if silent.issuperset(holders)}
 
 
 class Roster(msgspec.Struct, frozen=True):
@@ -103,6 +115,7 @@ class Duties:
 
     Attributes:
         changes: Increases when this member gains a duty, or holds one and another member has ended.
+        unmonitored: The result of `find_unmonitored` when the members were last read.
     """
 
     def __init__(self) -> None:
@@ -110,6 +123,7 @@ class Duties:
         self.offered: set[str] = set()
         self.calls: Sequence[str] | None = None
         self.member_count = 1
+        self.unmonitored: Set[str] = frozenset()
         self._ranks: Mapping[str, int] = {}
         self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
@@ -180,6 +194,22 @@ class Duties:
                 self._help_timer.cancel()
             self._help_timer = self._loop.call_later(HELP_SECONDS, self.withdraw, HELP)
 
+    @contextmanager
+    def reporting_delay(self, *, is_holder: bool) -> Iterator[None]:
+        """As a holder, report a failure every `SLOW_SECONDS` until the block ends."""
+
+        def report() -> None:
+            nonlocal timer
+            if is_holder:
+                self.report_failure(is_holder=True)
+                timer = self._loop.call_later(SLOW_SECONDS, report)
+
+        timer = self._loop.call_later(SLOW_SECONDS, report)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
     @property
     def is_help_needed(self) -> bool:
         """True if the holder of any duty has recently reported a failure."""
@@ -187,7 +217,7 @@ class Duties:
 
     def poll_turn(self) -> int:
         """Begin a turn if one is due, and return the number of the latest."""
-        if self.is_help_needed:
+        if self.is_help_needed or not self.offered.isdisjoint(self.unmonitored):
             self.request_turn()
         now = self._loop.time()
         interval = max(TURN_SECONDS, TURN_SPACING * self.member_count) * self._jitter

@@ -11,9 +11,10 @@ from datetime import datetime, timedelta
 from itertools import pairwise
 
 import pytest
+from msgspec.structs import replace
 
 from syncpoint import Coordinator, Sagas, Settings
-from syncpoint.coordinator.engine.recovery import STARTUP_WAIT_SECONDS
+from syncpoint.coordinator.engine.recovery import RECOVERY_WAIT_SECONDS, STARTUP_WAIT_SECONDS
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.members.duties import Duties
 from syncpoint.coordinator.members.kv import KVMembership
@@ -119,6 +120,11 @@ class Process:
         self.job = job
         self.listen = listen
 
+    def pose_as_release(self, release: str) -> None:
+        engine = self.coordinator.engine()
+        build = engine._build_heartbeat
+        engine._build_heartbeat = lambda: replace(build(), release=release)
+
     async def transfer(self) -> None:
         async with self.coordinator.transaction():
             for database in self.databases:
@@ -146,15 +152,19 @@ class Cluster:
     async def add(self, fault: str = "", *, is_client: bool = False) -> Process:
         process = Process(self, fault, not is_client)
         await process.coordinator.open(sweep=not is_client)
+        if self.fault == "old" and len(self.processes) < 8:
+            process.pose_as_release("0.4.0")
+            await asyncio.sleep(1)
         return process
 
     async def impair(self) -> None:
-        """Make the oldest seven unfit. Silent ones cannot log in, and like 0.4.0 do not say so."""
+        """Make the oldest seven unfit. Silent and old ones cannot log in, and do not say so."""
         await asyncio.sleep(5)
         assert not self.processes[7].coordinator.engine().swept
+        is_silent = self.fault in ("silent", "old")
         for process in self.processes[:7]:
-            process.fault = "login" if self.fault == "silent" else self.fault
-            if self.fault == "silent":
+            process.fault = "login" if is_silent else self.fault
+            if is_silent:
                 process.coordinator.engine().duties.report_failure = lambda is_holder: None
 
     def is_committed(self) -> bool:
@@ -283,18 +293,19 @@ async def census(cluster, healthy):
     return lambda: healthy.coordinator.engine().stats.sagas.censuses
 
 
+LOG_FAULTS = {"login": PROMPT, "old": PROMPT, "silent": SLOW}
 BOUNDS = {
     decided_crash: dict.fromkeys(["login", "silent", "route", "hang", "overload"], PROMPT),
     undecided_crash: dict.fromkeys(["login", "silent", "route", "hang", "overload"], PROMPT),
-    commit_of_live_owner: {"login": PROMPT, "silent": SLOW, "route": PROMPT, "hang": SLOW},
-    housekeeping: {"login": PROMPT, "silent": SLOW, "route": SLOW},
+    commit_of_live_owner: LOG_FAULTS | dict.fromkeys(["route", "hang", "overload"], PROMPT),
+    housekeeping: LOG_FAULTS | dict.fromkeys(["route", "hang", "overload"], PROMPT),
     lost_markers: {"route": COSTLY},
     takeover: {"login": PROMPT, "silent": PROMPT, "key": PROMPT},
-    queue: {"login": PROMPT, "silent": SLOW, "key": PROMPT},
-    timer: {"login": PROMPT, "silent": SLOW, "key": PROMPT},
-    woken_saga: {"login": PROMPT, "silent": SLOW, "key": PROMPT},
+    queue: LOG_FAULTS | {"key": PROMPT},
+    timer: LOG_FAULTS | {"key": PROMPT},
+    woken_saga: LOG_FAULTS | {"key": PROMPT},
     event_delivery: {"login": PROMPT, "silent": PROMPT, "key": PROMPT},
-    schedule: {"login": PROMPT, "silent": SLOW, "key": PROMPT},
+    schedule: LOG_FAULTS | {"key": PROMPT},
     purge: {"silent": COSTLY},
     census: {"login": PROMPT},
 }
@@ -363,3 +374,36 @@ async def test_short_script_finishes_a_commit_unless_its_database_hangs(cluster,
     async with asyncio.timeout(0.1 + (STARTUP_WAIT_SECONDS if fault else 0)):
         await (await cluster.add(fault)).coordinator.close()
     assert cluster.is_committed() == (not fault)
+
+
+@pytest.fixture
+async def backlog(cluster, monkeypatch) -> None:
+    """Leave ten overdue commits, which is more than a process recovers at once."""
+    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.MAX_CONCURRENT_RECOVERIES", 1)
+    for number in range(10):
+        victim = await cluster.add(is_client=True)
+        async with crash_at(victim.coordinator, "decide:after"), victim.coordinator.transaction():
+            for database in victim.databases:
+                await database.put(f"key {number}", 1)
+    await asyncio.sleep(2)
+
+
+async def test_startup_does_not_abandon_the_work_of_a_requested_sweep(cluster, backlog) -> None:
+    process = await cluster.add()
+    process.databases[0]._connect = lambda: asyncio.sleep(0.9)
+    await asyncio.wait_for(process.coordinator.recover(), PROMPT)
+
+
+async def test_backlog_for_a_hung_database_does_not_delay_the_first_sweep(cluster, backlog) -> None:
+    process = await cluster.add("hang")
+    has_listed = asyncio.Event()
+
+    async def recover():
+        has_listed.set()
+        return []
+
+    process.databases[0].recover = recover
+    await asyncio.wait_for(has_listed.wait(), RECOVERY_WAIT_SECONDS + 1)
+    process.fault = ""
+    await asyncio.sleep(PROMPT)
+    assert [len(store.committed) for store in cluster.stores.values()] == [10, 10]
