@@ -10,7 +10,7 @@ commit in the order of their ids. The floor therefore rises in three steps:
 
 The floor is the first id that is unpublished or not settled. It is forgotten when the server, the
 table or its sequence is replaced. An occasional search from the beginning finds rows that were
-given a lower id manually.
+given a lower id manually or after `setval`.
 """
 
 from __future__ import annotations
@@ -69,6 +69,10 @@ class OutboxFloor:
     def note_read(self, id: int) -> None:
         """Note the last id of a batch."""
         self._last_read = id
+
+    def request_full_search(self) -> None:
+        """Make the next `advance` search from the beginning."""
+        self._full_search_at = 0.0
 
     async def advance(self, connection: Any) -> int:
         """Return the floor. The caller holds the relay lock, and has not written yet."""

@@ -284,6 +284,7 @@ class Relay:
         self._outbox = events.outbox
         self._batches = BatchPublisher(coordinator, events.outbox)
         self._floor = OutboxFloor(events.name)
+        self._is_polling = False
         self._max_rows = rows_max
         self._progress = progress
         self._blocked: dict[str, BlockedTopic] = {}
@@ -320,14 +321,18 @@ class Relay:
             slowdown = min(1 + failures, 10)
             self._log_failure(error, failures)
 
-        await run_background_job(
-            "relay",
-            publish,
-            lambda: asyncio.sleep(delay * slowdown),
-            immediately=True,
-            expected=(Exception,),
-            report=report,
-        )
+        self._is_polling = True
+        try:
+            await run_background_job(
+                "relay",
+                publish,
+                lambda: asyncio.sleep(delay * slowdown),
+                immediately=True,
+                expected=(Exception,),
+                report=report,
+            )
+        finally:
+            self._is_polling = False
         raise AssertionError("only a cancellation ends the relay")
 
     async def once(self) -> int:
@@ -343,6 +348,8 @@ class Relay:
             TransactionError: A round failed. Database errors also propagate. Earlier rounds stay
                 published.
         """
+        if not self._is_polling:  # no later poll would find a row below the floor
+            self._floor.request_full_search()
         published, rows_max = 0, self._max_rows
         while True:
             rows: list[OutboxRow] = []

@@ -25,6 +25,7 @@ class Outbox:
     def __init__(self, shop, topic):
         self.database = shop.database
         self.relay = shop.relay()
+        self.relay._is_polling = True  # each `once` is one poll of `run`
         self._topic = topic
 
     def insert_sql(self, id="DEFAULT"):
@@ -105,6 +106,13 @@ async def test_row_that_commits_late_is_published(outbox, state):
 async def test_rows_are_published_after_ids_restart(outbox, restart):
     await outbox.publish()
     query(outbox.database, restart)
+    await outbox.publish(1)
+
+
+async def test_once_publishes_rows_after_sequence_is_set_back(outbox):
+    outbox.relay._is_polling = False
+    await outbox.publish()
+    query(outbox.database, f"SELECT setval('{TABLE}_id_seq', 1)")
     await outbox.publish(1)
 
 
