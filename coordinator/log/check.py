@@ -10,6 +10,7 @@ from contextlib import closing
 from ..config import Settings
 from ..model import TransactionId, id_time_ms
 from ..participant import Finding, Level
+from ..runtime.scheduling import stop_tasks
 from ..stores.etcd.messages import EtcdURL
 from ..stores.paxos.url import PaxosURL
 from ..stores.postgresql.url import PostgresURL
@@ -66,6 +67,8 @@ def check_unfinished(
 
 
 CLOCK_TIMEOUT = 1.0
+FIRST_CLOCK_TIMEOUT = 5.0
+"""How long to wait if no etcd member responds within `CLOCK_TIMEOUT`, as on a slow link."""
 TOLERANCE_MS = 10_000
 """A smaller difference between clocks may be the delay of the response, and is ignored."""
 
@@ -81,13 +84,27 @@ async def read_server_clocks(location: object) -> list[int]:
     elif isinstance(location, PaxosURL):
         requests = [_read_postgresql_clock(database) for database in location.databases]
     elif isinstance(location, EtcdURL):
-        from ..stores.etcd.endpoint import read_clock
-
-        requests = [
-            read_clock(location, endpoint, CLOCK_TIMEOUT) for endpoint in location.endpoints
-        ]
+        return await _read_etcd_clocks(location)
     results = await asyncio.gather(*requests, return_exceptions=True)
     return [result for result in results if isinstance(result, int)]
+
+
+async def _read_etcd_clocks(location: EtcdURL) -> list[int]:
+    from ..stores.etcd.endpoint import read_clock
+
+    readings: list[int] = []
+
+    async def read(endpoint: str) -> None:
+        readings.append(await read_clock(location, endpoint, FIRST_CLOCK_TIMEOUT))
+
+    tasks = [asyncio.create_task(read(endpoint)) for endpoint in location.endpoints]
+    try:
+        _, pending = await asyncio.wait(tasks, timeout=CLOCK_TIMEOUT)
+        while pending and not readings:
+            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await stop_tasks(tasks)
+    return readings
 
 
 async def _read_postgresql_clock(location: PostgresURL) -> int:

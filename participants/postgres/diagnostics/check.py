@@ -593,7 +593,14 @@ def _check_pooler_size(server: PostgresSnapshot, pool_size: int) -> Iterator[Fin
     needed, available = max_connections_used(pool_size), server.lent_at_once
     if not server.has_pooler:
         return
-    if available < needed:
+    if not available:
+        yield Finding(
+            "pooler size",
+            Level.NOTE,
+            "the pooler's size is unknown: it is busy, or too slow to measure from here",
+            f"check that default_pool_size of the pooler is at least {needed} for each process",
+        )
+    elif available < needed:
         yield Finding(
             "pooler size",
             Level.NOTE,

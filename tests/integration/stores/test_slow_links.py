@@ -10,9 +10,12 @@ import httpx
 import pytest
 
 from syncpoint import Coordinator, LogUnavailable, TransactionAborted
+from syncpoint._operations.admin.check import run_checks
 from syncpoint._operations.cli.audited_run import SHORT_TIMEOUT
 from syncpoint._operations.cli.loader import try_with_log
+from syncpoint._operations.server.health import HealthMonitor
 from syncpoint.coordinator.embedded.process import free_ports
+from syncpoint.coordinator.log.check import read_server_clocks
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
 from syncpoint.mysql import MySQL
@@ -22,6 +25,7 @@ from syncpoint.testing import Memory, crash_at
 from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.marks import long
 from tests.support.participants.http.services import SECRET, Payments, serving
+from tests.support.participants.postgres.pooler import pooled
 from tests.support.proxy import Proxy
 from tests.support.servers.clusters import STORES, shared_log
 from tests.support.servers.kafka import QUICK, new_topic, read_visible
@@ -239,3 +243,39 @@ async def test_command_reaches_log(network, request):
         )
         assert not problem
         assert (await coordinator.engine().log.read_metadata())["name"] == "value"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("delay", DELAYS)
+@pytest.mark.parametrize("server", ["postgresql", "etcd"])
+async def test_clock_of_log_is_read(server, network, request):
+    log = await network.route(shared_log(server, request))
+    async with Coordinator(log, cluster="shop") as coordinator:
+        assert await read_server_clocks(coordinator.engine().log.location)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("delay", DELAYS)
+async def test_daemon_becomes_ready_after_reconnecting(network, request):
+    log = await network.route(shared_log("postgresql", request))
+    async with Coordinator(log, cluster="shop") as coordinator:
+        monitor = HealthMonitor(coordinator)
+        monitor.unready_reason = ""
+
+        async def is_ready():
+            return (await monitor.check()).ready
+
+        network.cut()
+        await until(is_ready)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("delay", ["login"])
+async def test_check_does_not_mistake_slow_pooler_for_small_one(network, database):
+    async with pooled(database, "session") as url:
+        participant = PostgreSQL("far", await network.route(url))
+        report = await run_checks(
+            Coordinator("memory:", cluster="shop", participants=[participant])
+        )
+    findings = {finding.subject: finding for finding in report.participants[0].findings}
+    assert "size is unknown" in findings["pooler size"].message
