@@ -188,7 +188,9 @@ class RetentionRegistry:
 
     async def end_saga_periods(self, journal: Journal, present_ms: int) -> None:
         """Store the end of each past period whose sagas have all ended."""
-        past = [p for p in self._periods if p.end_ms is None and p.until_ms < present_ms]
+        # A saga appears only when the transaction that starts it commits, within `retention`.
+        settled_ms = self.get_cutoff_ms("retention", present_ms)
+        past = [p for p in self._periods if p.end_ms is None and p.until_ms < settled_ms]
         if not past:
             return
         for oldest in (await journal.sagas(None, 1)).runs:

@@ -93,9 +93,13 @@ async def purge_sagas(
     await retention.refresh()
     await retention.end_saga_periods(journal, now_ms)
     sagas, schedules = 0, await list_schedules(engine.log, with_removed=True)
+    ids_kept_since_ms = retention.get_cutoff_ms("saga_id_retention", now_ms)
 
-    def keep_unless_scheduled(run: SagaRun, last: bytes) -> bytes | None:
-        return None if keep is None or is_settled(run.start.saga, schedules) else keep(run, last)
+    def keep_if_needed(run: SagaRun, last: bytes) -> bytes | None:
+        has_expired = run.ended_ms is not None and run.ended_ms < ids_kept_since_ms
+        if keep is None or has_expired or is_settled(run.start.saga, schedules):
+            return None
+        return keep(run, last)
 
     with suppress(LogFull):  # tombstones need space, which deleting old ones may free
         for since_ms, before_ms in retention.list_expired("saga_retention", now_ms):
@@ -103,7 +107,7 @@ async def purge_sagas(
                 PURGE_BATCH_SIZE,
                 since_ms=since_ms,
                 ended_before_ms=before_ms,
-                keep=keep_unless_scheduled if schedules else keep,
+                keep=keep_if_needed,
             ):
                 sagas += count
     for since_ms, before_ms in retention.list_expired("saga_id_retention", now_ms):

@@ -8,7 +8,9 @@ import secrets
 
 import pytest
 
-from syncpoint import AlreadyDecided, Coordinator, LogUnavailable, Sagas, Settings
+from syncpoint import AlreadyDecided, Coordinator, LogFull, LogUnavailable, Sagas, Settings
+from syncpoint._operations.lra.manager import LRAManager, parse_run_id
+from syncpoint._operations.lra.model import LRAOutcome
 from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.log.base import KEY_SPACE
 from syncpoint.coordinator.log.memory import MemoryLog
@@ -36,7 +38,7 @@ class Cluster:
         self.url = f"memory:{secrets.token_hex()}"
 
     def process(self, **settings):
-        settings = Settings(timeout=3, max_timeout=3, **SHORT | settings)
+        settings = Settings(**{"timeout": 3, "max_timeout": 3} | SHORT | settings)
         return Coordinator(self.url, cluster="shop", settings=settings)
 
     def worker(self, **settings):
@@ -130,6 +132,19 @@ async def test_saga_keeps_its_starters_retention_when_another_process_ends_it(cl
     assert not (await cluster.purge_after(120)).sagas.find("slow")
 
 
+async def test_saga_keeps_its_starters_retention_when_its_transaction_commits_late(cluster):
+    starter = cluster.process(saga_retention=DAY, max_timeout=300, retention=700)
+    sagas = Sagas(starter)
+    purge = asyncio.create_task(cluster.purge_after(100))
+    async with starter, starter.transaction(timeout=300):
+        await sagas.enqueue("wait", {"seconds": 200}, id="late")
+        await purge
+    worker, wait = cluster.worker()
+    async with worker:
+        await wait.with_id("late")(200)
+    assert (await cluster.purge_after(HOUR)).sagas.find("late")
+
+
 async def test_saga_gets_the_default_retention_of_its_worker(cluster):
     starter, wait = cluster.worker()
     async with starter:
@@ -138,6 +153,28 @@ async def test_saga_gets_the_default_retention_of_its_worker(cluster):
     async with worker:
         await asyncio.sleep(310)
     assert (await cluster.purge_after(HOUR)).sagas.find("slow").ended_ms
+
+
+async def test_lra_is_kept_for_its_daemons_default_retention(cluster):
+    async with cluster.process(saga_retention=Settings().saga_retention) as daemon:
+        manager = LRAManager(daemon, caller=None)  # the action has no participant to call
+        run = parse_run_id((await manager.begin("http://localhost", "shop", "", 0)).id)
+        await manager.end(run, LRAOutcome.CLOSE)
+    assert (await cluster.purge_after(DAY - 60)).sagas.find(run)
+    assert not (await cluster.purge_after(120)).sagas.find(run)
+
+
+async def test_expired_id_needs_no_space_for_a_tombstone(cluster):
+    worker, wait = cluster.worker()
+    async with worker:
+        await wait.with_id("order")(0)
+    await asyncio.sleep(HOUR)
+
+    def refuse_tombstone(run, last):
+        raise LogFull("no space")
+
+    async with cluster.process() as purger:
+        assert (await purge_sagas(purger, purger.engine().log, refuse_tombstone)).sagas == 1
 
 
 async def test_unused_default_does_not_prolong_keys(cluster):
