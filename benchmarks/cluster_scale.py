@@ -6,9 +6,10 @@
 Each process has two participants on a second server, and a saga. The scenarios are:
 
 - `load`: statements, connections and WAL, when idle and with light traffic; then recovery after a
-  process is killed between preparing and deciding a transfer. The WAL rate is only accurate over a
-  whole checkpoint interval, `--seconds 300`; shorter runs overstate the full-page images.
-- `snapshot`: throughput before and after an hour's heartbeats are written under an open snapshot.
+  process is killed between preparing and deciding a transfer.
+- `wal`: the idle load from a checkpoint on. `--seconds 300` covers a whole checkpoint interval;
+  shorter runs overstate the full-page images.
+- `snapshot`: throughput before and after an idle hour's writes are made under an open snapshot.
 - `unfit`: recovery while the event loops of the watchers are blocked most of the time.
 - `restart`: the peak number of connections while all processes are replaced, one after another.
 
@@ -27,6 +28,7 @@ import random
 import signal
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from enum import IntEnum
@@ -56,6 +58,9 @@ COUNTERS = (
 SESSIONS = (
     "SELECT pid FROM pg_stat_activity "
     "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
+)
+OTHER_ROWS = (
+    "SELECT key, modified FROM syncpoint.log WHERE encode(key, 'escape') !~ '^log/(member|roster)'"
 )
 PREPARED = "SELECT gid FROM pg_prepared_xacts"
 INSERT = "INSERT INTO entries VALUES (1)"
@@ -175,6 +180,26 @@ async def write_hour_of_heartbeats(members: Any) -> None:
                     rounds._roster_keys.note_read(collect_pairs(result.results))
 
 
+def count_hourly_updates(url: str, seconds: float) -> dict[bytes, int]:
+    """Watch the rows other than heartbeats, and return how often each is updated in an hour."""
+    versions: set[tuple[bytes, int]] = set()
+    deadline = time.monotonic() + seconds
+    with psycopg.connect(url, autocommit=True) as log:
+        while time.monotonic() < deadline:
+            versions.update(log.execute(OTHER_ROWS))
+            time.sleep(0.05)
+    counts = Counter(key for key, _ in versions)
+    return {key: round((count - 1) * 3600 / seconds) for key, count in counts.items() if count > 1}
+
+
+def write_versions(url: str, counts: dict[bytes, int]) -> None:
+    with psycopg.connect(url, autocommit=True, options="-c synchronous_commit=off") as log:
+        for key, count in counts.items():
+            print(f"writing {count} versions of {key.decode(errors='replace')}", flush=True)
+            for _ in range(count):
+                log.execute("UPDATE syncpoint.log SET value = value WHERE key = %s", [key])
+
+
 def wait_until(condition: Callable[[], object], seconds: float = MAX_WAIT_SECONDS) -> None:
     deadline = time.monotonic() + seconds
     while not condition():
@@ -267,6 +292,11 @@ def run_load(cluster: Cluster, options: argparse.Namespace) -> None:
     measure_recovery(cluster, with_sweepers=True)
 
 
+def run_wal(cluster: Cluster, options: argparse.Namespace) -> None:
+    query(cluster.log, "CHECKPOINT")
+    measure("idle", cluster, options.seconds)
+
+
 def run_snapshot(cluster: Cluster, options: argparse.Namespace) -> None:
     def measure_throughput(title: str) -> float:
         cluster.orders[-BUSY_PROCESSES:] = [Order.TRANSFER] * BUSY_PROCESSES
@@ -275,11 +305,13 @@ def run_snapshot(cluster: Cluster, options: argparse.Namespace) -> None:
         cluster.orders[-BUSY_PROCESSES:] = [Order.NONE] * BUSY_PROCESSES
         return rate
 
+    updates = count_hourly_updates(cluster.log, options.seconds)
     usual = measure_throughput("busy")
     with psycopg.connect(cluster.log) as dump:
         dump.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         cluster.orders[:] = [Order.WRITE_HOUR] * len(cluster.orders)
         wait_until(lambda: not any(cluster.orders), 10 * MAX_WAIT_SECONDS)
+        write_versions(cluster.log, updates)
         # Reads visit the last minute's versions, which now are those of the whole hour.
         time.sleep(WRITES_PER_KEY * IDLE_WRITE_SECONDS + 2 * FLOOR_DELAY_SECONDS)
         behind = measure_throughput("busy behind the snapshot")
@@ -312,7 +344,13 @@ def run_restart(cluster: Cluster, options: argparse.Namespace) -> None:
         print(f"  {name}: {seen[0]} connections before, {max(seen)} at the peak")
 
 
-SCENARIOS = {"load": run_load, "snapshot": run_snapshot, "unfit": run_unfit, "restart": run_restart}
+SCENARIOS = {
+    "load": run_load,
+    "wal": run_wal,
+    "snapshot": run_snapshot,
+    "unfit": run_unfit,
+    "restart": run_restart,
+}
 
 
 def main() -> int:
@@ -327,7 +365,8 @@ def main() -> int:
     room = {"max_connections": str(4 * options.processes + 20)}
     with ExitStack() as stack:
         statistics = {"shared_preload_libraries": "pg_stat_statements"}
-        log = stack.enter_context(EmbeddedServer(room | statistics)).url()
+        server = stack.enter_context(EmbeddedServer(room | statistics))
+        log = server.url()
         slots = 4 * options.processes + 20
         data = stack.enter_context(EmbeddedServer(room, max_prepared_transactions=slots))
         urls = [data.create_database(name) for name in ("accounts", "ledger")]
@@ -338,6 +377,9 @@ def main() -> int:
         stack.callback(cluster.close)
         cluster.start()
         print(f"{options.processes} processes opened in {time.monotonic() - started_at:.0f} s")
+        # Autovacuum's first visit to the new catalogs would count as the members' WAL.
+        for url in log, server.url("template1"):
+            query(url, "VACUUM ANALYZE")
         time.sleep(SETTLE_SECONDS)
         SCENARIOS[options.scenario](cluster, options)
     return 0
