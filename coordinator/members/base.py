@@ -148,7 +148,10 @@ class Heartbeat(msgspec.Struct, frozen=True):
     release: str = ""
     """Its `RELEASE`. Empty for releases before 0.4.0."""
     write_interval: float = 0.0
-    """The seconds within which it will write to a shared log again. 0 for releases before 0.5.0."""
+    """The seconds within which it will write to a shared log again.
+
+    0 for releases before 0.5.0, and for a member that has just seen one of their commands.
+    """
     seniority: int = 0
     """The revision at which it joined, if its key moves and so cannot tell."""
     is_disconnected: bool = False

@@ -12,6 +12,8 @@ its keys. Members of such a store therefore use *quiet mode*, which needs no ses
 
 Releases before 0.5.0 need the default. Their keys sort before `member/~`, a range that is otherwise
 empty. Every quiet member reads it in each round, and leaves quiet mode if it finds one of them.
+Their commands read the members without writing a key. A member that sees such a read in progress
+(`KeyValueStore.is_polled`) writes as those releases do for a moment, and so all others follow.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import asdict, replace
 
+from ..config import DEFAULT_FAILURE_TIMEOUT
 from ..model import MemberId
 from ..stores.operations import (
     Compare,
@@ -85,7 +88,10 @@ def encode_status(heartbeat: Heartbeat) -> bytes:
 
 def choose_write_interval(heartbeat: Heartbeat, *, is_active: bool) -> float:
     """Return the write interval of a quiet member."""
-    seconds = ACTIVE_WRITE_SECONDS if is_active or heartbeat.in_flight else IDLE_WRITE_SECONDS
+    # The interval delays the detection of a pause, which a lowered timeout asks to be fast.
+    is_urgent = heartbeat.failure_detection_timeout < DEFAULT_FAILURE_TIMEOUT
+    is_idle = not (is_active or is_urgent or heartbeat.in_flight)
+    seconds = IDLE_WRITE_SECONDS if is_idle else ACTIVE_WRITE_SECONDS
     limit = IDLE_WRITE_SHARE * heartbeat.failure_detection_timeout
     return max(min(seconds, limit), KEEPALIVE_SECONDS)
 
@@ -115,6 +121,8 @@ class MemberKeys:
         self._keeps_versions = keeps_versions
         self.fixed = Get(start, self._moving if keeps_versions else self._end)
         """The read of the members that are not in quiet mode."""
+        self.whole = Get(start, self._end)
+        """The read by which releases before 0.5.0 find the members."""
         self._floor = self._moving
         self._next_floor = self._moving
         self._raised_at = -math.inf

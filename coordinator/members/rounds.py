@@ -65,6 +65,8 @@ MIN_REQUEST_SECONDS = 1.0
 """The timeout while the store answers quickly, so that an outage is noticed early."""
 MAX_REQUEST_SECONDS = 5.0
 """The timeout for joining, after a failure, and for a slow store."""
+OLD_READER_SECONDS = 2.0
+"""How long quiet mode is suspended for a command of a release before 0.5.0."""
 EARLY_SECONDS = 0.02
 """A round or write that is due this soon is not worth another wait."""
 
@@ -91,6 +93,7 @@ class MemberRounds(MemberView):
         self._clock = asyncio.get_running_loop().time
         self._keeps_versions = keeps_versions
         self._is_quiet = keeps_versions
+        self._old_reader_until = -math.inf
         self._own_key = OwnKey(prefix, member)
         self._heartbeat = Heartbeat(0, 0)
         self._is_heartbeat_written = True
@@ -202,14 +205,14 @@ class MemberRounds(MemberView):
             if self._is_quiet:
                 # Read first: an older release would take a write to a moving key for a new member.
                 await self._exchange(writes=False)
+            must_write = self._is_quiet and self._is_write_due
+            if must_write and await self._detect_old_reader():
+                self._old_reader_until = self._clock() + OLD_READER_SECONDS
+                self._is_quiet = False
             if not self._is_quiet:
                 await self._exchange(writes=True)
                 return
-            if (
-                self._has_news
-                or self._clock() >= self._write_due_at - EARLY_SECONDS
-                or self._is_judging
-            ):
+            if must_write:
                 await self._write()
             if self._own_key.is_lost:
                 await self._write()
@@ -221,17 +224,31 @@ class MemberRounds(MemberView):
             self._assign(self._assignment)
             raise
 
+    async def _detect_old_reader(self) -> bool:
+        """Return whether an earlier release is waiting for a write by each member."""
+        if self.roster.member_count > LARGE_CLUSTER and not self.is_watcher:
+            return False  # the check visits every connection
+        if not self.store.list_connections():
+            return False  # a pooler or a missing privilege hides other clients
+        try:
+            return await self.store.is_polled(self.keys.whole)
+        except (TransactionError, ConfigurationError):
+            return False  # the heartbeat matters more, and has its own retries
+
     # Writing.
 
     def _build_heartbeat(self) -> Heartbeat:
         is_active = self._next_roster is not None or self._clock() < self.active_until
-        interval = choose_write_interval(self._heartbeat, is_active=is_active)
+        if self._is_quiet:
+            interval = choose_write_interval(self._heartbeat, is_active=is_active)
+        else:
+            interval = 0.0 if self._clock() < self._old_reader_until else KEEPALIVE_SECONDS
         return replace(
             self._heartbeat,
             # Recovery infers from the count how many heartbeats have not listed a transaction.
             count=self._heartbeat.count - self._skipped_heartbeats,
             connections=tuple(sorted(self.store.list_connections())),
-            write_interval=interval if self._is_quiet else KEEPALIVE_SECONDS,
+            write_interval=interval,
             seniority=self._own_key.seniority if self._is_quiet else 0,
         )
 
@@ -242,6 +259,11 @@ class MemberRounds(MemberView):
     @property
     def _has_news(self) -> bool:
         return self._describe_state(self._build_heartbeat()) != self._written_state
+
+    @property
+    def _is_write_due(self) -> bool:
+        is_time = self._clock() >= self._write_due_at - EARLY_SECONDS
+        return is_time or self._has_news or self._is_judging
 
     @property
     def _is_judging(self) -> bool:

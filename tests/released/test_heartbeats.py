@@ -34,6 +34,14 @@ async def main(url, *expected):
 asyncio.run(main(*sys.argv[1:]))
 """
 
+READ = """
+import asyncio, sys
+from syncpoint.coordinator.log import open_log
+
+print(*asyncio.run(open_log(sys.argv[1])[1].alive()))
+"""
+"""How the commands `members`, `sagas` and `locks` find the live processes."""
+
 
 async def are_quiet(engine) -> bool:
     members = await engine.read_members()
@@ -53,6 +61,12 @@ async def engines(log_url):
 async def test_release_that_joins_later_sees_every_member(log_url, release, engines, tmp_path):
     members = [engine.member for engine in engines]
     await asyncio.to_thread(run, release, "-c", WATCH, log_url, *members, cwd=tmp_path)
+    await until(lambda: are_quiet(engines[0]))
+
+
+async def test_release_that_does_not_join_sees_every_member(log_url, release, engines, tmp_path):
+    output = await asyncio.to_thread(run, release, "-c", READ, log_url, cwd=tmp_path)
+    assert sorted(output.split()) == sorted(engine.member for engine in engines)
     await until(lambda: are_quiet(engines[0]))
 
 

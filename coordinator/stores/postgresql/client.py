@@ -82,6 +82,7 @@ from .sql import (
     create_tables_sql,
     idle_timeout_sql,
     select_keys,
+    select_readers,
 )
 from .url import TEST_SCHEMA_PREFIX, PostgresURL
 
@@ -178,11 +179,19 @@ class PostgresStore(RetryingStore):
         return tuple(item.name for item in self._inspected if item.is_usable and item.name)
 
     async def read_connections(self) -> tuple[str, Collection[str]]:
+        return parse_connections(await self._select_activity(LIST_CONNECTIONS))
+
+    async def is_polled(self, get: Get) -> bool:
+        return bool(await self._select_activity(select_readers(self.url.schema, get)))
+
+    async def _select_activity(self, query: str) -> Rows:
+        """Run a query once and without the guard, which only data of the log needs."""
+
         async def execute(session: StoreSession, seconds: float) -> Rows:
-            (rows,) = await session.query(LIST_CONNECTIONS, seconds)  # the rows name their server
+            (rows,) = await session.query(query, seconds)
             return rows
 
-        return parse_connections(await self._run_in_session(execute, ATTEMPT_SECONDS))
+        return await self._run_in_session(execute, ATTEMPT_SECONDS)
 
     async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
         return await self._run_in_session(

@@ -598,6 +598,19 @@ def _select_range(table: str, number: int, get: Get) -> str:
     return f"{columns} {within} ORDER BY key{limit}"
 
 
+def select_readers(schema: str, get: Get) -> str:
+    """Select the backends whose latest request read this range within the last second.
+
+    All releases send the bounds as hexadecimal literals. The brackets keep the pattern from
+    matching itself. PostgreSQL hides the requests of roles whose privileges this one lacks.
+    """
+    pattern = f" {schema}[.].*{get.key.hex()}[''].{{1,30}}{get.end.hex()}['']"
+    return (
+        "SELECT pid FROM pg_catalog.pg_stat_activity WHERE datname = current_database() "
+        f"AND state_change > now() - interval '1 second' AND query ~ '{pattern}'"
+    )
+
+
 def unnest_sql(rows: Iterable[Sequence[str | int | None]]) -> str:
     """Return rows as a table of text columns, which parses faster than `VALUES`.
 

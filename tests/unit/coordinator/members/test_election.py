@@ -307,6 +307,17 @@ async def test_paused_member_dies_after_its_timeout_and_returns_however_late(clu
     assert member.id in await watcher.membership.peek()
 
 
+@pytest.mark.parametrize("phase", [0.0, 0.7, 1.4])
+async def test_lowered_timeout_is_not_extended_by_rare_writes(cluster, phase) -> None:
+    watcher, _, member = await cluster.start(3, timeout=5.0)
+    await asyncio.sleep(phase)
+    member.pause()
+    await asyncio.sleep(4.5)
+    assert member.id in await watcher.membership.peek()
+    await asyncio.sleep(1.3)
+    assert member.id not in await watcher.membership.peek()
+
+
 async def test_concurrent_reads_share_requests(cluster) -> None:
     *_, member = await cluster.start(3)
     member.client.range_reads = 0
