@@ -245,8 +245,8 @@ class RecoveryLoop:
         self._is_elected = True
         self._left_in_turn: Set[TransactionId] = set()
         self._failed_scans: Set[str] = set()
-        self._failed_sweeps: Mapping[str, int] = {}
-        """By participant or transaction, the consecutive sweeps in which it has failed."""
+        self._failed_sweeps: Mapping[TransactionId, int] = {}
+        """The sweeps since each transaction first failed. An attempt that hangs spans several."""
         self._is_closing = False
         self._has_started = asyncio.Event()
         self.unreachable = unreachable
@@ -319,20 +319,20 @@ class RecoveryLoop:
             if is_turn:
                 self._continue_turn(report)
             if self._is_elected:
-                self._report_repeated_failures(report)
+                self._report_failures(report)
         else:
             await self._follow_own_work()
         self._logger.clear_warning("the log")
 
-    def _report_repeated_failures(self, report: SweepResult) -> None:
-        """Call for help with what has failed in two sweeps in a row.
+    def _report_failures(self, report: SweepResult) -> None:
+        """Call for help with an unlisted participant, or a transaction that has failed twice.
 
         One call is enough for a transaction, since the others return for as long as it stays.
         """
         unlisted = report.unreachable.keys() & self._engine.swept
-        counts = {key: self._failed_sweeps.get(key, 0) + 1 for key in (*unlisted, *report.tries)}
+        counts = {key: self._failed_sweeps.get(key, 0) + 1 for key in report.tries}
         self._failed_sweeps = counts
-        if 2 in counts.values() or any(counts[name] > 2 for name in unlisted):
+        if unlisted or 2 in counts.values():
             self._engine.duties.report_failure(is_holder=True)
 
     def _continue_turn(self, report: SweepResult) -> None:

@@ -33,7 +33,7 @@ CALL = "call/"
 HELP = CALL + "turn"
 """The call of a holder that has failed at its work. It lasts for `HELP_SECONDS`."""
 HELP_SECONDS = 10.0
-SLOW_SECONDS = 5.0
+SLOW_SECONDS = 4.0
 """How long a holder may take for one round before it calls for help."""
 SILENT_RELEASE = "0.4.0"
 """The release that holds duties, but does not report its failures."""
