@@ -381,13 +381,17 @@ class RecoveryLoop:
                 await run_concurrently(*(drive_pending() for _ in range(workers)))
 
     async def _drive_or_abandon(self, case: RecoveryCase, report: SweepResult) -> None:
-        """Leave no driver in the background, where a hung participant would delay closing."""
+        """Leave no driver in the background, where a hung participant would delay a script's exit.
+
+        The daemon keeps the driver, because it drains its recoveries before it stops.
+        """
         try:
             await self._drive_one(case, report, self._wrap_unlisted(report), None)
         except Exception as error:
             self._logger.record_failure(case.transaction, f"cannot be driven: {error}")
         finally:
-            if (driver := self._engine.drivers.get(case.transaction)) is not None:
+            driver = self._engine.drivers.get(case.transaction)
+            if driver is not None and not self._engine.always_sweeps:
                 driver.abandon()
                 self._engine.on_driver_done(driver)
 
