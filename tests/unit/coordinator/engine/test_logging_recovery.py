@@ -157,10 +157,10 @@ async def test_failed_sweep_is_logged(
         records.all.clear()
         engine.members = None  # type: ignore[assignment]
         sweep = asyncio.create_task(recovery.run())
-        await until(lambda: records.all)
+        await until(lambda: any(record.what == "sweep-failed" for record in records.all))
         engine.members = MemoryMembership({})
         engine.log = UnresponsiveLog()
-        await until(lambda: len(records.all) >= 2)
+        await until(lambda: any(record.what == "complaint" for record in records.all))
         sweep.cancel()
         engine.log = bench.log
     assert records.one("sweep-failed").levelno == logging.ERROR
