@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -183,6 +184,12 @@ async def cluster(monkeypatch) -> AsyncIterator[Cluster]:
         await process.coordinator.close()
 
 
+async def are_claimed(reader: Process, sagas: list[str]) -> bool:
+    """Return whether the sagas have left the queue. An overloaded member may claim some too."""
+    runs = [await reader.sagas.engine().journal.find_saga(saga) for saga in sagas]
+    return not any(run.due_ms for run in runs)
+
+
 # Each of these creates work for one duty, and returns the condition that it is done.
 
 
@@ -234,16 +241,21 @@ async def takeover(cluster, healthy):
 async def queue(cluster, healthy):
     client = await cluster.add(is_client=True)
     await cluster.impair()
-    for _ in range(20):
-        await client.job.enqueue(0)
+    sagas = [f"job-{number}" for number in range(20)]
+    for saga in sagas:
+        await client.job.with_id(saga).enqueue(0)
+    if cluster.fault == "overload":
+        return partial(are_claimed, healthy, sagas)
     return lambda: healthy.done.count(1) == 20
 
 
 async def timer(cluster, healthy):
     client = await cluster.add(is_client=True)
-    await client.job.at(timedelta(seconds=10)).enqueue(0)
+    await client.job.with_id("timer").at(timedelta(seconds=10)).enqueue(0)
     await cluster.impair()
     await asyncio.sleep(5)
+    if cluster.fault == "overload":
+        return partial(are_claimed, healthy, ["timer"])
     return lambda: 1 in healthy.done
 
 
@@ -273,6 +285,8 @@ async def schedule(cluster, healthy):
     await cluster.impair()
     await asyncio.sleep(10 - time.time() % 10)
     due = round(time.time())
+    if cluster.fault == "overload":
+        return lambda: any(due in process.done for process in cluster.processes)
     return lambda: due in healthy.done
 
 
@@ -301,11 +315,11 @@ BOUNDS = {
     housekeeping: LOG_FAULTS | dict.fromkeys(["route", "hang", "overload"], PROMPT),
     lost_markers: {"route": COSTLY},
     takeover: {"login": PROMPT, "silent": PROMPT, "key": PROMPT},
-    queue: LOG_FAULTS | {"key": PROMPT},
-    timer: LOG_FAULTS | {"key": PROMPT},
+    queue: LOG_FAULTS | {"key": PROMPT, "overload": PROMPT},
+    timer: LOG_FAULTS | {"key": PROMPT, "overload": PROMPT},
     woken_saga: LOG_FAULTS | {"key": PROMPT},
     event_delivery: {"login": PROMPT, "silent": PROMPT, "key": PROMPT},
-    schedule: LOG_FAULTS | {"key": PROMPT},
+    schedule: LOG_FAULTS | {"key": PROMPT, "overload": PROMPT},
     purge: {"silent": COSTLY},
     census: {"login": PROMPT},
 }
