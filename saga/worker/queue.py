@@ -272,7 +272,8 @@ class WorkQueue:
             duties.offer(self._call)
         is_turn = self._turns.take_round()
         if is_turn or self._is_active or duties.holds(duty) or duties.is_called(self._call):
-            self._has_more = await self._poll()
+            with duties.reporting_delay(is_holder=duties.holds(duty)):
+                self._has_more = await self._poll()
 
     async def _wait_for_poll(self) -> None:
         duties = self._engine.duties

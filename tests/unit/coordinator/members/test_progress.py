@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import random
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -44,6 +45,8 @@ class LogClient(optimistic_store.MemoryStore):
             raise LogUnavailable("wrong password")
         if self.process.fault == "overload":
             await asyncio.sleep(4)
+        if self.process.fault == "slow-log":
+            await asyncio.sleep(PROMPT)
         return await super()._read_snapshot(accesses, seconds)
 
 
@@ -175,6 +178,7 @@ class Cluster:
 @pytest.fixture
 async def cluster(monkeypatch) -> AsyncIterator[Cluster]:
     cluster = Cluster()
+    monkeypatch.setattr("syncpoint.coordinator.members.duties.random", random.Random(1))
     monkeypatch.setattr("syncpoint.coordinator.coordinator.open_log", cluster.open_log)
     monkeypatch.setattr("syncpoint.coordinator.engine.recovery.MARKER_CHECK_SECONDS", 30.0)
     yield cluster
@@ -379,6 +383,21 @@ async def test_turns_stay_spread_while_a_member_of_200_ends_every_second() -> No
         await asyncio.sleep(1)
     assert 2 <= min(turns) <= max(turns) <= 3
     assert max(per_ten_seconds.values()) < 70
+
+
+async def test_slow_workers_ask_for_turns_although_sweepers_are_healthy(cluster) -> None:
+    for _ in range(2):
+        sweeper = Process(cluster, "", runs_sagas=False)
+        await sweeper.coordinator.open()
+    *elected, healthy = [await cluster.add() for _ in range(3)]
+    await asyncio.sleep(10)
+    assert not any(worker.coordinator.engine().swept for worker in elected)
+    for worker in elected:
+        worker.fault = "slow-log"
+    await asyncio.sleep(1)
+    await sweeper.job.enqueue(0)
+    await asyncio.sleep(PROMPT)
+    assert healthy.done.count(1) == 1
 
 
 @pytest.mark.parametrize("fault", ["", "hang"])
