@@ -202,6 +202,10 @@ class FailureDetector:
         """True once every member is either confirmed alive or presumed dead."""
         return all(observed.is_confirmed or observed.is_dead for observed in self._members.values())
 
+    def is_confirmed(self, member: MemberId) -> bool:
+        """Return whether a listed member's key was seen to change."""
+        return self._members[member].is_confirmed
+
     @property
     def confirmed(self) -> list[KeyValue]:
         """The keys that were seen to change, and whose heartbeats were therefore fresh."""
@@ -238,6 +242,11 @@ class MemberView:
         return False
 
     @property
+    def _polls_slowly(self) -> bool:
+        """True if frequent reads by `watch` would be needless or costly."""
+        return False
+
+    @property
     def is_outdated(self) -> bool:
         """True if members are known to have joined or ended since the last read."""
         return False
@@ -260,7 +269,7 @@ class MemberView:
             limit = 2 * self.detector.longest_timeout if seconds is None else seconds
             if self.detector.is_settled or clock() - started >= limit:
                 return self.detector.heartbeats()
-            for _ in range(10 if self.is_watcher else 1):
+            for _ in range(10 if self._polls_slowly else 1):
                 await asyncio.sleep(KEEPALIVE_SECONDS / 5)
                 if self.detector.is_settled or clock() - started >= limit:
                     break

@@ -126,6 +126,14 @@ class MemberRounds(MemberView):
         return self._assignment.is_watcher
 
     @property
+    def _is_large(self) -> bool:
+        return self.roster.member_count > LARGE_CLUSTER
+
+    @property
+    def _polls_slowly(self) -> bool:
+        return self.is_watcher or self._is_large
+
+    @property
     def is_outdated(self) -> bool:
         return not self.is_watcher and self.roster.digest != digest_members(
             self.detector.heartbeats()
@@ -226,7 +234,7 @@ class MemberRounds(MemberView):
 
     async def _detect_old_reader(self) -> bool:
         """Return whether an earlier release is waiting for a write by each member."""
-        if self.roster.member_count > LARGE_CLUSTER and not self.is_watcher:
+        if self._is_large and not self.is_watcher:
             return False  # the check visits every connection
         if not self.store.list_connections():
             return False  # a pooler or a missing privilege hides other clients
@@ -253,8 +261,12 @@ class MemberRounds(MemberView):
         )
 
     def _describe_state(self, heartbeat: Heartbeat) -> object:
-        """Return what must be written when it changes. New members wait for a write by all."""
-        return encode_status(heartbeat), self._next_roster, self.roster.digest
+        """Return what must be written when it changes."""
+        # A write shows a new member sooner that this one is alive. If all members of a large
+        # cluster did that, a deploy would cost writes in proportion to the square of its size.
+        answers_joins = self.is_watcher or not self._is_large
+        digest = self.roster.digest if answers_joins else None
+        return encode_status(heartbeat), self._next_roster, digest
 
     @property
     def _has_news(self) -> bool:
@@ -320,7 +332,7 @@ class MemberRounds(MemberView):
             self._hold_election()
         else:
             self._assign(Assignment(self._assignment.ranks, False, self.roster.member_count))
-            if self.roster.member_count > LARGE_CLUSTER and not self._roster_silence:
+            if self._is_large and not self._roster_silence:
                 self._next_round_at = self._clock() + LARGE_KEEPALIVE_SECONDS
 
     def _count_silence(self, connections: Sequence[str]) -> float:
@@ -344,9 +356,7 @@ class MemberRounds(MemberView):
 
     def _must_watch(self) -> bool:
         ranks = self._assignment.ranks
-        may_help = (
-            self.roster.member_count <= LARGE_CLUSTER or self.member in self.roster.successors
-        )
+        may_help = not self._is_large or self.member in self.roster.successors
         return (
             any(ranks.get(duty, 0) < HOLDERS for duty in self._heartbeat.offers)
             or self.member in self.roster.watchers
@@ -390,8 +400,10 @@ class MemberRounds(MemberView):
         is_rescuer = len(alive) > LARGE_CLUSTER and self._is_roster_stale
         is_news = self.detector.is_settled and roster.watchers != self.roster.watchers
         self._next_roster = roster if ranks.get(WATCH) == 0 or (is_rescuer and is_news) else None
-        # A new member yields no duty before it knows that the others are alive.
-        self._assign(Assignment(ranks if self.detector.is_settled else {}, True, len(alive)))
+        # A new member yields no duty before it knows that the holders are alive.
+        holders = {holder for duty in ranks for holder in election[duty]}
+        may_yield = all(map(self.detector.is_confirmed, holders))
+        self._assign(Assignment(ranks if may_yield else {}, True, len(alive)))
 
     def _assign(self, assignment: Assignment) -> None:
         if self._is_full:  # no election is possible, and purging must go on

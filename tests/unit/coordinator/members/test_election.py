@@ -379,3 +379,19 @@ async def test_members_write_often_only_while_an_earlier_release_is_present(clus
     await asyncio.sleep(4)
     assert fixed.isdisjoint(cluster.state.pairs)
     assert len(await members[0].membership.peek()) == len(members)
+
+
+@quiet_only
+async def test_deploy_of_large_cluster_adds_no_writes_by_idle_members(cluster, monkeypatch):
+    monkeypatch.setattr(rounds, "LARGE_CLUSTER", 4)
+    *_, idle = await cluster.start(8, "sweep")
+    cluster.versions.clear()
+    seconds = 10
+    joins = []
+    for _ in range(seconds):
+        joins.append(asyncio.create_task(cluster.start(1, "sweep")))
+        await asyncio.sleep(1)
+        assert not cluster.members[-2].duties.holds("sweep")
+    writes = sum(idle.id.encode() in key for key in cluster.versions)
+    await asyncio.gather(*joins)
+    assert 0 < writes <= seconds / keys.IDLE_WRITE_SECONDS + 1
