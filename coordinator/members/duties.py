@@ -197,6 +197,7 @@ class Duties:
     @contextmanager
     def reporting_delay(self, *, is_holder: bool) -> Iterator[None]:
         """As a holder, report a failure every `SLOW_SECONDS` until the block ends."""
+        timer: asyncio.TimerHandle
 
         def report() -> None:
             nonlocal timer
