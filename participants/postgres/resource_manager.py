@@ -440,11 +440,16 @@ class PostgresResourceManager:
         holders = holders or "others"
         if self.pool.is_behind_pooler:
             reason = capacity.no_connection_message(self._name, self._count_in_use(), holders)
-        else:
+        elif self.pool.is_exhausted:
             reason = (
                 f"no connection to {self._name} came free before the deadline; all "
                 f"{self.pool.size} are held by {holders}: make those transactions shorter, or "
                 "raise pool_size"
+            )
+        else:
+            reason = (
+                f"{self._name} did not accept a connection at {self._factory.dsn} before the "
+                "deadline: check the server and the network, or raise the timeout"
             )
         self._log(transaction, "no-connection", reason)
         return TransactionAborted(reason, retryable=True)

@@ -119,6 +119,11 @@ class PostgresPool:
         """True if `acquire_idle` would return a connection."""
         return bool(self._idle) and self._free_slots > 0 and not self._slot_queue.waiters
 
+    @property
+    def is_exhausted(self) -> bool:
+        """True if `size` connections are in use. Those that are still being opened do not count."""
+        return not self._free_slots and not self._connection_waiters
+
     def acquire_idle(self, *, check_age: bool = False) -> ServerConnection | None:
         """Return an idle connection or None, without waiting or connecting.
 

@@ -14,6 +14,7 @@ from psycopg.conninfo import make_conninfo
 from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint.participants.postgres.connection import capacity
 from syncpoint.postgres import PostgreSQL
+from tests.support.proxy import Proxy
 from tests.support.servers.postgres import query
 
 Shop = Callable[..., AbstractAsyncContextManager[tuple[Coordinator, PostgreSQL, PostgreSQL]]]
@@ -115,6 +116,41 @@ async def test_slot_wait_times_out_and_names_holders(shop: Shop) -> None:
         with pytest.raises(TransactionAborted, match=f"Slots are held by: {holder.id}") as raised:
             await task
     assert raised.value.retryable
+
+
+async def time_out_connection(coordinator, participant):
+    """Return the error of an admitted transaction that waits briefly for a connection."""
+
+    async def connect():
+        async with coordinator.transaction() as transaction:
+            await transaction.admit()
+            transaction.waits_end = transaction.loop.time() + 0.05
+            await participant.connection()
+
+    with pytest.raises(TransactionAborted) as raised:
+        await asyncio.create_task(connect(), context=contextvars.Context())
+    assert raised.value.retryable
+    return str(raised.value)
+
+
+async def test_connection_timeout_names_full_pool(shop):
+    async with shop(pool_size=1) as (coordinator, accounts, _):
+        pool = accounts._manager.pool
+        held = await pool.acquire(asyncio.get_running_loop().time() + 60)
+        assert "raise pool_size" in await time_out_connection(coordinator, accounts)
+        pool.release(held)
+
+
+async def test_connection_timeout_names_silent_server(database, postgres_server):
+    async with Proxy(postgres_server.port) as proxy:
+        accounts = PostgreSQL("accounts", proxy.url(database))
+        async with Coordinator("memory:", cluster="c", participants=[accounts]) as coordinator:
+            proxy.black_hole()
+            accounts._manager.pool._close_idle()
+            message = await time_out_connection(coordinator, accounts)
+            proxy.heal()
+    assert "accounts did not accept a connection" in message
+    assert "pool_size" not in message
 
 
 def limited_role_url(url: str, connections: int) -> str:
