@@ -18,7 +18,11 @@ from syncpoint.adapter import (
     Branch,
     BranchOutcome,
     BranchOutcomeKind,
+    Finding,
+    Level,
+    LogId,
     ParticipantBinding,
+    Settings,
     Transaction,
     TransactionError,
     Vote,
@@ -90,6 +94,15 @@ class Spool:
                 continue
             if xid.transaction < horizon and xid.transaction not in unfinished:
                 await self.query("DELETE FROM batch WHERE xid = ?", str(xid))
+
+    async def check(self, log: LogId | None, settings: Settings) -> list[Finding]:
+        directory = self.path.parent
+        if not directory.is_dir():
+            return [Finding("path", Level.MUST_CHANGE, f"{directory} is missing", "create it")]
+        return [Finding("path", Level.OK, str(self.path))]
+
+    def role_sql(self) -> str:
+        return ""  # SQLite has no roles
 
     async def query(self, sql: str, *values: str) -> list[str]:
         """Run and commit one statement in a thread. Return its first column."""

@@ -16,7 +16,7 @@ from types import ModuleType
 import pytest
 from msgspec.structs import replace
 
-from syncpoint import Coordinator, adapter, testing
+from syncpoint import Coordinator, Settings, adapter, testing
 from syncpoint.participants.conformance import binding, opened, prepared
 from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS, STRICT_CHECKS
 from tests.integration.howto import page
@@ -133,3 +133,12 @@ async def test_example_is_configured_through_its_entry_point(
         async with coordinator.transaction():
             await mail.send("one")
     assert await messages(example.Spool("mail", tmp_path / "mail.db"), "committed") == [["one"]]
+
+
+async def test_example_check_reports_missing_directory(example, tmp_path) -> None:
+    mail = example.Spool("mail", tmp_path / "spool" / "mail.db")
+    assert isinstance(mail, adapter.Checkable)
+    [missing] = await mail.check(None, Settings())
+    mail.path.parent.mkdir()
+    [present] = await mail.check(None, Settings())
+    assert (missing.level, present.level) == (adapter.Level.MUST_CHANGE, adapter.Level.OK)

@@ -6,7 +6,7 @@ import asyncio
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -14,16 +14,19 @@ from typing import Any
 import asyncpg
 import psycopg
 import pytest
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from syncpoint import Coordinator, LockLost
+from syncpoint import AlreadyDecided, Coordinator, LockLost, TransactionError
 from syncpoint.coordinator.description import decode_description
+from syncpoint.postgres import PostgreSQL
+from syncpoint.testing import unreachable, vote_no
 from tests.integration.howto import page
 from tests.integration.howto.serving import database_url
 from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE
 
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 ENTRIES = "SELECT account, amount FROM entry ORDER BY id"
@@ -70,6 +73,7 @@ async def test_transactions_guide_snippets_run(
     names: dict[str, Any], database: str, second_database: str
 ) -> None:
     async with names["coordinator"]:
+        assert await names["total"]() == 200
         await names["withdraw"]("alice", 30)
         assert await names["charge"]("42", 7) == await names["charge"]("42", 7) == 2
         await asyncio.to_thread(names["deposit"], "alice", 5)
@@ -229,3 +233,84 @@ def test_setup_sql_enables_prepared_transactions_after_restart() -> None:
         server.stop()
         server.start()
         assert query(url, "SHOW max_prepared_transactions") == [("100",)]
+
+
+async def test_exception_example_tells_outcomes_apart(names: dict[str, Any], database: str) -> None:
+    async with names["coordinator"] as coordinator:
+        for retryable, expected in [(True, "try again"), (False, "failed")]:
+            with vote_no(names["ledger"], retryable=retryable):
+                assert await names["try_withdraw"]("alice", 1) == expected
+        assert await names["try_withdraw"]("alice", 1) == "done"
+
+        @coordinator.transactional
+        async def withdraw_in_one_phase(account: str, amount: int) -> None:
+            await names["add_interest"](account)
+
+        names["withdraw"] = withdraw_in_one_phase
+        with unreachable(names["accounts"]):
+            assert (await names["try_withdraw"]("bob", 1)).startswith("pending as ")
+    assert query(database, BALANCE) == [(99,)]
+
+
+async def test_synchronous_function_cannot_join_through_thread(names: dict[str, Any]) -> None:
+    async with names["coordinator"] as coordinator, coordinator.transaction():
+        with pytest.raises(TransactionError, match="is synchronous"):
+            await asyncio.to_thread(names["deposit"], "alice", 5)
+
+
+async def test_notification_follows_commit(
+    names: dict[str, Any], define: Define, second_database: str
+) -> None:
+    define("pg_notify")
+    with psycopg.connect(second_database, autocommit=True) as listener:
+        listener.execute("LISTEN entries")
+        async with names["coordinator"]:
+            await names["withdraw_and_notify"]("alice", 3)
+        [notification] = listener.notifies(timeout=PATIENCE, stop_after=1)
+    assert notification.payload == "alice"
+    assert query(second_database, ENTRIES) == [("alice", -3)]
+
+
+async def test_fencing_example_rejects_older_token(names: dict[str, Any], database: str) -> None:
+    query(database, "CREATE TABLE report AS SELECT 0 AS total, 0::bigint AS token")
+    execute_snippets(guide_snippets("locks"), names)
+    archive = await psycopg.AsyncConnection.connect(database, autocommit=True)
+    async with archive, names["coordinator"]:
+        await names["publish_report"](archive)
+        query(database, "UPDATE report SET total = total + 1, token = token * 2")
+        with pytest.raises(LockLost, match="a later holder"):
+            await names["publish_report"](archive)
+    assert query(database, "SELECT total FROM report") == [(201,)]
+
+
+def execute_reference(names: dict[str, Any]) -> None:
+    names.update(Entry=Entry, AsyncSession=AsyncSession, AsyncIterator=AsyncIterator)
+    text = (page.DOCS / "reference/transactions.md").read_text("utf-8")
+    execute_snippets(page.blocks(text, "python"), names)
+
+
+async def test_reference_key_and_generator_examples(names: dict[str, Any], database: str) -> None:
+    execute_reference(names)
+    async with names["coordinator"]:
+        async for account in names["account_ids"]():
+            await names["charge_fee"](account, account=account, trace_id="first")
+            with pytest.raises(AlreadyDecided):
+                await names["charge_fee"](account, account=account, trace_id="second")
+    assert query(database, BALANCES) == [("alice", 99), ("bob", 99)]
+
+
+@pytest.mark.parametrize(("mode", "uncommitted"), [(True, [("bob", 2)]), ("strict", [])])
+async def test_reference_session_examples(
+    names: dict[str, Any], second_database: str, mode: Any, uncommitted: list[tuple[str, int]]
+) -> None:
+    engine = create_async_engine(second_database.replace("://", "+psycopg://", 1))
+    names["ledger"] = PostgreSQL("ledger", engine, auto_enlist=mode)
+    names["coordinator"] = Coordinator("memory:", cluster="shop", participants=[names["ledger"]])
+    execute_reference(names)
+    async with names["coordinator"]:
+        async with AsyncSession(engine) as session:
+            await names["add_entries"](session)
+        async with AsyncSession(engine) as session:
+            await names["double_entry"](session, 1)
+    await engine.dispose()
+    assert query(second_database, ENTRIES) == [("alice", 2), *uncommitted]

@@ -7,9 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+from syncpoint import Coordinator
 from tests.integration.howto.page import blocks, guide
-from tests.support.servers.mysql import MySQLDatabase
+from tests.support.coordinator.mysql_config import shop
+from tests.support.servers.mysql import FLAVOR, MySQLDatabase
 from tests.support.servers.postgres import query
+
+__all__ = ["shop"]
 
 MODELS = """
 import asyncio, os
@@ -33,10 +37,13 @@ async def main():
         await sell("lamp")
         await receive("lamp")
         await receive("vase")
+        await receive("bowl")
 
 asyncio.run(main())
 with Session(engine) as session:
     restock(session, "lamp")
+with engine.connect() as own:
+    discontinue(own.connection.driver_connection, "bowl")
 """
 
 
@@ -57,3 +64,41 @@ def test_mysql_page_snippets_run(
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert mysql_database.query("SELECT * FROM item ORDER BY sku") == [("lamp", 20), ("vase", 1)]
     assert query(database, "SELECT note FROM entry") == [("lamp",)]
+
+
+def sql_block(start: str) -> str:
+    [block] = [each for each in blocks(guide("mysql"), "sql") if each.startswith(start)]
+    return block
+
+
+def test_grants_suffice_for_check_and_recover(shop) -> None:
+    database = shop.database
+    user = f"user_{database.name}"
+    assert shop.run("schema", "--apply")[0] == 0
+    database.query(f"CREATE USER {user} IDENTIFIED BY %s", [database.server.password])
+    grants = sql_block("GRANT").replace("stock.", f"{database.name}.").replace(" app", f" {user}")
+    for line in grants.splitlines():
+        if line.startswith("GRANT") and (FLAVOR == "mysql" or "MySQL only" not in line):
+            database.query(line.partition(";")[0])
+    shop.write(database.url.replace("//app:", f"//{user}:"))
+
+    code, output, _ = shop.run("check")
+    assert code == 0 and "GRANT" not in output
+    with Coordinator.from_config(shop.path).blocking:
+        pass  # creates the decision log
+    [command] = blocks(guide("mysql"), "sh")
+    assert shop.run(*command.split()[1:])[0] == 0
+
+
+def test_conversion_to_innodb_satisfies_check(shop) -> None:
+    shop.database.query("CREATE TABLE item (id int) ENGINE = MyISAM")
+    assert list(shop.list_problems()) == ["engines"]
+    shop.database.query(sql_block("ALTER"))
+    assert shop.list_problems() == {}
+
+
+def test_read_only_statement_exempts_root(shop, demote_mysql) -> None:
+    shop.database.query(sql_block("SET"))
+    assert "read_only" in shop.list_problems()
+    shop.database.query("DELETE FROM account")
+    assert shop.database.query("SELECT * FROM account") == []
