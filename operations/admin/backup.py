@@ -282,12 +282,13 @@ class Backup:
         directory = self.directory
         is_new = False
         if directory is not None:
-            if (is_new := not directory.exists()) and directory.parent.is_dir():
+            if not directory.parent.is_dir():
+                raise ConfigurationError(f"there is no directory {directory.parent}: create it")
+            if is_new := not directory.exists():
                 directory.mkdir(mode=0o700)
             elif not directory.is_dir() or any(directory.iterdir()):
                 raise ConfigurationError(
-                    f"{directory} is not an empty directory: name one, or a new one whose parent "
-                    "exists"
+                    f"{directory} is not an empty directory: name one, or a new one"
                 )
         try:
             yield

@@ -49,7 +49,13 @@ _NEEDS_PREPARE = (
     "writes to another database that cannot prepare"
 )
 _AVOID_PREPARE = "use a saga or the outbox, or raise max_prepared_transactions"
-_MOVE_LOG = f"{MOVE_LOG}, with a postgresql:// URL"  # being a member of a Paxos log is not enough
+_LACKS_LOG = Finding(
+    "unavailable",
+    Level.NOTE,
+    f"writes here with {_NEEDS_LOG}",
+    # Being a member of a Paxos log is not enough.
+    f"raise max_prepared_transactions, or {MOVE_LOG}, with a postgresql:// URL",
+)
 _MAX_LISTED = 5
 _RELEASES_IGNORING_RETENTION = ("", "0.4.0")
 
@@ -74,6 +80,21 @@ class CheckReport(msgspec.Struct, frozen=True):
     @property
     def all(self) -> Sequence[CheckResult]:
         return (self.log, *self.participants, *([self.daemon] if self.daemon else ()))
+
+    @property
+    def warnings(self) -> list[str]:
+        """Limits that suit some applications, but are too severe to leave among the notes."""
+        limited = (each.name for each in self.participants if _LACKS_LOG in each.findings)
+        return [format_prepare_warning(name) for name in limited]
+
+
+def format_prepare_warning(name: str) -> str:
+    """Return the warning for a participant that neither can prepare nor holds the log."""
+    return (
+        f"Warning: {name} cannot prepare (max_prepared_transactions is 0). Writes to it fail in a "
+        "transactional saga step, and in a transaction that has an idempotency key or writes to "
+        "another database. If your services need these, raise that setting before they start."
+    )
 
 
 async def run_checks(coordinator: Coordinator) -> CheckReport:
@@ -214,7 +235,7 @@ async def _list_without_prepare(
             return []  # a log that could not be inspected may be in this database
         return [
             Finding("available", Level.OK, _ALWAYS_AVAILABLE),
-            Finding("unavailable", Level.NOTE, f"writes here with {_NEEDS_LOG}", _MOVE_LOG),
+            _LACKS_LOG,
             Finding("unavailable", Level.NOTE, _NEEDS_PREPARE, _AVOID_PREPARE),
         ]
     access = Finding("decision log", Level.OK, "the decision log's URL names this database")

@@ -48,6 +48,7 @@ from syncpoint.participants.postgres import PostgreSQL
 from syncpoint.participants.postgres.sql.responses import DatabaseUnavailable
 
 from .backup import BackupManifest, BackupPart
+from .check import format_prepare_warning
 from .original import (
     OriginalBranches,
     adopt_outbox_batches,
@@ -154,6 +155,9 @@ async def complete_restore(
                 await database.execute(backup_markers.cancel_sql(oid))
                 report(f"Removed the backup's marker from {database.label}.")
         await log.set_metadata(_STAGE, f"{manifest.id} {_DONE}")
+        for participant, part in parts.items():
+            if not (participant.can_prepare or part.holds_log):  # a dump has no server settings
+                report(format_prepare_warning(participant.name))
     return True
 
 

@@ -105,6 +105,8 @@ def _run_check(
         print_json({"cluster": coordinator.cluster, **totals, **msgspec.to_builtins(report)})
     else:
         _print_report(report, stdout_console())
+        for warning in report.warnings:
+            print_line(warning)
         verdict = f"{problems} must change" if problems else "Healthy: nothing must change"
         print_line(f"{verdict}, {notes} note{'' if notes == 1 else 's'}.")
     return code

@@ -57,7 +57,7 @@ class Site:
         }
         return Deployment(self.directory, "colocated", urls)
 
-    async def run(self, script: str) -> None:
+    async def run(self, script: str) -> str:
         script = re.sub(r"@[\w-]+/", f"@{self.server.address}/", script)
         script = script.replace("/backups/", f"{self.directory}/")
         (config,) = blocks(PAGE, "toml")
@@ -75,7 +75,9 @@ class Site:
             text=True,
             check=False,
         )
-        assert finished.returncode == 0, " ".join((finished.stdout + finished.stderr).split())
+        output = " ".join((finished.stdout + finished.stderr).split())
+        assert finished.returncode == 0, output
+        return output
 
 
 @pytest.fixture
@@ -110,9 +112,21 @@ async def test_page_backs_up_clones_and_restores(production, tmp_path):
             assert read_transfers(staging.urls["ledger"]) == [0]
             await check_copy(staging, Requests([0, 2], [0]))
         await check_copy(production.deployment(), Requests([0, 1], [0]))
-        await target.run(restore)
+        assert "Warning" not in await target.run(restore)
         assert read_transfers(target.deployment().urls["ledger"]) == [0]
         await check_copy(target.deployment(), Requests([0, 1], [0]))
+
+
+@pytest.mark.long
+async def test_restore_and_check_warn_of_server_that_cannot_prepare(production, tmp_path):
+    await production.run(*commands("Taking a backup"))
+    with EmbeddedServer(max_prepared_transactions=0) as server:
+        target = Site(server, tmp_path)
+        target.provision()
+        output = await target.run(*commands("Restoring a backup"))
+    restored, checked = output.split("Start the services.")
+    for text in (restored, checked):
+        assert re.findall(r"Warning: (\w+) cannot prepare", text) == ["ledger"]
 
 
 @pytest.mark.long

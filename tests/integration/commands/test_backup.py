@@ -222,9 +222,11 @@ def test_dump_refuses_missing_or_old_pg_dump(site, tmp_path, monkeypatch):
 def test_dump_refuses_unsuitable_directory(site):
     site.target.mkdir()
     (kept := site.target / "accounts.dump").write_text("an earlier backup")
-    for path in (site.target, kept, site.target / "no" / "parent"):
+    for path in (site.target, kept):
         code, _, errors = site.run("dump", path)
         assert code == 2 and f"{path} is not an empty directory" in errors
+    code, _, errors = site.run("dump", site.target / "no" / "parent")
+    assert code == 2 and f"there is no directory {site.target / 'no'}: create it" in errors
     assert list(site.target.iterdir()) == [kept] and kept.read_text() == "an earlier backup"
 
 
