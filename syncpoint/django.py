@@ -89,9 +89,12 @@ def _read_url(alias: str) -> str:
             raise ImproperlyConfigured(f"its ENGINE is {connection.settings_dict['ENGINE']}")
         given = connection.get_connection_params()
     except (ConnectionDoesNotExist, ImproperlyConfigured) as error:
+        fix = "name a PostgreSQL or MySQL database in DATABASES"
+        if not conf.settings.configured:
+            fix = "set DJANGO_SETTINGS_MODULE to the module that manage.py names"
         raise ConfigurationError(
-            f"Django's database {alias!r} cannot be a participant: {str(error).rstrip('.')}. Fix: "
-            "name a PostgreSQL or MySQL database in DATABASES"
+            f"Django's database {alias!r} cannot be a participant: {str(error).rstrip('.')}. "
+            f"Fix: {fix}"
         ) from error
     is_mysql = connection.vendor == "mysql"
     given = _translate_mysql_options(given) if is_mysql else given

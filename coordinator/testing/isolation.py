@@ -1,7 +1,8 @@
 """`clean_log`: give an application's coordinators an empty, temporary decision log.
 
 The configured log is never read or written. A log in PostgreSQL is replaced by a new schema in the
-same database, because a participant that cannot prepare depends on the log being there.
+same database, because a participant that cannot prepare depends on the log being there. If
+Django's test runner has replaced that database, the schema is in the test database.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from ..log import _named_memory_logs
 from ..runtime import asyncio_compat
 from ..runtime.loop_thread import LoopThread, run_on_loop
 from ..stores.postgresql.url import TEST_SCHEMA_PREFIX, PostgresURL, parse_log_address
-from ..urls.postgresql import format_url
+from ..urls.postgresql import format_url, list_servers
 from .assertions import settle
 from .retries import DEFAULT_MAX_ATTEMPTS, retry_limit
 
@@ -163,7 +164,8 @@ class _TemporaryLog:
         )
         self.url = f"memory:{self._name}"
         if self._is_schema:
-            self.url = format_url(parse_log_address(configured) | {"schema": self._name})
+            address = _follow_django_alias(parse_log_address(configured), group)
+            self.url = format_url(address | {"schema": self._name})
 
     def delete(self, *, is_used: bool) -> None:
         if not self._is_schema:
@@ -174,6 +176,26 @@ class _TemporaryLog:
             with psycopg.connect(PostgresURL.parse(self.url).conninfo) as connection:
                 connection.execute("SET LOCAL lock_timeout = '10s'")
                 connection.execute(f"DROP SCHEMA IF EXISTS {self._name} CASCADE")
+
+
+def _follow_django_alias(log: dict[str, str], group: list[Coordinator]) -> dict[str, str]:
+    """Return the log's address, with the test database of a Django alias that shares it."""
+    # The participant may have been created before or after the runner renamed its database.
+    renamed = log | {"dbname": f"test_{log.get('dbname')}"}
+    logins = [_identify_login(log), _identify_login(renamed)]
+    for participant in (each for coordinator in group for each in coordinator.participants):
+        alias = getattr(participant, "_django", None)
+        if alias is None or not alias.initial_url.startswith("postgresql:"):
+            continue
+        name = parse_log_address(alias.read_url()).get("dbname")
+        if name and _identify_login(parse_log_address(alias.initial_url)) in logins:
+            return log | {"dbname": name}
+    return log
+
+
+def _identify_login(address: dict[str, str]) -> tuple[object, ...]:
+    servers = [(host, port or "5432") for host, port in list_servers(address)]
+    return servers, address.get("dbname"), address.get("user")
 
 
 class _LogSwitch:

@@ -79,6 +79,7 @@ class DjangoAlias:
     def __init__(self, participant: Any, alias: str, read_url: Callable[[], str]) -> None:
         self.alias = alias
         self.read_url = read_url
+        self.initial_url = read_url()  # a test runner changes the database's name later
         _aliases[participant] = alias
         self._backend = type(connections[alias])
         for connection in self._list_connections():

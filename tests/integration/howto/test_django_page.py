@@ -7,8 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.integration.howto.page import blocks, guide, snippets
-from tests.support.servers.postgres import query
+from tests.support.coordinator.restricted_role import list_tables
+from tests.support.servers.postgres import new_database, query
 
 SETTINGS = """
 import os
@@ -33,35 +36,119 @@ assert client.post("/users", {"name": "alice"}).status_code == 201
 assert client.post("/users", {"name": "taken"}).status_code == 500
 """
 
+SECOND_ALIAS = """
+INSTALLED_APPS += ["books"]
+ledger_name = conninfo_to_dict(os.environ["LEDGER_URL"])["dbname"]
+DATABASES["ledger"] = DATABASES["default"] | {"NAME": ledger_name}
+"""
+
+
+class Project:
+    """A new Django project with the guide's files."""
+
+    def __init__(self, directory: Path, accounts: str, ledger: str) -> None:
+        self.directory = directory
+        self.environment = os.environ | {
+            "ACCOUNTS_URL": accounts,
+            "LEDGER_URL": ledger,
+            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.defpath]),
+        }
+        self.environment.pop("DJANGO_SETTINGS_MODULE", None)
+        self.run(sys.executable, "-m", "django", "startproject", "shop", ".")
+        self.append("shop/settings.py", SETTINGS)
+        self.append("shop/urls.py", URLS)
+        for name, code in snippets(guide("django")):
+            if name.startswith("shop/"):
+                self.append(name, code)
+
+    def append(self, name: str, code: str) -> None:
+        path = self.directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("a") as file:
+            file.write(code)
+
+    def edit_coordinator(self, old: str, new: str) -> None:
+        path = self.directory / "shop/transactions.py"
+        assert old in path.read_text()
+        path.write_text(path.read_text().replace(old, new))
+
+    def keep_log_in_default_database(self) -> None:
+        self.edit_coordinator('"sqlite:///syncpoint.db"', 'os.environ["ACCOUNTS_URL"]')
+
+    def run(self, *command: str, code: int = 0) -> str:
+        done = subprocess.run(
+            command,
+            cwd=self.directory,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    def manage(self, *arguments: str) -> str:
+        return self.run(sys.executable, "manage.py", *arguments)
+
 
 def test_django_guide_works_in_new_project(
     database: str, second_database: str, tmp_path: Path
 ) -> None:
-    environment = os.environ | {
-        "ACCOUNTS_URL": database,
-        "LEDGER_URL": second_database,
-        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.defpath]),
-    }
-    environment.pop("DJANGO_SETTINGS_MODULE", None)
-
-    def run(*command: str) -> str:
-        done = subprocess.run(
-            command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout + done.stderr
-
-    run(sys.executable, "-m", "django", "startproject", "shop", ".")
-    additions = [("shop/settings.py", SETTINGS), ("shop/urls.py", URLS), *snippets(guide("django"))]
-    for name, code in additions:
-        if name.startswith("shop/"):
-            with (tmp_path / name).open("a") as file:
-                file.write(code)
-    [check] = blocks(guide("django"), "sh")
-    run("sh", "-ec", check)
+    project = Project(tmp_path, database, second_database)
+    check, _ = blocks(guide("django"), "sh")
+    project.run("sh", "-ec", check)
 
     query(second_database, "INSERT INTO entry (note) VALUES ('taken')")
-    run(sys.executable, "manage.py", "shell", "--command", REQUESTS)
-    assert "Ran 1 test" in run(sys.executable, "manage.py", "test", "--no-input")
-    assert query(database, "SELECT username FROM auth_user") == [("alice",)]
+    project.manage("shell", "--command", REQUESTS)
     assert query(second_database, "SELECT note FROM entry ORDER BY id") == [("taken",), ("alice",)]
+    assert "Ran 2 tests" in project.manage("test", "--no-input")
+    assert query(database, "SELECT username FROM auth_user") == [("alice",)]
+
+
+def test_command_without_settings_module_names_the_variable(tmp_path):
+    project = Project(tmp_path, "unused", "unused")
+    output = project.run("syncpoint", "check", "--app", "shop.transactions:coordinator", code=2)
+    assert "Fix: set DJANGO_SETTINGS_MODULE" in output
+
+
+def test_clean_log_follows_alias_to_its_test_database(stock_server, second_database, tmp_path):
+    project = Project(tmp_path, new_database(stock_server), second_database)
+    project.keep_log_in_default_database()
+    assert "Ran 2 tests" in project.manage("test", "--no-input")
+
+
+@pytest.mark.long
+def test_worker_runs_saga_that_web_process_enqueued(postgres_server, second_database, tmp_path):
+    database = new_database(postgres_server)
+    project = Project(tmp_path, database, second_database)
+    project.manage("migrate")
+    _, start = blocks(guide("django"), "sh")
+    command = ["sh", "-ec", start.replace("syncpoint worker", "exec syncpoint worker")]
+    with subprocess.Popen(command, cwd=tmp_path, env=project.environment) as worker:
+        try:
+            project.environment["RUN_SAGAS"] = "0"
+            project.manage("shell", "-c", "from shop.sagas import register; register('a').result()")
+        finally:
+            worker.terminate()
+    assert worker.returncode == 0
+    assert query(database, "SELECT is_active FROM auth_user") == [(True,)]
+    assert query(second_database, "SELECT note FROM entry") == [("activated 1",)]
+
+
+@pytest.mark.long
+def test_migration_gives_each_alias_its_own_tables(postgres_server, tmp_path):
+    accounts = new_database(postgres_server)
+    ledger = new_database(postgres_server)
+    project = Project(tmp_path, accounts, ledger)
+    project.keep_log_in_default_database()
+    project.edit_coordinator(
+        'PostgreSQL("ledger", os.environ["LEDGER_URL"])', 'participant("ledger")'
+    )
+    project.append("shop/settings.py", SECOND_ALIAS)
+    name = "books/migrations/0001_syncpoint.py"
+    project.append(name, dict(snippets(guide("migrations")))[name].replace('"app"', '"postgres"'))
+    project.append("books/migrations/__init__.py", "")
+    project.manage("migrate")
+    project.manage("migrate", "--database", "ledger")
+    assert list_tables(accounts) - list_tables(ledger) == {"syncpoint.log"}
+    assert "public.syncpoint_barrier" in list_tables(ledger)

@@ -72,7 +72,8 @@ for command in (
 @pytest.fixture
 def project(postgres_server, tmp_path) -> RestrictedDatabase:
     database = RestrictedDatabase(postgres_server, tmp_path)
-    write_files(tmp_path, {"shop.py": SHOP, **dict(snippets(substitute_role(TEXT, database)))})
+    shop = {"shop/__init__.py": SHOP, "shop/transactions.py": "from shop import coordinator"}
+    write_files(tmp_path, shop | dict(snippets(substitute_role(TEXT, database))))
     return database
 
 
