@@ -8,6 +8,7 @@ so a transaction that finishes meanwhile may still appear.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from operator import attrgetter
@@ -109,6 +110,12 @@ async def take_snapshot(
     return snapshot
 
 
+def strip_unreachable_prefix(name: str, reason: str) -> str:
+    """Return a participant's error without "NAME cannot be reached", which the caller says."""
+    prefix = rf"^(participant )?'?{re.escape(name)}'? cannot be reached(:| at) "
+    return re.sub(prefix, "", reason)
+
+
 async def _scan_branches(
     engine: TransactionEngine,
     snapshot: ClusterSnapshot,
@@ -117,9 +124,7 @@ async def _scan_branches(
 ) -> None:
     scans, failures = await scan_participants(engine)
     snapshot.unreachable = {
-        name: reason.removeprefix(
-            f"{name} cannot be reached: "
-        )  # callers add this prefix themselves
+        name: strip_unreachable_prefix(name, reason)
         for name, reason in {**snapshot.unreachable, **failures}.items()
     }
     snapshot.scanned = {

@@ -55,7 +55,7 @@ from syncpoint.coordinator.runtime.log_setup import emit, log_transaction
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_age
 
-from .collect import take_snapshot
+from .collect import strip_unreachable_prefix, take_snapshot
 from .detail import parse_id
 from .next_action import forget_command, incident_commands
 from .snapshot import ClusterSnapshot
@@ -273,7 +273,7 @@ async def _abort(
     pending = "" if order.dry_run else await _roll_back(engine, order.transaction, held)
     for name, cause in sorted(unreachable.items()):
         pending = pending or (
-            f"participant {name} cannot be reached: {cause}; its branches of {order.transaction} "
+            f"{_describe_unreachable(name, cause)}; its branches of {order.transaction} "
             "are rolled back by the sweep of a service, or by `syncpoint recover`"
         )
     names = ", ".join(sorted(branch.participant for branch in held))
@@ -456,17 +456,22 @@ def _get_participant(coordinator: Coordinator, name: str) -> Participant:
     if participant is not None:
         return participant
     cause = coordinator.unreachable.get(name)
-    problem = "is not configured here" if cause is None else f"cannot be reached: {one_line(cause)}"
-    raise TransactionError(
-        f"participant {name} {problem}; nothing was recorded: run it again where it can be reached"
-    )
+    problem = f"participant {name} is not configured here"
+    if cause is not None:
+        problem = _describe_unreachable(name, cause)
+    raise TransactionError(f"{problem}; nothing was recorded: run it again where it can be reached")
+
+
+def _describe_unreachable(name: str, reason: str) -> str:
+    cause = strip_unreachable_prefix(name, one_line(reason))
+    return f"participant {name} cannot be reached: {cause}"
 
 
 async def _ensure_prepared(engine: TransactionEngine, xid: Xid, name: str) -> None:
     scans, unreachable = await scan_participants(engine)
     if name in unreachable:
         raise TransactionError(
-            f"participant {name} cannot be reached: {one_line(unreachable[name])}; nothing "
+            f"{_describe_unreachable(name, unreachable[name])}; nothing "
             "was recorded: run it again once it can"
         )
     if all(branch.xid != xid for branch in scans[name]):

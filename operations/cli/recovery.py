@@ -33,6 +33,7 @@ from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import is_restore, is_server_incident, pending_promotions
 from syncpoint.coordinator.model import Status, TransactionId, Xid
 
+from ..admin.collect import strip_unreachable_prefix
 from ..admin.detail import parse_id
 from ..admin.next_action import incident_commands
 from ..admin.resolve import (
@@ -299,8 +300,8 @@ _RESULTS = {
 def _describe_remaining(report: RecoveryReport) -> list[str]:
     """Return one line, with its fix, for each reason why the exit code is not 0."""
     lines = [
-        f"participant {name} cannot be reached: {reason}; bring it back, then run "
-        "`syncpoint recover` again (or wait for it with --wait 60)"
+        f"participant {name} cannot be reached: {strip_unreachable_prefix(name, reason)}; "
+        "bring it back, then run `syncpoint recover` again (or wait for it with --wait 60)"
         for name, reason in sorted(report.last.unreachable.items())
     ]
     if report.log_error:

@@ -225,6 +225,7 @@ class TestRecover:
             assert main(["recover", "--config", str(config)]) == 3
         errors = capsys.readouterr().err
         assert errors.startswith("syncpoint: participant ledger cannot be reached: ")
+        assert errors.splitlines()[0].count("cannot be reached") == 1
         assert "syncpoint recover" in errors and errors.count("\n") == 1
         assert stage.accounts.prepared() == [] and len(stage.ledger.prepared()) == 1
         assert main(["recover", "--config", str(config)]) == 0

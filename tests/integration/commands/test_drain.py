@@ -96,6 +96,7 @@ def test_drain_reports_unreachable_server(
         assert drain(config, "--timeout", "0") == 3
     errors = capsys.readouterr().err
     assert errors.startswith("syncpoint: participant ledger cannot be reached: ")
+    assert errors.splitlines()[0].count("cannot be reached") == 1
     assert stage.accounts.prepared() == [] and len(stage.ledger.prepared()) == 1
     assert drain(config) == 0
     assert stage.prepared() == []

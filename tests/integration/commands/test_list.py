@@ -187,6 +187,7 @@ def test_list_continues_past_unreachable_participant(
     report = json.loads(output)
     assert list(report["unreachable"]) == ["ledger"]
     assert errors.startswith("syncpoint: participant ledger cannot be reached")
+    assert errors.splitlines()[0].count("cannot be reached") == 1
     assert errors.count("\n") == 1
     assert branch_states(report["transactions"][0])["ledger"] == "unreachable"
     assert report["transactions"][0]["ended"] == 1

@@ -92,6 +92,7 @@ def test_resolve_abort_leaves_unreachable_branch_to_sweep(
     output, errors = capsys.readouterr()
     assert "abort is recorded; to be rolled back in accounts" in output
     assert errors.startswith("syncpoint: participant ledger cannot be reached: ")
+    assert errors.splitlines()[0].count("cannot be reached") == 1
     assert errors.count("\n") == 1 and "syncpoint recover" in errors
     assert stage.accounts.prepared() == [] and len(stage.ledger.prepared()) == 1
     assert main(["recover", "--config", str(config)]) == 0
@@ -170,6 +171,7 @@ def test_resolve_rejects_branch_on_unreachable_server(
         assert resolve(config, xid.transaction, "--branch", xid.branch, "commit", *REASON) == 1
     errors = capsys.readouterr().err
     assert errors.startswith("syncpoint: participant ledger cannot be reached: ")
+    assert errors.splitlines()[0].count("cannot be reached") == 1
     assert errors.count("\n") == 1 and "nothing was recorded" in errors
     assert operator_decisions(config) == []
     assert resolve(config, xid.transaction, "--branch", xid.branch, "rollback", *REASON) == 0
