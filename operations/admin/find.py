@@ -21,6 +21,7 @@ from syncpoint.coordinator.description import TransactionDescription, decode_des
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import KEY_SPACE, RecordUnreadable
 from syncpoint.coordinator.log.journal import Journal, RunSearch, SagaRun, get_run, id_to_number
+from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     LOCKS,
     Claim,
@@ -32,6 +33,7 @@ from syncpoint.coordinator.model import (
     parse_transaction_id,
 )
 from syncpoint.saga.core.failing import classify_failures
+from syncpoint.saga.core.status import QUEUED, SLEEPING
 from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.listing import get_service_label
@@ -130,7 +132,7 @@ class SearchMatch(msgspec.Struct, frozen=True):
     """A transaction, saga, action, lock or member that a search found, or a list of sagas.
 
     `matched` names the field that matched. `page` is its path in the dashboard and under
-    `/api/v1`, or empty if the log has purged its details.
+    `/api/v1`, or empty if the log has purged its details. `activity` is as in the list of sagas.
     """
 
     kind: str
@@ -139,6 +141,13 @@ class SearchMatch(msgspec.Struct, frozen=True):
     summary: str
     page: str
     began_ms: int | None = None
+    activity: str = ""
+
+    def describe(self) -> str:
+        """Return the summary for display, with a waiting saga's activity in place of "running"."""
+        if self.activity in (QUEUED, SLEEPING):
+            return re.sub("running$", self.activity, self.summary)
+        return self.summary
 
 
 class SearchResult(msgspec.Struct, frozen=True):
@@ -218,6 +227,7 @@ class _Search:
         self._views = {view.transaction: view for view in views}
         self._reveals_encoded = reveals_encoded
         self._has_saga = False
+        self._alive: Mapping[MemberId, Heartbeat] | None = None
 
     def _add(self, match: SearchMatch) -> None:
         self.matches.setdefault((match.kind, match.id), match)
@@ -279,7 +289,9 @@ class _Search:
         ]
 
     async def _add_saga(self, log: Journal, run: SagaRun, matched: str) -> None:
-        reader = SagaReader(with_payload_codec(log, self._engine.payloads), {})
+        if self._alive is None:
+            self._alive = await self._engine.members.alive()
+        reader = SagaReader(with_payload_codec(log, self._engine.payloads), self._alive)
         view = await build_saga_view(reader, run)
         service = get_service_label(run)
         state = "parked" if view.parked else view.state.lower().replace("_", " ")
@@ -288,7 +300,9 @@ class _Search:
         )
         kind = "action" if is_lra(run.start) else "saga"
         page = get_saga_page(view.saga, view.run)
-        self._add(SearchMatch(kind, view.saga, matched, summary, page, _began_ms(run)))
+        self._add(
+            SearchMatch(kind, view.saga, matched, summary, page, _began_ms(run), view.activity)
+        )
 
     async def find_locks_and_members(self) -> None:
         engine = self._engine

@@ -54,7 +54,7 @@ from syncpoint.saga.journal.listing import (
 from syncpoint.saga.journal.monitor import (
     SagaMonitor,
     StuckSaga,
-    create_status,
+    classify_activity,
     find_stuck,
     iter_unfinished,
     read_or_park,
@@ -241,20 +241,13 @@ async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
         ended_ms=run.ended_ms,
         terminated=timeline.terminated,
         failing=reader.threshold.select(timeline.retrying, now_ms()),
-        activity=_classify_activity(reader, run, timeline),
+        activity=classify_activity(run, timeline, now_ms(), reader.alive),
         unloaded=timeline.unloaded,
         queued_ms=timeline.queued_ms,
         undone_by=timeline.undone_by,
         failures=classify_failures(timeline.parked, timeline.retrying),
         error=next((operation.error for operation in timeline.retrying), ""),
     )
-
-
-def _classify_activity(reader: SagaReader, run: SagaRun, timeline: Timeline) -> str:
-    if timeline.ended_ms or run.ended_ms:
-        return ""
-    status = create_status(run, is_lra=is_lra(run.start)).with_timeline(timeline)
-    return status.classify(now_ms(), reader.alive)
 
 
 def _awaited_service(reader: SagaReader, run: SagaRun, timeline: Timeline) -> str:
@@ -283,9 +276,11 @@ async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
     service = store.get_service(run)
     is_alive = timeline.owner in reader.alive
     waits_for = _awaited_service(reader, run, timeline)
-    parent = await find_parent(reader.journal, run)
+    parent = await find_parent(reader.journal, run, reader.alive)
     links = list(state.children.links.values())
-    children = await find_children(reader.journal, run.start.run, links[-MAX_CHILDREN:])
+    children = await find_children(
+        reader.journal, run.start.run, links[-MAX_CHILDREN:], reader.alive
+    )
     omitted = max(len(links) - MAX_CHILDREN, 0)
     locks = await list_saga_locks(cast(Log, without_payload_codec(reader.journal)), run.start.run)
     return SagaDetail(
@@ -299,7 +294,7 @@ async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
         children,
         omitted,
         locks,
-        _classify_activity(reader, run, timeline),
+        classify_activity(run, timeline, now_ms(), reader.alive),
     )
 
 

@@ -21,6 +21,7 @@ from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_moment
 from syncpoint.saga.core.failing import FailureKind
+from syncpoint.saga.core.status import SLEEPING
 from syncpoint.saga.journal import schedules, starts
 from syncpoint.saga.journal.envelopes import without_payload_codec
 from syncpoint.saga.journal.listing import parse_duration_ms, parse_time
@@ -115,8 +116,8 @@ DETAILED_OUTCOMES = 20
 class ScheduleOutcome(msgspec.Struct, frozen=True):
     """A saga that a schedule has started.
 
-    `outcome` is its state in lower case, or else queued, parked or terminated. `failure` is its
-    current failure or the cause of its compensation.
+    `outcome` is its state in lower case, or else queued, sleeping, parked or terminated. `failure`
+    is its current failure or the cause of its compensation.
     """
 
     saga: str
@@ -227,6 +228,8 @@ def _build_outcome(view: SagaView) -> ScheduleOutcome:
         outcome = "parked"
     elif view.queued_ms is not None:
         outcome = "queued"
+    elif outcome == "running" and view.activity == SLEEPING:
+        outcome = SLEEPING
     failure = next(iter(view.failures), view.undone_by)
     return ScheduleOutcome(view.saga, outcome, view.began_ms, view.ended_ms, failure)
 

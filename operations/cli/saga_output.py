@@ -30,7 +30,7 @@ from syncpoint.coordinator.time_format import format_age, format_clock
 from syncpoint.saga.core.protocol import DEADLINE
 from syncpoint.saga.core.status import QUEUED, SLEEPING
 from syncpoint.saga.core.timeline import DeliveryState, FailureGroup, StepLine, Work, WorkState
-from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, SagaSelection
+from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, PARKED, SagaSelection
 from syncpoint.saga.journal.relatives import Relative
 
 from ..admin.interventions import SagaChoice
@@ -97,6 +97,9 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
     started_ms = detail.began_ms
     duration = (timeline.ended_ms or now_ms()) - started_ms
     state = f"{timeline.state}, parked" if timeline.parked else str(timeline.state)
+    state += f" {'after' if timeline.ended_ms else 'for'} {format_age(duration / 1000)}"
+    if detail.activity in (QUEUED, SLEEPING):
+        state += f", now {detail.activity}"
     summary = detail.summarize()
     no_owner = "none while it waits" if timeline.unloaded else "none yet"
     is_waiting = (
@@ -110,7 +113,7 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
         "saga": detail.run.start.saga,
         "function": detail.run.start.definition,
         "run": detail.run.start.run,
-        "state": f"{state} {'after' if timeline.ended_ms else 'for'} {format_age(duration / 1000)}",
+        "state": state,
         "status": summary.status,
         "next": summary.next,
         "started": format_clock(started_ms),
@@ -170,7 +173,8 @@ def _print_traceback(console: Console, subject: str, traceback: str) -> None:
 
 
 def _describe_relative(relative: Relative) -> str:
-    details = [relative.function, relative.state, f"step {relative.step}"]
+    activity = relative.activity if relative.activity in (QUEUED, SLEEPING, PARKED) else ""
+    details = [relative.function, relative.state, activity, f"step {relative.step}"]
     if relative.detached:
         details.append("detached")
     return f"{relative.saga} ({', '.join(filter(None, details))})"
@@ -278,6 +282,7 @@ def _to_json(detail: SagaDetail) -> dict[str, object]:
         "omitted_children": detail.omitted_children,
         "summary": msgspec.to_builtins(detail.summarize()),
         "locks": detail.locks,
+        "activity": detail.activity,
         "commands": _list_commands(detail),
         **document,
     }

@@ -572,7 +572,7 @@ async def _search(coordinator: Coordinator, text: str) -> SearchResult:
 def _print_matches(result: SearchResult) -> None:
     console = stdout_console()
     for match in result.matches:
-        line = f"{match.kind} {match.id}: {match.summary} (matched by {match.matched})"
+        line = f"{match.kind} {match.id}: {match.describe()} (matched by {match.matched})"
         console.print(line, soft_wrap=True)
         if command := _format_command(match):
             console.print(f"  {command}", soft_wrap=True)

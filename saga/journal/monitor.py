@@ -23,6 +23,7 @@ from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
 from ..core.failing import FailingOperation, FailureThreshold
 from ..core.status import SagaActivity, SagaStatus
 from ..core.timeline import Timeline
+from .codec import is_lra
 from .store import BACKLOG_MARKS, DUE_AT_EVENT, get_service, note_enqueued
 from .workers import WorkerDirectory
 
@@ -40,6 +41,14 @@ class StuckSaga(msgspec.Struct, frozen=True):
     status: SagaStatus
     failing: Sequence[FailingOperation]
     is_unowned: bool
+
+
+def classify_activity(run: SagaRun, timeline: Timeline, now_ms: int, alive: Container[str]) -> str:
+    """Return `SagaStatus.classify` for a run, or an empty string if it has ended."""
+    if timeline.ended_ms or run.ended_ms:
+        return ""
+    status = create_status(run, is_lra=is_lra(run.start)).with_timeline(timeline)
+    return status.classify(now_ms, alive)
 
 
 async def read_or_park(run: SagaRun, read: Callable[[SagaRun], Awaitable[Timeline]]) -> Timeline:

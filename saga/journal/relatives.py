@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 import msgspec
 
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ..core.model import ChildLinked, ParentLink
 from ..core.state import SagaJournalState
+from ..core.timeline import read_timeline
+from .monitor import classify_activity
 from .retention import get_purged_outcome, read_start_record
-from .store import find_run, read_entries
+from .store import find_run, note_enqueued, read_entries
 
 CONCURRENT_READS = 20
 UNKNOWN_STATE = "UNKNOWN"
@@ -30,6 +33,7 @@ class Relative(msgspec.Struct, frozen=True):
         step: The parent's step that started the child.
         detached: True if the child continues when the parent is compensated.
         has_journal: False once its journal has been deleted.
+        activity: Queued, running, sleeping, compensating or parked. Empty if ended or unknown.
     """
 
     saga: str
@@ -38,6 +42,7 @@ class Relative(msgspec.Struct, frozen=True):
     step: str
     detached: bool
     has_journal: bool
+    activity: str = ""
 
 
 def get_parent_link(run: SagaRun) -> ParentLink | None:
@@ -57,7 +62,7 @@ def is_child(run: SagaRun, parent_run: RunId, link: ChildLinked) -> bool:
     return run.start.run == link.run or f"{parent_run}/{link.step}/" in link.saga
 
 
-async def find_parent(journal: Journal, run: SagaRun) -> Relative | None:
+async def find_parent(journal: Journal, run: SagaRun, alive: Container[str]) -> Relative | None:
     """Return the saga whose step started this one, if any. Raises `LogUnavailable`."""
     parent = get_parent_link(run)
     if parent is None:
@@ -65,11 +70,11 @@ async def find_parent(journal: Journal, run: SagaRun) -> Relative | None:
     parent_run = await find_run(journal, parent.saga)
     if parent_run is None or parent_run.start.run != parent.run:
         return Relative(parent.saga, "", UNKNOWN_STATE, parent.step, parent.detached, False)
-    return await _describe(journal, parent_run, parent.step, detached=parent.detached)
+    return await _describe(journal, parent_run, parent.step, alive, detached=parent.detached)
 
 
 async def find_children(
-    journal: Journal, parent_run: RunId, links: Sequence[ChildLinked]
+    journal: Journal, parent_run: RunId, links: Sequence[ChildLinked], alive: Container[str]
 ) -> list[Relative]:
     """Return the linked children that did start, in order. Raises `LogUnavailable`."""
 
@@ -77,7 +82,7 @@ async def find_children(
         run = await find_run(journal, link.saga)
         if run is None or not is_child(run, parent_run, link):
             return None
-        return await _describe(journal, run, link.step, detached=link.detached)
+        return await _describe(journal, run, link.step, alive, detached=link.detached)
 
     children: list[Relative] = []
     for first in range(0, len(links), CONCURRENT_READS):
@@ -86,17 +91,23 @@ async def find_children(
     return children
 
 
-async def _describe(journal: Journal, run: SagaRun, step: str, *, detached: bool) -> Relative:
+async def _describe(
+    journal: Journal, run: SagaRun, step: str, alive: Container[str], *, detached: bool
+) -> Relative:
+    activity = ""
     try:
         if run.is_forgotten:
             state = str(get_purged_outcome(run).state)
         else:
-            state = str(
-                SagaJournalState.from_entries(await read_entries(journal, run.start.run)).state
-            )
+            entries = await read_entries(journal, run.start.run)
+            state = str(SagaJournalState.from_entries(entries).state)
+            timeline = note_enqueued(read_timeline(entries), run)
+            activity = classify_activity(run, timeline, now_ms(), alive)
     except LogUnavailable:
         raise
     except (ValueError, TransactionError):
         state = UNKNOWN_STATE
     start = run.start
-    return Relative(start.saga, start.definition, state, step, detached, not run.is_forgotten)
+    return Relative(
+        start.saga, start.definition, state, step, detached, not run.is_forgotten, activity
+    )

@@ -8,6 +8,8 @@ import re
 import subprocess
 import sys
 from datetime import timedelta
+from functools import partial
+from urllib.parse import quote
 
 import pytest
 
@@ -49,6 +51,11 @@ async def server(journals, tmp_path):
 async def get(server, path):
     server.desk.poller.latest = await server.desk.poller._poll()
     return (await server.visitor(server.token(Role.READER)).get(f"/api/v1{path}")).json()
+
+
+async def run_command(journals, command):
+    argv = [sys.executable, "-m", "syncpoint", *command.split(), "--config", journals.config]
+    return await asyncio.to_thread(subprocess.check_output, argv, text=True)
 
 
 @pytest.fixture
@@ -112,6 +119,64 @@ async def test_saga_page_shows_the_same_activity_as_the_list(server, full_worker
         assert (detail["activity"], detail["line"]["state"]) == (activity, "RUNNING")
 
 
+async def test_search_shows_activity_and_keeps_json_summary(server, full_worker):
+    browser = await server.browser(Role.READER)
+    assert "export (shop), queued<" in (await browser.get("/search?q=due")).text
+    assert "export (shop), running<" in (await browser.get("/search?q=busy")).text
+    for activity, (saga, *_) in EXPECTED.items():
+        [match] = (await get(server, f"/search?q={saga}"))["matches"]
+        assert (match["summary"], match["activity"]) == ("export (shop), running", activity)
+
+
+async def test_parent_and_child_show_their_activity(server, journals):
+    coordinator = Coordinator(f"sqlite:///{journals.log}", cluster="shop", settings=SETTINGS)
+    sagas = Sagas(coordinator, service="shop")
+
+    @sagas.saga
+    async def approval() -> None:
+        await sagas.event("approved")
+
+    @sagas.saga
+    async def order() -> None:
+        await approval()
+
+    async def are_both_sleeping():
+        return len((await get(server, "/sagas?activity=sleeping"))["sagas"]) == 2
+
+    browser = await server.browser(Role.READER)
+    async with coordinator:
+        await order.with_id("order").start()
+        await until(are_both_sleeping)
+        shown = await run_command(journals, "sagas show order")
+        assert re.search(r"state +RUNNING for .*, now sleeping", shown)
+        assert "(approval, RUNNING, sleeping, step" in shown
+        [child] = (await get(server, "/sagas/order"))["children"]
+        assert (child["state"], child["activity"]) == ("RUNNING", "sleeping")
+        for saga in ("order", child["saga"]):
+            page = (await browser.get(f"/sagas/{quote(saga, safe='')}")).text
+            assert re.search(r">sleeping</span>\s*<small>step", page)
+
+
+async def test_schedule_shows_that_its_saga_sleeps(server, journals):
+    coordinator = Coordinator(f"sqlite:///{journals.log}", cluster="shop", settings=SETTINGS)
+    sagas = Sagas(coordinator, service="shop")
+
+    @sagas.saga(cron="* * * * * *", overlap="skip")
+    async def report() -> None:
+        await sagas.event("approved")
+
+    async def list_outcomes():
+        schedules = (await get(server, "/schedules"))["schedules"]
+        return [saga["outcome"] for schedule in schedules for saga in schedule["recent"]]
+
+    async def is_sleeping():
+        return (await get(server, "/sagas?activity=sleeping"))["sagas"] and await list_outcomes()
+
+    async with coordinator:
+        await until(is_sleeping)
+        assert await list_outcomes() == ["sleeping"]
+
+
 async def test_total_covers_all_pages_of_a_filter(server, full_worker):
     totals = {
         "state=running": 7,
@@ -125,10 +190,8 @@ async def test_total_covers_all_pages_of_a_filter(server, full_worker):
 
 
 async def test_commands_select_by_activity_and_show_load(journals, full_worker):
-    async def run(command):
-        argv = [sys.executable, "-m", "syncpoint", *command.split(), "--config", journals.config]
-        return await asyncio.to_thread(subprocess.check_output, argv, text=True)
-
+    run = partial(run_command, journals)
+    assert "export (shop), queued" in await run("find due-0")
     table = await run("sagas list --activity queued")
     assert sorted(re.findall(r"(\S+) .*RUNNING, queued", table)) == EXPECTED["queued"]
     assert "2 of 2" in await run("members")
