@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import shlex
+import subprocess
+import sys
+from pathlib import Path
 from typing import Any
 
 from tests.integration.howto.page import DOCS, blocks
+from tests.support.waiting import PATIENCE
 
 
 def read_example(page: str, language: str, containing: str) -> str:
     text = (DOCS / page).read_text("utf-8")
     [example] = [block for block in blocks(text, language) if containing in block]
     return example
+
+
+def run_command(directory: Path, command: str) -> str:
+    program, *arguments = shlex.split(command)
+    words = [str(Path(sys.executable).with_name(program)), *arguments]
+    return subprocess.check_output(words, cwd=directory, text=True, timeout=PATIENCE)
 
 
 def run_example(page: str, containing: str, names: dict[str, Any]) -> None:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import runpy
-import shlex
-import subprocess
-import sys
 from contextlib import suppress
-from pathlib import Path
+from functools import partial
 
 import pytest
 
 from tests.integration.howto import page
+from tests.integration.howto.saga_examples import run_command
 from tests.integration.kafka.transaction_states import connected
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.kafka_secured import (
@@ -25,10 +23,13 @@ from tests.support.servers.kafka_secured import (
     secured_broker,
 )
 from tests.support.servers.postgres import query
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
-SHOP, LAST_RESOURCE, SASL, PARTITIONER, CONSUMER, RESET, OUTBOX, RELAY = page.blocks(TEXT, "python")
+SHOP, LAST_RESOURCE, SASL, PARTITIONER, CONSUMER, SLOW, RESET, OUTBOX, RELAY, ORDERED, TIMEOUT = (
+    page.blocks(TEXT, "python")
+)
+ACLS, CHECK, OUTBOX_COMMANDS, STATUS, RECOVERY = page.blocks(TEXT, "sh")
 PREPARED = 'events = Kafka("events", servers)\n'
 ENTRIES = "SELECT account, amount FROM entry"
 BACKLOG = "SELECT 1 FROM syncpoint_outbox"
@@ -70,8 +71,13 @@ async def read_values(servers, topic):
 
 @pytest.mark.parametrize(
     ("events", "consumer"),
-    [(PREPARED, CONSUMER), (LAST_RESOURCE, CONSUMER), (PARTITIONER, CONSUMER + RESET)],
-    ids=["prepared", "last_resource", "partitioner_and_reset"],
+    [
+        (PREPARED, CONSUMER),
+        (LAST_RESOURCE, CONSUMER),
+        (PARTITIONER, CONSUMER + RESET),
+        (TIMEOUT, CONSUMER + SLOW),
+    ],
+    ids=["prepared", "last_resource", "partitioner_and_reset", "timeouts"],
 )
 async def test_order_is_sent_and_consumed(
     load_shop, second_database, broker, topic, events, consumer
@@ -86,22 +92,32 @@ async def test_order_is_sent_and_consumed(
 async def test_relay_task_and_command_publish_the_outbox(
     load_shop, second_database, broker, topic, tmp_path
 ):
-    def run(command):
-        program, *arguments = shlex.split(command)
-        words = [Path(sys.executable).with_name(program), *arguments]
-        return subprocess.check_output(words, cwd=tmp_path, text=True, timeout=PATIENCE)
-
-    [(create, status, relay)] = map(str.splitlines, page.blocks(TEXT, "sh"))
-    shop = load_shop(broker.bootstrap_servers, topic, OUTBOX, RELAY)
+    run = partial(run_command, tmp_path)
+    create, status, relay = OUTBOX_COMMANDS.splitlines()
+    assert STATUS.strip() == status
+    shop = load_shop(broker.bootstrap_servers, topic, OUTBOX, RELAY + ORDERED)
     run(create)
     async with shop["coordinator"]:
         await shop["place"]("42")
         await run_until(shop["publish"](), lambda: not query(second_database, BACKLOG))
-        await shop["place"]("43")
+        await shop["set_amount"]("42", 43)
     assert await read_values(broker.bootstrap_servers, topic) == [b"42"]
     assert "1 row" in run(status)
     run(f"{relay} --once")
-    assert sorted(await read_values(broker.bootstrap_servers, topic)) == [b"42", b"43"]
+    assert await read_values(broker.bootstrap_servers, topic) == [b"42", b"43"]
+    assert query(second_database, ENTRIES) == [("42", 43)]
+
+
+@pytest.mark.long  # `check` inspects every topic, so it needs a broker of its own
+async def test_commands_check_and_recover(load_shop, new_brokers, tmp_path):
+    brokers = new_brokers()
+    shop = load_shop(brokers.bootstrap_servers, brokers.create_topic("orders"), PREPARED)
+    async with shop["coordinator"]:
+        await shop["place"]("42")
+    assert "--transactional-id sp:" in run_command(tmp_path, ACLS)
+    assert "min.insync.replicas" in run_command(tmp_path, CHECK)
+    for command in RECOVERY.splitlines():
+        run_command(tmp_path, command)
 
 
 @pytest.mark.long

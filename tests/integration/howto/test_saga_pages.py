@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import runpy
 import secrets
 import subprocess
 from contextlib import AsyncExitStack
@@ -17,13 +18,45 @@ import psycopg
 import pytest
 
 from syncpoint import Coordinator, LockTimeout, SagaCompensated, Sagas, TransactionError, lra
+from syncpoint._operations.lra.journal import extract_lra_id
+from syncpoint.coordinator.config import load_serve
 from syncpoint.postgres import PostgreSQL
-from syncpoint.testing import mock_step
-from tests.integration.howto.saga_examples import read_example, run_example
+from syncpoint.testing import assert_replays, mock_step
+from tests.integration.howto.saga_examples import read_example, run_command, run_example
 from tests.support.operations.lra.harness import MockParticipants, lra_coordinator
 from tests.support.participants.http.services import serving
 from tests.support.servers.postgres import query
 from tests.support.waiting import until
+
+SERVICE = """
+import asyncio
+from syncpoint import Coordinator, Sagas
+coordinator = Coordinator({log!r}, cluster="shop")
+sagas = Sagas(coordinator, service="orders")
+"""
+BEFORE_DEPLOY = """
+@sagas.step(harmless=True)
+async def fetch_price(sku: str) -> int:
+    return 5
+
+@sagas.saga
+async def quote_later(sku: str) -> int:
+    await asyncio.sleep(7 * 24 * 3600)
+    return await fetch_price(sku)
+"""
+AWAITS_APPROVAL = """
+@sagas.saga
+async def approve(sku: str) -> None:
+    await {step}(sku)
+    await sagas.event("approved")
+"""
+
+
+def write_config(directory: Path, tables: str = "") -> str:
+    """Write `syncpoint.toml`, and return the URL of its log."""
+    log = f"sqlite:///{directory}/syncpoint.db"
+    (directory / "syncpoint.toml").write_text(f'cluster = "shop"\nlog = "{log}"\n{tables}')
+    return log
 
 
 @pytest.fixture
@@ -44,6 +77,45 @@ async def test_retriable_example_outlasts_mail_outage(shop_example) -> None:
         await shop_example["order_with_receipt"]("chair", "valid", "ada")
     assert mailer.send.await_count == 2
     mailer.send.assert_awaited_with("ada", "You paid 4200 cents")
+
+
+async def test_states_example_describes_outcomes(shop_example) -> None:
+    run_example("guides/sagas.md", "def describe_order", shop_example)
+    async with shop_example["coordinator"]:
+        for card, expected in (("valid", "paid 4200"), ("expired", "cancelled: expired")):
+            await shop_example["place_order"].with_id(card).start("chair", card)
+            assert await shop_example["describe_order"](card) == expected
+
+
+async def test_deploy_examples_pass_replay_check(tmp_path: Path) -> None:
+    read = partial(read_example, "guides/saga-deploys.md")
+    log = write_config(tmp_path)
+    module = tmp_path / "shop/orders.py"
+    module.parent.mkdir()
+
+    def deploy(code: str) -> dict[str, Any]:
+        module.write_text(SERVICE.format(log=log) + code)
+        return runpy.run_path(str(module))
+
+    old = deploy(BEFORE_DEPLOY + AWAITS_APPROVAL.format(step="fetch_price"))
+    async with old["coordinator"]:
+        sleeping = await old["quote_later"].start("chair")
+        waiting = await old["approve"].start("chair")
+
+        async def are_both_waiting() -> bool:
+            is_sleeping = "until" in str(await sleeping.doing())
+            return is_sleeping and "waits for event" in str(await waiting.doing())
+
+        await until(are_both_waiting)
+
+    code = read("python", "def look_up_price") + read("python", "def quote_later")
+    code += AWAITS_APPROVAL.format(step="look_up_price")
+    for precaution, mistake in (('name="fetch_price", ', ""), ("else 7", "else 3")):
+        with pytest.raises(AssertionError, match="cannot continue"):
+            await assert_replays(deploy(code.replace(precaution, mistake))["coordinator"])
+    assert (await assert_replays(deploy(code)["coordinator"])).checked == 2
+    for command in (read("sh", "coordinator\n") + read("sh", "export")).splitlines():
+        run_command(tmp_path, command)
 
 
 async def test_errors_example_compensates_rule_and_parks_bug(shop_example, capsys) -> None:
@@ -140,7 +212,8 @@ async def test_child_example_ships_each_item() -> None:
 
 
 async def test_lra_example_keeps_only_the_order_in_stock(database: str, tmp_path: Path) -> None:
-    query(database, "DROP TABLE IF EXISTS orders, syncpoint_lra")
+    query(database, "DROP TABLE IF EXISTS orders, invoices, syncpoint_lra")
+    query(database, "CREATE TABLE invoices (action text)")
     query(database, "CREATE TABLE orders (action text, sku text)")
     for statement in lra.TABLE.split(";"):
         query(database, statement)
@@ -158,12 +231,43 @@ async def test_lra_example_keeps_only_the_order_in_stock(database: str, tmp_path
         names["STOCK_URL"] = await stack.enter_async_context(serving(stock)) + "/stock"
         names["ORDERS_URL"] = await stack.enter_async_context(serving(app))
         run_example("guides/lra.md", "lra.Participant", names)
+        run_example("guides/lra.md", "@orders.complete", names)
         async with names["http"], httpx.AsyncClient(timeout=60) as client:
             for sku, status in (("chair", 200), ("table", 500)):
                 response = await client.post(f"{names['ORDERS_URL']}/orders", params={"sku": sku})
                 assert response.status_code == status
         await until(lambda: query(database, "SELECT sku FROM orders") == [("chair",)])
+        await until(lambda: query(database, "SELECT count(*) FROM invoices") == [(1,)])
     assert len({call.headers["long-running-action"] for call in stock.calls}) == 2
+
+
+async def test_lra_configuration_allows_only_listed_callbacks(tmp_path: Path) -> None:
+    write_config(tmp_path, read_example("guides/lra.md", "toml", "open_lra"))
+    serve = load_serve(tmp_path / "syncpoint.toml")
+    async with lra_coordinator(
+        tmp_path, is_open=serve.open_lra, callbacks=serve.lra_callbacks, loopback=serve.lra_loopback
+    ) as daemon:
+        assert await daemon.status(await daemon.begin()) == "Active"
+        assert not daemon.interface.allowlist.rejection_reason("http://stock:8080/cancel")
+        assert daemon.interface.allowlist.rejection_reason("http://127.0.0.1:8080/cancel")
+
+
+@pytest.mark.long  # cancelling may wait eight seconds for the participant
+async def test_skip_example_ends_action_without_second_participant(tmp_path: Path) -> None:
+    shop = MockParticipants()
+    shop.answers["gone compensate"] = [(503, "")]
+    async with (
+        serving(shop) as shop.url,
+        lra_coordinator(tmp_path, write_config(tmp_path)) as daemon,
+    ):
+        action = await daemon.begin()
+        for name in ("stock", "gone"):
+            await daemon.join(action, shop.link(name, "compensate"))
+        assert await daemon.cancel(action) == "Cancelling"
+        command = read_example("guides/lra.md", "sh", "skip").replace("ID", extract_lra_id(action))
+        await asyncio.to_thread(run_command, tmp_path, command)
+        assert await daemon.cancel(action) == "FailedToCancel"
+        assert (await daemon.put(f"{action}/close")).status_code == 404
 
 
 @pytest.mark.long  # `make test-all` does not require curl

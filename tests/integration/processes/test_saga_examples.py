@@ -27,7 +27,7 @@ PARALLEL = read_example("guides/sagas.md", "python", "def quote")
 EVENTS = read_example("guides/sagas.md", "python", "def webhook")
 SYNC = read_example("guides/sagas.md", "python", "def count_later")
 [PRINTED] = blocks(GUIDE, "")
-[VERSIONED] = blocks((DOCS / "guides/saga-deploys.md").read_text("utf-8"), "python")
+VERSIONED = read_example("guides/saga-deploys.md", "python", "def quote_with_gift")
 CONTEXT, CHILD = blocks((DOCS / "reference/sagas.md").read_text("utf-8"), "python")
 
 
