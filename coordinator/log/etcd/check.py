@@ -129,8 +129,9 @@ def _check_space(
         return must_change(
             "space" if "NOSPACE" in alarms[0] else "alarm",
             f"etcd has raised an alarm, and rejects writes: {', '.join(sorted(set(alarms)))}",
-            "for NOSPACE free up space: etcdctl defrag, raise --quota-backend-bytes if that is "
-            "not enough, then etcdctl alarm disarm; for CORRUPT replace that member",
+            "for NOSPACE free up space: etcdctl compact, then etcdctl defrag, raise "
+            "--quota-backend-bytes if that is not enough, then etcdctl alarm disarm; for CORRUPT "
+            "replace that member",
         )
     size = max(member.size for member in members)
     if not size:
