@@ -8,6 +8,7 @@ Django's test runner has replaced that database, the schema is in the test datab
 from __future__ import annotations
 
 import asyncio
+import re
 import secrets
 from collections.abc import Coroutine
 from contextlib import ExitStack
@@ -181,21 +182,24 @@ class _TemporaryLog:
 def _follow_django_alias(log: dict[str, str], group: list[Coordinator]) -> dict[str, str]:
     """Return the log's address, with the test database of a Django alias that shares it."""
     # The participant may have been created before or after the runner renamed its database.
-    renamed = log | {"dbname": f"test_{log.get('dbname')}"}
-    logins = [_identify_login(log), _identify_login(renamed)]
+    # Django's parallel runner and pytest-xdist also append the number of their worker.
+    configured = re.escape(log.get("dbname", ""))
+    known_names = re.compile(rf"{configured}|test_{configured}(_(gw)?[0-9]+)?")
     for participant in (each for coordinator in group for each in coordinator.participants):
         alias = getattr(participant, "_django", None)
         if alias is None or not alias.initial_url.startswith("postgresql:"):
             continue
         name = parse_log_address(alias.read_url()).get("dbname")
-        if name and _identify_login(parse_log_address(alias.initial_url)) in logins:
+        initial = parse_log_address(alias.initial_url)
+        is_same_login = _identify_login(initial) == _identify_login(log)
+        if name and is_same_login and known_names.fullmatch(initial.get("dbname", "")):
             return log | {"dbname": name}
     return log
 
 
 def _identify_login(address: dict[str, str]) -> tuple[object, ...]:
     servers = [(host, port or "5432") for host, port in list_servers(address)]
-    return servers, address.get("dbname"), address.get("user")
+    return servers, address.get("user")
 
 
 class _LogSwitch:

@@ -42,6 +42,19 @@ ledger_name = conninfo_to_dict(os.environ["LEDGER_URL"])["dbname"]
 DATABASES["ledger"] = DATABASES["default"] | {"NAME": ledger_name}
 """
 
+SPAWN = """
+import multiprocessing
+multiprocessing.set_start_method("spawn", force=True)
+"""
+
+# Django starts at most one worker per test class.
+SECOND_TEST_CLASS = """
+class LogTests(TransactionTestCase):
+    def test_log_is_in_test_database(self):
+        with clean_log(coordinator):
+            self.assertIn("dbname=test_", coordinator.log_url)
+"""
+
 
 class Project:
     """A new Django project with the guide's files."""
@@ -115,6 +128,15 @@ def test_clean_log_follows_alias_to_its_test_database(stock_server, second_datab
     project = Project(tmp_path, new_database(stock_server), second_database)
     project.keep_log_in_default_database()
     assert "Ran 2 tests" in project.manage("test", "--no-input")
+
+
+@pytest.mark.long
+def test_clean_log_follows_alias_in_spawned_test_workers(stock_server, second_database, tmp_path):
+    project = Project(tmp_path, new_database(stock_server), second_database)
+    project.keep_log_in_default_database()
+    project.append("shop/settings.py", SPAWN)
+    project.append("shop/tests.py", SECOND_TEST_CLASS)
+    assert "Ran 3 tests" in project.manage("test", "--no-input", "--parallel", "2")
 
 
 @pytest.mark.long
