@@ -18,7 +18,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import TransactionDescription, decode_description
-from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import KEY_SPACE, RecordUnreadable
 from syncpoint.coordinator.log.journal import Journal, RunSearch, SagaRun, get_run, id_to_number
 from syncpoint.coordinator.members.base import Heartbeat
@@ -227,6 +227,7 @@ class _Search:
         self._views = {view.transaction: view for view in views}
         self._reveals_encoded = reveals_encoded
         self._has_saga = False
+        self._has_read_members = False
         self._alive: Mapping[MemberId, Heartbeat] | None = None
 
     def _add(self, match: SearchMatch) -> None:
@@ -289,9 +290,11 @@ class _Search:
         ]
 
     async def _add_saga(self, log: Journal, run: SagaRun, matched: str) -> None:
-        if self._alive is None:
-            self._alive = await self._engine.members.alive()
-        reader = SagaReader(with_payload_codec(log, self._engine.payloads), self._alive)
+        if not self._has_read_members:
+            self._has_read_members = True
+            with suppress(LogUnavailable):  # only the activity depends on the members
+                self._alive = await self._engine.members.peek()
+        reader = SagaReader(with_payload_codec(log, self._engine.payloads), self._alive or {})
         view = await build_saga_view(reader, run)
         service = get_service_label(run)
         state = "parked" if view.parked else view.state.lower().replace("_", " ")
@@ -300,9 +303,8 @@ class _Search:
         )
         kind = "action" if is_lra(run.start) else "saga"
         page = get_saga_page(view.saga, view.run)
-        self._add(
-            SearchMatch(kind, view.saga, matched, summary, page, _began_ms(run), view.activity)
-        )
+        activity = "" if self._alive is None else view.activity
+        self._add(SearchMatch(kind, view.saga, matched, summary, page, _began_ms(run), activity))
 
     async def find_locks_and_members(self) -> None:
         engine = self._engine

@@ -14,6 +14,7 @@ from urllib.parse import quote
 import pytest
 
 from syncpoint import Coordinator, Sagas, Settings
+from syncpoint._operations.admin.find import find
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import (
@@ -128,6 +129,15 @@ async def test_search_shows_activity_and_keeps_json_summary(server, full_worker)
         assert (match["summary"], match["activity"]) == ("export (shop), running", activity)
 
 
+async def test_search_finds_saga_while_members_are_unreadable(journals, full_worker, monkeypatch):
+    async with Coordinator.from_config(journals.config) as coordinator:
+        with monkeypatch.context() as patch:
+            not_a_directory = journals.config
+            patch.setattr(coordinator.engine().members, "directory", not_a_directory)
+            [match] = (await find(coordinator, "due-0", [])).matches
+    assert (match.id, match.activity) == ("due-0", "")
+
+
 async def test_parent_and_child_show_their_activity(server, journals):
     coordinator = Coordinator(f"sqlite:///{journals.log}", cluster="shop", settings=SETTINGS)
     sagas = Sagas(coordinator, service="shop")
@@ -170,7 +180,7 @@ async def test_schedule_shows_that_its_saga_sleeps(server, journals):
         return [saga["outcome"] for schedule in schedules for saga in schedule["recent"]]
 
     async def is_sleeping():
-        return (await get(server, "/sagas?activity=sleeping"))["sagas"] and await list_outcomes()
+        return "sleeping" in await list_outcomes()
 
     async with coordinator:
         await until(is_sleeping)
