@@ -7,7 +7,6 @@ state of those connections belongs to the application.
 from __future__ import annotations
 
 import copy
-import os
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -16,6 +15,8 @@ from weakref import WeakSet
 from sqlalchemy import Connection, Engine, Pool, event
 from sqlalchemy.pool.events import PoolEvents
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
+
+from syncpoint.coordinator.runtime.posix import register_at_fork
 
 from .shared_connection import DISCARD_IF_CHANGED, get_own_pool
 
@@ -161,6 +162,4 @@ def _forget_parent() -> None:
     _lock.release()
 
 
-os.register_at_fork(
-    before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_forget_parent
-)
+register_at_fork(before=_lock.acquire, after_in_parent=_lock.release, after_in_child=_forget_parent)

@@ -6,8 +6,6 @@ import os
 import subprocess
 import sys
 
-import pytest
-
 from tests.support.tools import ROOT
 
 OPTIONS = ("--asyncio-mode=auto", "--tb=short", "--assert=plain")
@@ -97,7 +95,6 @@ def test_command_is_rejected(command, capsys):
 """
 
 
-@pytest.mark.long
 def test_without_posix_memory_features_work_and_others_are_rejected(tmp_path):
     (tmp_path / "test_application.py").write_text(APPLICATION_TESTS)
     program = "import tests.support.without_posix, pytest; raise SystemExit(pytest.console_main())"
