@@ -142,7 +142,7 @@ async def standby(shell, start_server):
 
 async def acknowledge_incidents(shell, listing):
     forget = Section("failover", "Restarting after the log fails over").command("forget")
-    for incident in re.findall(r"run: syncpoint forget (\S+)", listing):
+    for incident in sorted(set(re.findall(r"run: syncpoint forget (\S+)", listing))):
         await shell.run(forget.replace("ID", incident))
     assert "forget" not in await shell.run("syncpoint list")
 
@@ -181,10 +181,10 @@ async def test_services_restart_after_the_log_fails_over(shell, standby):
     await asyncio.to_thread(standby.replace_origin)
     new = deploy(shell, "postgresql://app:PASSWORD@db2/shop", "db2", "db2")
     await shell.run(section.command("log restored"))
-    await shell.run(section.command("recover"), code=4)
-    listing = await shell.run(section.command("list"))
-    assert "restored" in listing
-    await acknowledge_incidents(shell, listing)
+    report = await shell.run(section.command("recover"), code=4)
+    assert "restored" in await shell.run(section.command("list"))
+    # The report also has a heuristic hazard for each commit whose completion was not yet logged.
+    await acknowledge_incidents(shell, report)
     await check_copy(new, requests)
 
 
