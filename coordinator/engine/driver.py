@@ -566,10 +566,12 @@ class TransactionDriver:
             raise RetryAbandoned(str(error)) from error
 
     async def _ask_last_resource(self, action: AskLastResource) -> Event:
-        participant = self._get_participant(action.branch)
-        if not isinstance(participant, LastResource):
-            raise ProtocolError(f"{action.branch.participant} is not a last resource")
-        ask = partial(participant.ask, action.branch, commit=action.commit)
+        def ask() -> Awaitable[Verdict]:
+            participant = self._get_participant(action.branch)  # a recovering process may lack it
+            if not isinstance(participant, LastResource):
+                raise ProtocolError(f"{action.branch.participant} is not a last resource")
+            return participant.ask(action.branch, commit=action.commit)
+
         return ResourceDecided(await self._retry(action.branch.participant, ask))
 
     async def _record_answer(self, action: RecordAnswer) -> Event:

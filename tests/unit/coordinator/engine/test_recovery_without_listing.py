@@ -56,6 +56,20 @@ async def test_last_resource_is_asked_without_listing(how):
         assert (report.committed, database.prepared) == (1, {})
 
 
+async def test_process_without_the_last_resource_only_warns(caplog):
+    database = ScriptedParticipant("database")
+    events = LastResource("events")
+    async with open_engine(database, settings=SETTINGS) as bench:
+        transaction = new_id()
+        branch, last = (leave_prepared(bench, p, transaction) for p in (database, events))
+        await bench.log.propose(Proposal(transaction, Decision(Verdict.DELEGATED, (branch,), last)))
+        report = await RecoveryLoop(bench.engine, {}).sweep()
+        assert report.in_doubt == {transaction}
+        assert database.prepared
+    assert "no participant 'events' here" in caplog.text
+    assert "CRITICAL" not in caplog.text
+
+
 async def test_hanging_participant_gets_one_batch_of_requests_in_a_round():
     healthy, hanging = ScriptedParticipant("healthy"), ScriptedParticipant("hanging")
     async with open_engine(healthy, hanging, settings=SETTINGS) as bench:
