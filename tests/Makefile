@@ -9,8 +9,8 @@ help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
 
 # The parts of `make test-long`. The last four run tests again on other server versions.
-LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb torture released conformance \
-	postgres orm kafka operations other postgres-15 mysql crash-mysql etcd-current
+LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak torture released \
+	conformance postgres orm kafka operations other postgres-15 mysql crash-mysql etcd-current
 
 ON_15 = $(foreach each,postgres_votes postgres_preflight postgres_faults barrier* session_failures \
 	coordinator limiter_on_servers,$(wildcard tests/integration/postgres/test_$(each).py)) \
@@ -19,6 +19,9 @@ ON_15 = $(foreach each,postgres_votes postgres_preflight postgres_faults barrier
 long-%:
 	@echo "Part $*"
 	@$(PYTEST) --suite=$*
+
+# Each torture starts a cluster and many clients, which leave no core idle.
+long-torture: PARALLEL = logical
 
 long-postgres-15:
 	@echo "Part postgres-15"

@@ -42,6 +42,7 @@ jobs:
           - crash-asyncpg
           - crash-psycopg2
           - crash-mariadb
+          - soak
           - torture
           - released
           - conformance

@@ -111,6 +111,7 @@ LONG_PARTS = {
     "crash-psycopg2": ("faults/crash/test_driver_crashes.py",),
     "crash-mariadb": ("faults/crash/test_mysql_crash.py",),
     "crash": ("faults/crash/",),
+    "soak": ("faults/torture/test_soak.py",),  # alone, because its bounds are in real time
     "torture": ("faults/",),
     "released": ("released/",),
     "conformance": ("integration/conformance/",),

@@ -106,15 +106,17 @@ async def check_totals(log, urls):
         async def plain_total_is_wrong():
             return sum(await read_balances(coordinator.transaction(), databases)) != 2 * BALANCE
 
-        async def has_seen_enough():
+        async def sees_new_state():
+            count = len(states)
             with suppress(SnapshotUnavailable):
                 balances = await read_balances(coordinator.snapshot(*databases), databases)
                 assert sum(balances) == 2 * BALANCE, balances
                 states.add(balances)
-            return len(states) >= STATES
+            return len(states) > count
 
         await until(plain_total_is_wrong)
-        await until(has_seen_enough)
+        for _ in range(STATES):
+            await until(sees_new_state)
 
 
 async def test_snapshot_is_exact_beside_called_service(log, urls):
