@@ -26,7 +26,7 @@ NOT_RECORDED = ("howto/page.py", "howto/test_examples.py")
 """Present tests import the first, and the second reads the log through internal names."""
 PRESENT_DIRECTORIES = ("syncpoint", "coordinator", "participants", "saga", "operations", "tests")
 PRESENT_FILES = ("pyproject.toml", "hatch_build.py", "_syncpoint_alembic.py", "LICENSE")
-TIMEOUT = 280
+TIMEOUT = 880
 _CACHES = shutil.ignore_patterns("__pycache__")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.released.manual import assemble_project, run_tests
+from tests.released.manual import TIMEOUT, assemble_project, run_tests
 from tests.released.versions import FOURTH
 from tests.support.marks import long_except
 
@@ -48,6 +48,7 @@ PARTS = {
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
 
 
+@pytest.mark.timeout(TIMEOUT + 20)  # each part is a whole run of pytest
 @pytest.mark.parametrize("part", long_except(PARTS, "guides"))
 def test_manual_of_0_4_0_behaves_as_released(part, tmp_path):
     project = assemble_project(FOURTH, tmp_path)

@@ -32,6 +32,8 @@ from tests.support.servers.postgres import query
 from tests.support.tools import ROOT
 from tests.support.waiting import until_blocking
 
+pytestmark = pytest.mark.timeout(900)  # the first test also installs both images
+
 DOCKER = ROOT / "docker"
 FILES = ("compose.yaml", "services.yaml")
 CONFIG = "/etc/syncpoint/syncpoint.toml"
