@@ -38,6 +38,7 @@ def missing_standby(stage: DatabaseEnvironment) -> Iterator[Callable[[], None]]:
         yield lambda: wait_for("")
     finally:
         wait_for("")
+    until_blocking(lambda: not stage.prepared())  # a blocked commit resumes asynchronously
 
 
 def configure(config: Path, **settings: float) -> None:
@@ -47,9 +48,11 @@ def configure(config: Path, **settings: float) -> None:
 
 
 def wait_for_ledger_branch(running: Daemon, stage: DatabaseEnvironment) -> None:
-    """Wait until only the ledger's branch remains; another would outlive a daemon killed now."""
+    """Wait until only the ledger's blocked commit remains, which ends even if the daemon exits."""
     running.wait_for(lambda: running.metrics().get("in_flight") == 1)
     running.wait_for(lambda: len(stage.prepared()) == 1)
+    blocked = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    running.wait_for(lambda: query(stage.ledger.url, blocked))
 
 
 def metric_names(running: Daemon) -> set[str]:
@@ -73,15 +76,15 @@ def test_daemon_recovers_killed_service_and_exports_metrics(
         assert recovered["outcome"] == "committed"
         assert stage.total() == before
 
-        leave_prepared(config, *stage.databases, account=ACCOUNT)
+        # One branch, because a sweep could abort the transaction before a second is prepared.
+        leave_prepared(config, stage.ledger, account=ACCOUNT)
+        running.wait_for(lambda: not stage.prepared())
         running.wait_for(lambda: running.metrics()['recovered_total{outcome="aborted"}'] == 1)
-        running.wait_for(
-            lambda: running.metrics()['prepared_slots_used{participant="ledger"}'] == 0
-        )
+        for gauge in ("prepared_slots_used", "in_doubt", "in_doubt_oldest_seconds"):
+            series = f'{gauge}{{participant="ledger"}}'
+            running.wait_for(lambda series=series: running.metrics()[series] == 0)
         metrics = running.metrics()
         assert metrics['recovered_total{outcome="committed"}'] == 1
-        assert metrics['in_doubt{participant="ledger"}'] == 0
-        assert metrics['in_doubt_oldest_seconds{participant="ledger"}'] == 0
         assert metrics['prepared_slots{participant="ledger"}'] > 0
 
         assert metric_names(running) == set(re.findall(r"`((?:syncpoint|process)_\w+)`", PAGE))
