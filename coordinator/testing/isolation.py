@@ -8,6 +8,7 @@ Django's test runner has replaced that database, the schema is in the test datab
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import secrets
 from collections.abc import Coroutine
@@ -182,9 +183,11 @@ class _TemporaryLog:
 def _follow_django_alias(log: dict[str, str], group: list[Coordinator]) -> dict[str, str]:
     """Return the log's address, with the test database of a Django alias that shares it."""
     # The participant may have been created before or after the runner renamed its database.
-    # Django's parallel runner and pytest-xdist also append the number of their worker.
+    # Parallel runners also append the tox environment and the number of their worker.
     configured = re.escape(log.get("dbname", ""))
-    known_names = re.compile(rf"{configured}|test_{configured}(_(gw)?[0-9]+)?")
+    tox = re.escape(os.environ.get("TOX_PARALLEL_ENV", ""))
+    known_names = re.compile(rf"{configured}|test_{configured}(_{tox})?(_(gw)?[0-9]+)?")
+    matches = []
     for participant in (each for coordinator in group for each in coordinator.participants):
         alias = getattr(participant, "_django", None)
         if alias is None or not alias.initial_url.startswith("postgresql:"):
@@ -193,8 +196,9 @@ def _follow_django_alias(log: dict[str, str], group: list[Coordinator]) -> dict[
         initial = parse_log_address(alias.initial_url)
         is_same_login = _identify_login(initial) == _identify_login(log)
         if name and is_same_login and known_names.fullmatch(initial.get("dbname", "")):
-            return log | {"dbname": name}
-    return log
+            matches.append(name)
+    # A sibling database such as `shop_2` also matches `shop`, but has the longer name.
+    return log | {"dbname": min(matches, key=len)} if matches else log
 
 
 def _identify_login(address: dict[str, str]) -> tuple[object, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -53,6 +54,19 @@ class LogTests(TransactionTestCase):
     def test_log_is_in_test_database(self):
         with clean_log(coordinator):
             self.assertIn("dbname=test_", coordinator.log_url)
+"""
+
+# The aliases already have the names that a test runner gives them.
+LATE_IMPORT = """
+import os
+from syncpoint import Coordinator
+from syncpoint.django import participant
+from syncpoint.testing import clean_log
+
+participants = [participant("sibling"), participant("default")]
+coordinator = Coordinator(os.environ["ACCOUNTS_URL"], cluster="shop", participants=participants)
+with clean_log(coordinator):
+    print(coordinator.log_url)
 """
 
 
@@ -128,6 +142,19 @@ def test_clean_log_follows_alias_to_its_test_database(stock_server, second_datab
     project = Project(tmp_path, new_database(stock_server), second_database)
     project.keep_log_in_default_database()
     assert "Ran 2 tests" in project.manage("test", "--no-input")
+
+
+@pytest.mark.parametrize(("tox", "suffix"), [("", ""), ("py312", "_py312_gw0")])
+def test_clean_log_follows_alias_that_is_already_renamed(postgres_server, tmp_path, tox, suffix):
+    project = Project(tmp_path, postgres_server.url("store"), "unused")
+    project.environment["TOX_PARALLEL_ENV"] = tox
+    names = {"default": f"test_store{suffix}", "sibling": f"test_store_2{suffix}"}
+    for alias, name in names.items():
+        postgres_server.create_database(name)
+        setting = f"DATABASES[{alias!r}] = dict(DATABASES['default'], NAME={name!r})\n"
+        project.append("shop/settings.py", setting)
+    output = project.manage("shell", "--command", LATE_IMPORT)
+    assert re.findall(r"dbname=(\w+)", output) == [names["default"]]
 
 
 @pytest.mark.long
