@@ -13,7 +13,6 @@ from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
 from ..core.model import ChildLinked, ParentLink
-from ..core.state import SagaJournalState
 from ..core.timeline import read_timeline
 from .monitor import classify_activity
 from .retention import get_purged_outcome, read_start_record
@@ -100,8 +99,8 @@ async def _describe(
             state = str(get_purged_outcome(run).state)
         else:
             entries = await read_entries(journal, run.start.run)
-            state = str(SagaJournalState.from_entries(entries).state)
             timeline = note_enqueued(read_timeline(entries), run)
+            state = str(timeline.state)
             activity = classify_activity(run, timeline, now_ms(), alive)
     except LogUnavailable:
         raise
