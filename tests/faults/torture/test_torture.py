@@ -146,6 +146,7 @@ def test_torture_with_snapshots_reads_exact_totals(store: str, mysql: str) -> No
 
 @pytest.mark.long
 def test_torture_finds_wrong_totals_of_plain_reads() -> None:
-    options = msgspec.structs.replace(OPTIONS, reader="plain")
+    # More frequent kills would hit most clients before their first transaction.
+    options = msgspec.structs.replace(OPTIONS, interval=(3.0, 4.0), reader="plain")
     directory, _, _ = run_torture(options, ["kill client"], violated="I12", committed=500)
     shutil.rmtree(directory)
