@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from logging import DEBUG
 from typing import TYPE_CHECKING, Any, cast
 
@@ -142,22 +141,28 @@ class CalleeTransaction(GlobalTransaction):
         is_victim = self._deadlock is not None and self._deadlock is self._abort_cause
         return reason.cycle if reason and is_victim else None
 
-    async def find_unclaimed_branches(self) -> tuple[BranchId, ...]:
+    async def find_unclaimed_branches(self) -> tuple[BranchId, ...] | None:
         """Return the transaction's prepared branches in the participant where it blocked itself.
 
         Each caller on the way back removes those whose votes it has. Any that remains belongs to a
-        call whose response was lost, such as one that a proxy has repeated.
+        call whose response was lost, such as one that a proxy has repeated. Return None if such a
+        branch may have been missed, because a request failed or recovery is rolling it back.
         """
         if self._unclaimed_downstream is not None:
             return self._unclaimed_downstream
         cycle = self.deadlock_cycle or ()
-        if len(cycle) == 1:
-            with suppress(Exception):  # the refusal must be sent in any case
-                async with asyncio.timeout(REQUEST_TIMEOUT):
-                    prepared = await self._engine.participants[cycle[0].participant].recover()
-                ids = (branch.id for branch in prepared if branch.xid.transaction == self.id)
-                return _remove_enlisted(self, ids)
-        return ()
+        if len(cycle) != 1:
+            return ()
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT):
+                prepared = await self._engine.participants[cycle[0].participant].recover()
+                # Read last, since recovery records its decision before it rolls a branch back.
+                if (await self._engine.log.read(self.id)).record is not None:
+                    return None
+        except Exception:  # the refusal must be sent in any case
+            return None
+        ids = (branch.id for branch in prepared if branch.xid.transaction == self.id)
+        return _remove_enlisted(self, ids)
 
     def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
         if not self._is_mode_fixed:

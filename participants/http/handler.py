@@ -196,7 +196,9 @@ class CallHandler:
         failpoint.reach("answer:before", transaction)
         cycle = transaction.deadlock_cycle if unknown is None else None
         unclaimed = await transaction.find_unclaimed_branches() if cycle else ()
-        message = _votes_message(call, votes, cycle, unclaimed, outside=unknown is not None)
+        if unclaimed is None:  # the lock may have belonged to a lost call
+            votes = msgspec.structs.replace(votes, retryable=True)
+        message = _votes_message(call, votes, cycle, unclaimed or (), outside=unknown is not None)
         return self._signer.sign(message)
 
     async def second_phase(self, body: bytes, *, has_call_header: bool) -> str:

@@ -16,7 +16,7 @@ from flask import Flask
 
 from syncpoint import Coordinator, TransactionAborted
 from syncpoint.coordinator.description import CycleMember
-from syncpoint.coordinator.transaction.remote import CalleeVotes
+from syncpoint.coordinator.transaction.remote import CalleeTransaction, CalleeVotes
 from syncpoint.http import Services, WSGITransactionMiddleware
 from syncpoint.participants.http.handler import _votes_message
 from syncpoint.participants.http.messages import MessageSigner
@@ -246,6 +246,48 @@ async def test_repeated_call_is_retryable_only_if_a_proxy_repeats_it(
         assert raised.value.retryable is (repeater == "proxy")
         assert ("a proxy" if repeater == "proxy" else "blocks itself") in str(raised.value)
         assert await shop.settled() == (100, 100)
+
+
+@pytest.mark.parametrize("interference", ["recovery", "outage"])
+async def test_repeated_call_is_retryable_if_the_lost_branch_is_not_listed(
+    shop: Shop, interference: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = Payments(shop.coordinator.log_url, shop.databases[1])
+    [database] = shop.payments.coordinator.participants
+    app = shop.payments.app
+    find_unclaimed = CalleeTransaction.find_unclaimed_branches
+
+    async def discard(message: Any) -> None:
+        pass
+
+    async def repeat_once(scope: Any, receive: Any, send: Any) -> None:
+        shop.payments.app = app
+        await worker.app(dict(scope), receive, discard)
+        await app(scope, receive, send)
+
+    async def is_rolled_back() -> bool:
+        await shop.payments.coordinator.recover()
+        return not await database.recover()
+
+    async def fail() -> None:
+        raise ConnectionResetError
+
+    async def find_after_interference(transaction: CalleeTransaction) -> Any:
+        with monkeypatch.context() as patch:
+            if interference == "recovery":
+                await worker.coordinator.close()
+                await until(is_rolled_back)
+            else:
+                patch.setattr(database, "recover", fail)
+            return await find_unclaimed(transaction)
+
+    monkeypatch.setattr(CalleeTransaction, "find_unclaimed_branches", find_after_interference)
+    shop.payments.app = repeat_once  # type: ignore[assignment]
+    async with worker.coordinator:
+        with pytest.raises(TransactionAborted, match="a proxy") as raised:
+            async with shop.coordinator.transaction():
+                await shop.call()
+        assert raised.value.retryable and await shop.settled() == (100, 100)
 
 
 @pytest.mark.parametrize("is_concurrent", [False, long(True)])
