@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from syncpoint import Coordinator, Lock, LockLost, Settings, TransactionAborted
+from tests.support.waiting import PATIENCE, until
 
 NAME = "stock/17"
 TTL_SECONDS = 0.3
@@ -58,11 +59,13 @@ async def main(url: str, resource: FencedCounter) -> None:
         url, cluster="trial", settings=Settings(failure_detection_timeout=1)
     ) as coordinator:
         try:
-            async with coordinator.lock(NAME, ttl=TTL_SECONDS) as lock:
+            async with coordinator.lock(NAME, ttl=TTL_SECONDS, wait=PATIENCE) as lock:
                 seen = resource.arrive(lock.token)
                 assert seen is not None
                 report_and_wait("read")  # stalls until another process has taken the lock
                 report_and_wait("written" if resource.add_one(lock, seen) else "refused")
+                # The stall may have made a heartbeat time out, which rejects new transactions.
+                await until(lambda: not coordinator.engine().is_heartbeat_failing)
                 try:
                     async with coordinator.transaction():
                         pass
@@ -71,7 +74,7 @@ async def main(url: str, resource: FencedCounter) -> None:
                 resource.write(seen + 1)  # as a resource without fencing would allow
         except LockLost:
             report_and_wait("lost")
-        async with coordinator.lock(NAME, ttl=3600):
+        async with coordinator.lock(NAME, ttl=3600, wait=PATIENCE):
             report_and_wait("held")  # and is killed
 
 
