@@ -52,7 +52,7 @@ from ..client.cluster import (
 )
 from ..client.failures import raise_for_code, required_acl
 from ..client.pool import BrokerConnection, RequestRetryBudget
-from ..client.requests import KafkaErrorCode, KafkaRequest, format_error_code
+from ..client.requests import COORDINATOR_ERRORS, KafkaErrorCode, KafkaRequest, format_error_code
 from ..client.responses import (
     FENCE_TIMEOUT_MS,
     EndTxnResult,
@@ -67,6 +67,8 @@ from ..client.responses import (
 from .transactional_ids import TransactionalIdPool
 
 OPEN_STATE = "Ongoing"
+COORDINATOR_MOVE_SECONDS = 1.5
+"""How long a listing is retried while coordinators move. It is half the default `scan_timeout`."""
 _POOLED_ID_SUFFIX = re.compile("[0-9a-f]{16}")
 
 
@@ -243,10 +245,17 @@ class KafkaBranchCompleter:
         partitions, and an id whose coordinator moves may be missed. All three cases are checked.
         """
         await self._check_describe_acl(log)
-        leaders_before = await self._state_leaders()
-        responses = await self._cluster.request_all_brokers(
-            lambda: requests.list_transactions([OPEN_STATE])
-        )
+        # Coordinators also move in a healthy cluster, when it elects its preferred leaders.
+        retry = RequestRetryBudget(COORDINATOR_MOVE_SECONDS)
+        while True:
+            leaders_before = await self._state_leaders()
+            responses = await self._cluster.request_all_brokers(
+                lambda: requests.list_transactions([OPEN_STATE])
+            )
+            have_moved = leaders_before != await self._state_leaders()
+            is_loading = any(response.error_code in COORDINATOR_ERRORS for response in responses)
+            if not (have_moved or is_loading) or not await retry.back_off():
+                break
         branches: list[Branch] = []
         pooled_ids: set[str] = set()
         for response in responses:
@@ -255,7 +264,7 @@ class KafkaBranchCompleter:
             xids = map(Xid.parse, names)
             branches += [Branch(xid, self._name) for xid in xids if xid and xid.log == log]
             pooled_ids |= {name for name in names if is_pooled_id(name, log)}
-        if leaders_before != await self._state_leaders():
+        if have_moved:
             raise KafkaUnavailable(
                 f"{self._name}: transaction coordinators moved during the listing"
             )

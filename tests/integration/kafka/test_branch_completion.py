@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from itertools import chain, repeat
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -13,8 +15,9 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind, Verdict
 from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client.cluster import KafkaUnavailable
-from syncpoint.participants.kafka.client.requests import KafkaRequest
+from syncpoint.participants.kafka.client.requests import KafkaErrorCode, KafkaRequest
 from syncpoint.participants.kafka.embedded import Brokers
+from syncpoint.participants.kafka.twophase import completion
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
 from tests.integration.kafka.transaction_states import (
     NAME,
@@ -262,6 +265,38 @@ async def test_completed_branches_block_no_consumer(
         )
     assert len(await read_values(broker, factory)) == 4  # returns once no transaction is open
     assert await factory.finisher.recover(factory.log) == []
+
+
+@pytest.mark.parametrize("symptom", ["LOAD_IN_PROGRESS", "coordinators moved"])
+async def test_listing_waits_briefly_for_moving_coordinator(
+    factory: BranchFactory, symptom: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A real election is too brief to aim at, so its symptoms are injected."""
+    branch = await factory.written()
+    finisher = factory.finisher
+    request_all_brokers = factory.cluster.request_all_brokers
+    is_moving = chain(repeat(True, 3), repeat(False))
+    leader = 1
+
+    async def list_during_election(make_request):
+        nonlocal leader
+        if next(is_moving):
+            if symptom == "LOAD_IN_PROGRESS":
+                return [SimpleNamespace(error_code=KafkaErrorCode.COORDINATOR_LOAD_IN_PROGRESS)]
+            leader += 1
+        return await request_all_brokers(make_request)
+
+    async def get_leaders():
+        return [(0, leader)]
+
+    monkeypatch.setattr(factory.cluster, "request_all_brokers", list_during_election)
+    monkeypatch.setattr(finisher, "_state_leaders", get_leaders)
+    monkeypatch.setattr(completion, "COORDINATOR_MOVE_SECONDS", 0)
+    with pytest.raises(KafkaUnavailable, match=symptom):
+        await finisher.recover(factory.log)
+    monkeypatch.setattr(completion, "COORDINATOR_MOVE_SECONDS", PATIENCE)
+    assert [each.xid for each in await finisher.recover(factory.log)] == [branch.xid]
+    assert await finisher.rollback(branch) == FINISHED
 
 
 async def _delete_records(factory: BranchFactory, *, before: int) -> None:
