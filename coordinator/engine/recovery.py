@@ -833,7 +833,9 @@ async def scan_participants(
     prepared: dict[str, list[Branch]] = {}
     failures: dict[str, str] = {}
     for participant, scan in zip(participants, scans, strict=True):
-        if isinstance(scan, BaseException):
+        if isinstance(scan, TimeoutError):
+            failures[participant.name] = one_line(scan) or "no response within scan_timeout"
+        elif isinstance(scan, BaseException):
             failures[participant.name] = one_line(scan) or type(scan).__name__
         else:
             prepared[participant.name] = scan

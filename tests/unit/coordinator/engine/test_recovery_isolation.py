@@ -48,6 +48,14 @@ async def test_hanging_participant_is_awaited_in_background(
         sweep.cancel()
 
 
+async def test_listing_that_times_out_reports_its_timeout() -> None:
+    hangs = ScriptedParticipant("hangs")
+    async with open_engine(hangs) as bench:
+        hangs.hold("recover")
+        _, failures = await recovery.scan_participants(bench.engine)
+    assert failures == {"hangs": "no response within scan_timeout"}
+
+
 async def test_unavailable_participant_commits_in_a_later_round() -> None:
     unreachable, works = ScriptedParticipant("away"), ScriptedParticipant("works")
     async with open_engine(unreachable, works) as bench:
