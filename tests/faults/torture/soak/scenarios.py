@@ -11,7 +11,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 import msgspec
 from aiokafka import AIOKafkaProducer
 
-from tests.faults.timing import pace
+from tests.faults.timing import holds_within, pace
 from tests.faults.torture.brokers import find_leaders, wait_until_in_sync
 from tests.faults.torture.network import OnRequest, Rule
 from tests.faults.torture.soak.checker import RECOVERY_BOUND
@@ -79,11 +79,20 @@ async def isolate_oldest(stage: SoakEnvironment, *, may_lose_sagas: bool) -> Non
 async def outdated_password(stage: SoakEnvironment) -> AsyncIterator[None]:
     """Leave the oldest processes only their heartbeat connections, as after an idle period."""
     await isolate_oldest(stage, may_lose_sagas=True)
-    await stage.query(f"ALTER ROLE {OLDEST_ROLE} PASSWORD 'rotated'")
     sessions = f"FROM pg_stat_activity WHERE usename = '{OLDEST_ROLE}'"
     is_heartbeat = f"query LIKE '%{b'member'.hex()}%'"
-    assert await stage.query(f"SELECT pid {sessions} AND {is_heartbeat}"), "found no heartbeats"
-    await stage.query(f"SELECT pg_terminate_backend(pid) {sessions} AND NOT {is_heartbeat}")
+    heartbeat_pids: set[int] = set()
+
+    async def has_seen_all() -> bool:
+        # The server shows only a session's last statement, which is not always a heartbeat.
+        rows = await stage.query(f"SELECT pid {sessions} AND {is_heartbeat}")
+        heartbeat_pids.update(pid for (pid,) in rows)
+        return len(heartbeat_pids) >= len(stage.oldest)
+
+    assert await holds_within(has_seen_all, PATIENCE), f"heartbeats only in {heartbeat_pids}"
+    kept = ", ".join(map(str, heartbeat_pids))
+    await stage.query(f"ALTER ROLE {OLDEST_ROLE} PASSWORD 'rotated'")
+    await stage.query(f"SELECT pg_terminate_backend(pid) {sessions} AND pid NOT IN ({kept})")
     yield
     password = stage.databases[ACCOUNTS].server.password
     await stage.query(f"ALTER ROLE {OLDEST_ROLE} PASSWORD '{password}'")
