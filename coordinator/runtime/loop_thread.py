@@ -26,6 +26,9 @@ _T = TypeVar("_T")
 
 BLOCKED_LOOP_TIMEOUT = 30.0
 _INITIAL_WAIT = 1.0
+CLEANUP_SECONDS = 1.0
+"""How long a stopping loop waits for its cancelled tasks."""
+_CLEANUP_POLL_SECONDS = 0.001
 
 
 class EventLoopBlocked(ConfigurationError):
@@ -204,10 +207,17 @@ class LoopThread:
         return run_on_loop(self.loop, coroutine)
 
     def stop(self) -> None:
-        """Stop the loop after the callbacks that are ready, and join its thread."""
-        self.loop.call_soon_threadsafe(self.loop.stop)
+        """Stop the loop once its cancelled tasks have cleaned up, and join its thread."""
+        self.loop.call_soon_threadsafe(self._stop_after_cleanup, self.loop.time() + CLEANUP_SECONDS)
         self._thread.join()
         self.loop.close()
+
+    def _stop_after_cleanup(self, deadline: float) -> None:
+        loop = self.loop
+        if loop.time() < deadline and any(task.cancelling() for task in asyncio.all_tasks(loop)):
+            loop.call_later(_CLEANUP_POLL_SECONDS, self._stop_after_cleanup, deadline)
+        else:
+            loop.call_soon(loop.stop)  # a transport closes its socket in the next iteration
 
 
 # Blocking calls from an event loop.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import socket
 import threading
 import weakref
 from concurrent.futures import CancelledError
@@ -107,3 +108,30 @@ async def test_transaction_is_counted_before_caller_resumes(fails):
                     raise Failure
         assert sum(shop.engine().stats.ended.values()) == 1
         assert not shop.engine().drivers
+
+
+def test_stop_lets_cancelled_task_release_its_socket(monkeypatch):
+    monkeypatch.setattr("syncpoint.coordinator.runtime.loop_thread.CLEANUP_SECONDS", PATIENCE)
+    own, peer = socket.socketpair()
+    connected = asyncio.Event()
+
+    async def connect():
+        _, writer = await asyncio.open_connection(sock=own)
+        try:
+            connected.set()
+            await asyncio.Event().wait()
+        finally:
+            for _ in range(1000):  # as when a cancellation passes through other tasks
+                await asyncio.sleep(0)
+            writer.transport.abort()
+
+    async def start():
+        task = asyncio.create_task(connect())
+        await connected.wait()
+        return task
+
+    with own, peer:
+        loop_thread = LoopThread("there")
+        loop_thread.loop.call_soon_threadsafe(loop_thread.run(start()).cancel)
+        loop_thread.stop()
+        assert own.fileno() == -1
