@@ -67,8 +67,11 @@ from ..client.responses import (
 from .transactional_ids import TransactionalIdPool
 
 OPEN_STATE = "Ongoing"
-COORDINATOR_MOVE_SECONDS = 1.5
-"""How long a listing is retried while coordinators move. It is half the default `scan_timeout`."""
+COORDINATOR_MOVE_SECONDS = 1.0
+"""How long a listing is retried while coordinators move.
+
+Recovery may wait only half of `scan_timeout`, and its timeout would hide the broker's error.
+"""
 _POOLED_ID_SUFFIX = re.compile("[0-9a-f]{16}")
 
 
