@@ -321,7 +321,13 @@ STEP_BUG = Expectation(
 )
 LOG_OUTAGE = Expectation(
     causes=["not looking: .*(postgresql|etcd)"],
-    effects=["not looking", f"participant away: {ACCOUNTS}", "commits stalled"],
+    effects=[
+        "not looking",
+        f"participant away: {ACCOUNTS}",
+        "commits stalled",
+        # Listing an open Kafka transaction reads the assignment of its id from the log.
+        "participant away: events .*(scan_timeout|postgresql|etcd)",
+    ],
     lingering=["frequent aborts", "unknown outcomes"],
 )
 
