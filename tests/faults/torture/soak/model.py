@@ -23,6 +23,7 @@ SETTINGS = {
     "key_retention": KEY_RETENTION,
     "saga_retention": 30,
     "saga_id_retention": 60,
+    "absence_limit": 60,  # after the guest has left, its participant delays purges for this long
     "saga_threads": SAGA_THREADS,
 }
 """Retention is short, so that purges run. The settings that affect recovery have their defaults."""
