@@ -314,7 +314,8 @@ BROKER_FAILOVER = Expectation(effects=["participant away: events"])
 """Transactions cannot be listed until the cluster has removed the broker."""
 UNWRITABLE_TOPIC = Expectation(LATE_OUTBOX.causes, BROKER_FAILOVER.effects)
 NO_WORKERS = Expectation(
-    ["schedule overdue: .*subscription", "sagas overdue: .*order", "no worker"]
+    # The alert names only the oldest work, which may be an interrupted saga of the schedule.
+    ["schedule overdue: .*subscription", "sagas overdue: .*(order|and 1 more)", "no worker"]
 )
 STEP_BUG = Expectation(
     [f"step error: .*price.*checkout.*KeyError.* {CHECKOUTS} sagas"], ["step error: .*price"]
