@@ -210,6 +210,21 @@ async def test_call_that_waits_for_a_lost_one_is_retryable(shop: Shop) -> None:
         assert raised.value.retryable and await shop.settled() == (100, 100)
 
 
+def repeat_next_call(shop: Shop, worker: Payments) -> None:
+    """Act as a proxy that loses the response of `worker`, and sends the call again."""
+    app = shop.payments.app
+
+    async def discard(message: Any) -> None:
+        pass
+
+    async def repeat_once(scope: Any, receive: Any, send: Any) -> None:
+        shop.payments.app = app
+        await worker.app(dict(scope), receive, discard)
+        await app(scope, receive, send)
+
+    shop.payments.app = repeat_once  # type: ignore[assignment]
+
+
 @pytest.mark.parametrize("path", ["/give", long("/forward")])
 @pytest.mark.parametrize("repeater", ["proxy", "function"])
 async def test_repeated_call_is_retryable_only_if_a_proxy_repeats_it(
@@ -220,19 +235,10 @@ async def test_repeated_call_is_retryable_only_if_a_proxy_repeats_it(
     services = Services("payments", shop.url, secret=SECRET)
     gateway = Payments(log, shop.databases[0], services, name="accounts")
     client = httpx.AsyncClient(transport=services.transport(), base_url=shop.url, timeout=None)
-    app = shop.payments.app
 
     @gateway.app.post("/forward")
     async def forward(amount: int) -> None:
         (await client.post("/give", params={"amount": amount})).raise_for_status()
-
-    async def discard(message: Any) -> None:
-        pass
-
-    async def repeat_once(scope: Any, receive: Any, send: Any) -> None:
-        shop.payments.app = app
-        await worker.app(dict(scope), receive, discard)
-        await app(scope, receive, send)
 
     async with worker.coordinator, gateway.coordinator, client, serving(gateway.app) as url:
         shop.services._urls += (Address.parse(url),)
@@ -241,7 +247,7 @@ async def test_repeated_call_is_retryable_only_if_a_proxy_repeats_it(
                 # A vote from the same database must not hide the lost one.
                 await shop.call(who="bob" if repeater == "proxy" else "alice")
                 if repeater == "proxy":
-                    shop.payments.app = repeat_once  # type: ignore[assignment]
+                    repeat_next_call(shop, worker)
                 await shop.client.post(f"{url if path == '/forward' else ''}{path}?amount=1")
         assert raised.value.retryable is (repeater == "proxy")
         assert ("a proxy" if repeater == "proxy" else "blocks itself") in str(raised.value)
@@ -254,16 +260,7 @@ async def test_repeated_call_is_retryable_if_the_lost_branch_is_not_listed(
 ) -> None:
     worker = Payments(shop.coordinator.log_url, shop.databases[1])
     [database] = shop.payments.coordinator.participants
-    app = shop.payments.app
     find_unclaimed = CalleeTransaction.find_unclaimed_branches
-
-    async def discard(message: Any) -> None:
-        pass
-
-    async def repeat_once(scope: Any, receive: Any, send: Any) -> None:
-        shop.payments.app = app
-        await worker.app(dict(scope), receive, discard)
-        await app(scope, receive, send)
 
     async def is_rolled_back() -> bool:
         await shop.payments.coordinator.recover()
@@ -282,7 +279,7 @@ async def test_repeated_call_is_retryable_if_the_lost_branch_is_not_listed(
             return await find_unclaimed(transaction)
 
     monkeypatch.setattr(CalleeTransaction, "find_unclaimed_branches", find_after_interference)
-    shop.payments.app = repeat_once  # type: ignore[assignment]
+    repeat_next_call(shop, worker)
     async with worker.coordinator:
         with pytest.raises(TransactionAborted, match="a proxy") as raised:
             async with shop.coordinator.transaction():
