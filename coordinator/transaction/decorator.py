@@ -46,11 +46,13 @@ from .retries import (
     is_retryable,
 )
 from .scope import BlockingTransactionScope, LoopHost, TransactionOptions, TransactionScope
+from .transaction import GlobalTransaction
 
 TTL_MARGIN_SECONDS = 5.0
 """Added to the transaction's timeout to get the lock's TTL, so that the lock outlasts it."""
 
 
+_CommitCallback = Callable[[GlobalTransaction], None]
 F = TypeVar("F", bound=Callable[..., Any])
 
 MAX_ATTEMPTS = 100
@@ -145,6 +147,7 @@ def _wrap_async(
         args: Any,
         kwargs: Any,
         carried: RetryCallbacks,
+        on_commit: _CommitCallback | None = None,
     ) -> Any:
         # Entered explicitly, because an `AlreadyDecided` from the body is about another call.
         scope = TransactionScope(engine, options, action)
@@ -162,6 +165,8 @@ def _wrap_async(
             await scope.__aexit__(type(error), error, error.__traceback__)
             raise
         await scope.__aexit__(None, None, None)
+        if on_commit is not None:
+            on_commit(transaction)
         return result
 
     async def run_with_locks(
@@ -174,8 +179,9 @@ def _wrap_async(
         locking = body.get_locks_to_acquire(action, args, kwargs)
         if locking is None:
             return await run_once(action, options, args, kwargs, carried)
-        async with locking.hold(options.timeout, args, kwargs):
-            return await run_once(action, options, args, kwargs, carried)
+        with _note_commit_if_interrupted() as on_commit:
+            async with locking.hold(options.timeout, args, kwargs):
+                return await run_once(action, options, args, kwargs, carried, on_commit)
 
     run = run_once if body.config.locking is None else run_with_locks
 
@@ -216,7 +222,12 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
             body.ensure_not_deferred(result)
         return result
 
-    def run_once(options: TransactionOptions, args: Any, kwargs: Any) -> Any:
+    def run_once(
+        options: TransactionOptions,
+        args: Any,
+        kwargs: Any,
+        on_commit: _CommitCallback | None = None,
+    ) -> Any:
         scope = BlockingTransactionScope(host, options)
         try:
             transaction = scope.__enter__()
@@ -230,6 +241,8 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
             scope.__exit__(type(error), error, error.__traceback__)
             raise
         scope.__exit__(None, None, None)
+        if on_commit is not None:
+            on_commit(transaction)
         return result
 
     @functools.wraps(function)
@@ -250,8 +263,11 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
                 locking = body.get_locks_to_acquire(action, args, kwargs)
                 if locking is None:
                     return run_once(options, args, kwargs)
-                with locking.hold_blocking(options.timeout, args, kwargs):
-                    return run_once(options, args, kwargs)
+                with (
+                    _note_commit_if_interrupted() as on_commit,
+                    locking.hold_blocking(options.timeout, args, kwargs),
+                ):
+                    return run_once(options, args, kwargs, on_commit)
             except Exception as error:
                 if not body.may_retry(action, attempt, error):
                     raise
@@ -260,6 +276,18 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
             attempt += 1
 
     return wrapper  # type: ignore[return-value]
+
+
+@contextmanager
+def _note_commit_if_interrupted() -> Iterator[_CommitCallback]:
+    """Tell a caller that is interrupted while it releases its locks that the call has committed."""
+    committed: list[GlobalTransaction] = []
+    try:
+        yield committed.append
+    except BaseException as error:
+        if committed and not isinstance(error, Exception):
+            committed[0]._note_interruption(error)
+        raise
 
 
 class _TransactionalFunction:

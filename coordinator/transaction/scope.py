@@ -216,7 +216,11 @@ class TransactionScope(_BaseScope):
             await conclusion
         finally:
             if transaction.hooks.after_end:
-                await transaction.hooks.run_after_end(transaction.outcome)
+                try:
+                    await transaction.hooks.run_after_end(transaction.outcome)
+                except BaseException as interrupted:  # a callback's own error is only logged
+                    transaction._note_interruption(interrupted)
+                    raise
         if hook_error is not None:
             raise hook_error
 
@@ -309,7 +313,11 @@ class BlockingTransactionScope(_BaseScope):
             transaction._note_interruption(interrupted)
             raise
         finally:
-            transaction.hooks.run_after_end_blocking(transaction.outcome)
+            try:
+                transaction.hooks.run_after_end_blocking(transaction.outcome)
+            except BaseException as interrupted:
+                transaction._note_interruption(interrupted)
+                raise
         if hook_error is not None:
             raise hook_error
 

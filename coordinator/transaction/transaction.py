@@ -759,13 +759,15 @@ class GlobalTransaction:
         try:
             await self._driver.wait_decided(GRACE_SECONDS)
         finally:
-            # The note reveals the id, and a commit may have won, so `status` must know about it.
-            self._publish_id()
-            self.note_outcome(cancelled)
+            self._note_interruption(cancelled)
 
     def _note_interruption(self, interruption: BaseException) -> None:
-        """Give the id to a thread that was interrupted while it waited for the outcome."""
-        self.loop.call_soon_threadsafe(self._publish_id)
+        """Give the id and the outcome to a caller that was interrupted after its body ended."""
+        # The note reveals the id, and a commit may have won, so `status` must know about it.
+        if asyncio_compat.running_loop() is self.loop:
+            self._publish_id()
+        elif not self.loop.is_closed():
+            self.loop.call_soon_threadsafe(self._publish_id)
         self.note_outcome(interruption)
 
     def _report_unknown(self, reason: str) -> OutcomeUnknown:
