@@ -262,9 +262,9 @@ async def stop_tasks(tasks: Iterable[asyncio.Future[Any]], *, grace: float = 0.0
 
 
 async def run_concurrently(*coroutines: Coroutine[Any, Any, None]) -> None:
-    """Run the coroutines in tasks. If the caller is cancelled, wait until all have ended.
+    """Run the coroutines in tasks. After an error or a cancellation, stop all of them and raise it.
 
-    A cancelled `asyncio.gather` returns as soon as the first has ended.
+    `asyncio.gather` would raise as soon as the first has ended, and leave the others running.
     """
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
@@ -272,6 +272,9 @@ async def run_concurrently(*coroutines: Coroutine[Any, Any, None]) -> None:
     except asyncio.CancelledError:
         # `gather` has cancelled them. Another cancellation now would interrupt their cleanup.
         await stop_tasks(tasks, grace=RECANCEL_SECONDS)
+        raise
+    except Exception:
+        await stop_tasks(tasks)
         raise
 
 

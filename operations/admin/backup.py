@@ -20,7 +20,7 @@ import secrets
 import shutil
 import subprocess
 import time
-from collections.abc import Collection, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -45,7 +45,7 @@ from syncpoint.coordinator.log.sqlite.log import SQLiteFreeze
 from syncpoint.coordinator.model import Branch, LogId, Xid
 from syncpoint.coordinator.passwords import SECRET_OPTIONS
 from syncpoint.coordinator.runtime.posix import fsync_path
-from syncpoint.coordinator.runtime.scheduling import now_ms, stop_tasks
+from syncpoint.coordinator.runtime.scheduling import now_ms, run_concurrently
 from syncpoint.coordinator.snapshot import gather_all
 from syncpoint.coordinator.stores.postgresql import backup_markers
 from syncpoint.coordinator.stores.postgresql.client import table_exists
@@ -341,7 +341,7 @@ class Backup:
             created_ms = now_ms()
             parts = self._copy_log()
             dumps = (self._dump(database) for database in self._databases)
-            await _run_all(dumps if is_dump else map(self._archive, self._servers()))
+            await run_concurrently(*(dumps if is_dump else map(self._archive, self._servers())))
         for each in self._databases:
             file, lsn = (_dump_name(each), "") if is_dump else ("", each.position)
             names = tuple(sorted(each.participants))
@@ -434,7 +434,7 @@ class Backup:
             captures = [self._create_restore_point(first) for first in self._servers()]
         # A cancelled statement could commit its marker after the cleanup has looked for it.
         await gather_all([read_resources(), *captures])
-        await _run_all(database.unmark() for database in self._databases)
+        await run_concurrently(*(database.unmark() for database in self._databases))
         self._match(resources)  # a service may have registered another database
 
     async def _create_restore_point(self, first: _Database) -> None:
@@ -569,13 +569,3 @@ async def _check_dump(database: _Database) -> None:
             f"the url of {name} has {exposed[0]}, which the command line of pg_dump would reveal: "
             "move it to libpq's service file, and write service=NAME instead"
         )
-
-
-async def _run_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run the coroutines concurrently. After the first error, stop the others and raise it."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        await asyncio.gather(*tasks)
-    except BaseException:
-        await stop_tasks(tasks)
-        raise

@@ -319,6 +319,33 @@ def test_interrupted_dump_leaves_nothing(site, urls, number):
     site.assert_no_markers()
 
 
+def test_cancelled_dump_is_not_cancelled_again_during_its_cleanup(site, monkeypatch):
+    take = backup.Backup._take
+    callers, cancellations = [], []
+
+    async def record_caller(self):
+        callers.append(asyncio.current_task())
+        return await take(self)
+
+    async def dump(self, database):
+        if database.name == "ledger":
+            callers[0].cancel()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            for _ in range(100 if database.name == "ledger" else 0):  # pg_dump takes time to exit
+                await asyncio.sleep(0)
+            cancellations.append(asyncio.current_task().cancelling())
+
+    monkeypatch.setattr("syncpoint.coordinator.runtime.scheduling.RECANCEL_SECONDS", PATIENCE)
+    monkeypatch.setattr(backup.Backup, "_take", record_caller)
+    monkeypatch.setattr(backup.Backup, "_dump", dump)
+    with pytest.raises(asyncio.CancelledError):
+        site.run("dump", site.target)
+    assert cancellations == [1, 1]
+    assert not site.target.exists()
+
+
 def test_backup_deletes_markers_of_failed_attempt(site, monkeypatch):
     monkeypatch.setattr(backup, "_EXPORT", "SELECT 1 / 0")
     assert "division by zero" in site.fails(2)
