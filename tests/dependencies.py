@@ -109,7 +109,17 @@ def main() -> int:
             return 0
         names = sorted(canonicalize_name(r.name) for r in declared_requirements(development=False))
         print("Testing with", ", ".join(f"{name} {versions[name]}" for name in names), flush=True)
-        pytest = [python, "-m", "pytest", "-q", "-n", "2", "--dist", "loadfile"]
+        pytest = [
+            python,
+            "-m",
+            "pytest",
+            "-q",
+            "-n",
+            "2",
+            "--dist",
+            "loadfile",
+            "--install-programs",
+        ]
         return subprocess.run([*pytest, *(options.pytest_arguments or DRIVER_TESTS)]).returncode
 
 

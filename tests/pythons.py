@@ -31,7 +31,18 @@ def main(versions: Sequence[str], arguments: Sequence[str]) -> int:
 def _passes(version: str, arguments: Sequence[str]) -> bool:
     print(f"Python {version}", flush=True)
     python = _environment(version) / "bin" / "python"
-    pytest = [python, "-m", "pytest", "-q", "-n", "2", "--dist", "loadfile", *arguments]
+    pytest = [
+        python,
+        "-m",
+        "pytest",
+        "-q",
+        "-n",
+        "2",
+        "--dist",
+        "loadfile",
+        "--install-programs",
+        *arguments,
+    ]
     return subprocess.run(pytest, cwd=ROOT, check=False).returncode == 0
 
 
