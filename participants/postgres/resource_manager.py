@@ -31,7 +31,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from .connection import capacity
 from .connection.driver_session import AnySession, DriverSession
 from .connection.factory import ConnectionFactory
-from .connection.pool import BackendLimit, PostgresPool
+from .connection.pool import POOLER_IDLE_TIMEOUT, BackendLimit, PostgresPool
 from .connection.server_connection import ServerConnection
 from .diagnostics.lock_waits import describe_wait
 from .managed.async_connection import ManagedAsyncConnection
@@ -89,10 +89,13 @@ class PostgresResourceManager:
             max_lifetime=limits.recycle if limits.reuses_connections else 0,
         )
         min_idle = int(first.is_pooled)  # other clients might exhaust the pooler
+        idle_timeout = participant.idle_timeout
+        if first.is_pooled:  # not `enable_pooler_mode`, which would also close the last connection
+            idle_timeout = min(idle_timeout, POOLER_IDLE_TIMEOUT)
         self.completion_pool = completion_pool = PostgresPool(
             completion_limit.connect,
             COMPLETION_CONNECTIONS,
-            participant.idle_timeout,
+            idle_timeout,
             min_idle=min_idle,
             max_lifetime=limits.recycle,
         )

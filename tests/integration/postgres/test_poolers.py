@@ -32,6 +32,7 @@ from tests.support.participants.postgres.engines import OTHER_DRIVERS, DriverApp
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
 TRANSFERS_PER_WORKER = 40
@@ -47,10 +48,10 @@ def urls(
         yield pooler.urls
 
 
-def has_waiting_client(url: str) -> bool:
+def count_in_pooler(url: str, column: str) -> int:
     console = make_conninfo(url, dbname="pgbouncer")
     with psycopg.connect(console, autocommit=True, row_factory=dict_row) as connection:
-        return any(pool["cl_waiting"] for pool in connection.execute("SHOW POOLS"))
+        return sum(pool[column] for pool in connection.execute("SHOW POOLS"))
 
 
 both_modes = pytest.mark.parametrize("urls", ["session", "transaction"], indirect=True)
@@ -152,7 +153,7 @@ async def test_connection_timeout_names_pooler_size(
 
     async def note() -> None:
         steps = [(accounts, "INSERT INTO entry DEFAULT VALUES")]
-        with clock_held(until=lambda: has_waiting_client(urls[0])):
+        with clock_held(until=lambda: count_in_pooler(urls[0], "cl_waiting") > 0):
             # timing: the clock is held until the transaction waits in the pooler
             await application.run(coordinator, lambda: steps, timeout=1)
 
@@ -184,6 +185,20 @@ async def test_idle_process_releases_pooler_connections(urls: list[str]) -> None
         await asyncio.gather(*(note() for _ in range(4)))
         async with asyncio.timeout(10), coordinators[1]:
             assert first.at_once >= 4
+
+
+@pytest.mark.parametrize("urls", ["session"], indirect=True)
+async def test_process_keeps_one_pooler_connection_after_concurrent_completions(
+    urls: list[str],
+) -> None:
+    accounts = PostgreSQL("accounts", urls[0], idle_timeout=3600)
+    async with Coordinator("memory:", cluster="c", participants=[accounts]) as coordinator:
+        async with coordinator.transaction():  # an unused participant ignores `idle_timeout`
+            await (await accounts.connection()).execute("INSERT INTO entry DEFAULT VALUES")
+        completer = accounts._require_open().completer
+        async with completer._checkout(), completer._checkout(), completer._checkout():
+            assert count_in_pooler(urls[0], "sv_active") >= 3
+        await until(lambda: count_in_pooler(urls[0], "sv_active") == 1)
 
 
 @both_modes
