@@ -145,8 +145,8 @@ class Settings(
     """The number of sagas that work at the same time in a process. Others wait for a slot.
 
     A saga does not count while it waits for a timer, an event, a retry, a limit, a lock or another
-    saga. Sagas that are started directly count, but only their retries are held back. Sagas that
-    are suspected of crashing processes are resumed regardless of the bound.
+    saga. Sagas that are started directly count, but only the children that they call are held
+    back. Sagas that are suspected of crashing processes are resumed regardless of the bound.
     """
     failing_attempts: int = 10
     """After how many failed attempts a saga step or an LRA callback needs attention."""

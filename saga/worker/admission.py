@@ -207,7 +207,7 @@ class Admission:
         is_child = call.started.name.startswith(CHILD_STEP_PREFIX)
         if call.started.name == LOCK_STEP or (is_child and call.operation is OperationKind.STEP):
             return  # it only waits for another saga
-        if self._driver.is_started_directly and not call.failures:
+        if self._driver.is_started_directly:
             capacity.take(run, is_direct=True)
         elif not capacity.try_acquire(run):
             with self._waiting("saga_concurrency"):

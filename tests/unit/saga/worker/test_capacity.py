@@ -112,10 +112,9 @@ async def test_sleepers_that_wake_together_keep_the_bound(worker, pause):
     assert worker.peak == SLOTS
 
 
-@pytest.mark.parametrize("method", ["start", "enqueue"])
-async def test_retries_after_an_outage_keep_the_bound(worker, method):
+async def test_retries_after_an_outage_keep_the_bound(worker):
     worker.is_down = True
-    handles = [await getattr(worker.job, method)() for _ in range(20)]
+    handles = [await worker.job.enqueue() for _ in range(20)]
     await asyncio.sleep(2)
     worker.is_down = False
     await finish(handles)
@@ -131,6 +130,19 @@ async def test_called_children_keep_the_bound_and_get_their_parents_slots(worker
 async def test_direct_starts_are_not_held_back(worker):
     await finish([await worker.job.start(3) for _ in range(10)])
     assert worker.peak == 10
+
+
+async def test_retry_of_a_direct_start_passes_a_full_worker(worker):
+    jobs = [await worker.mail.enqueue(str(number), number) for number in range(SLOTS + 1)]
+    await asyncio.sleep(1)
+    worker.is_down = True
+    checkout = await worker.job.start()
+    await asyncio.sleep(1)
+    worker.is_down = False
+    await finish([checkout], 5)
+    assert len(worker.loads) == SLOTS
+    worker.gate.set()
+    await finish(jobs)
 
 
 async def test_steps_that_poll_for_a_sleeper_do_not_deadlock(worker):
