@@ -140,7 +140,7 @@ async def test_retry_of_a_direct_start_passes_a_full_worker(worker):
     await asyncio.sleep(1)
     worker.is_down = False
     await finish([checkout], 5)
-    assert len(worker.loads) == SLOTS
+    assert worker.sagas.engine().capacity.count_used() == SLOTS
     worker.gate.set()
     await finish(jobs)
 
