@@ -187,22 +187,6 @@ def progress_bar(console: Console) -> Progress:
     )
 
 
-def is_interactive() -> bool:
-    """Return whether the command runs in the foreground of a terminal, with nothing redirected."""
-    if not all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
-        return False
-    try:
-        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()  # reading stops a background job
-    except (AttributeError, OSError):  # there is no job control
-        return True
-
-
-def confirm(question: str) -> bool:
-    """Ask a question on stderr, and return whether the answer is yes."""
-    print(f"{escape_text(question)} [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
-
-
 def set_message_format(log_format: LogFormat) -> None:
     """Set the format of `notify`, to match the format of the logs."""
     global _message_format

@@ -22,8 +22,6 @@ from msgspec.structs import replace
 
 from syncpoint._console import (
     ExitCode,
-    confirm,
-    is_interactive,
     notify,
     print_json,
     print_line,
@@ -60,6 +58,7 @@ from ..admin.saga_values import parse_arguments, parse_step_result
 from ..admin.starts import SagaIdTaken, Started, start_saga
 from ..lra.journal import select_journal
 from .auditing import audited, set_outcome
+from .confirmation import confirm, is_interactive
 from .identity import operator_name, terminal_principal
 from .loader import open_journals
 from .options import CommonOptions, Reason, command
@@ -174,7 +173,7 @@ _BULK_HELP = """
 Without ID, this acts on all unfinished sagas that match the filters, and reports those that it
 skips. It then exits 4 when any was rejected, and 5 when none matches. An empty filter value
 exits 2. On a terminal, it shows the count and asks first, unless --yes or --json is given;
-declining exits 1.
+declining exits 1. Unless it was typed at a shell, it proceeds after ten seconds without an answer.
 """
 
 

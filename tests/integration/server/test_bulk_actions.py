@@ -291,7 +291,13 @@ async def test_dashboard_form_omits_unused_filters(server: ServerHarness) -> Non
     [((), b"\n", ""), ((), b"y\n", "abc"), (("--yes",), b"", "abc")],
 )
 def test_command_asks_on_a_terminal(journals: JournalFile, options, answer, affected) -> None:
-    command = [sys.executable, "-m", "syncpoint", "sagas", "cancel", "--error", "KeyError"]
+    program = (
+        "from syncpoint._operations.cli import confirmation\n"
+        "from syncpoint.coordinator.cli import main\n"
+        "confirmation.COUNTDOWN_SECONDS = 3600\n"  # too long to race with the answer
+        "raise SystemExit(main())"
+    )
+    command = [sys.executable, "-c", program, "sagas", "cancel", "--error", "KeyError"]
     command += ["--reason", "why", "--config", str(journals.config), *options]
     terminal, child = pty.openpty()
     environment = os.environ | {"TERM": "dumb"}  # progress bars would fill the terminal's buffer
