@@ -30,41 +30,28 @@ jobs:
           suite: all-${{ matrix.python }}
       - run: .ci/run
 
-  long:
-    runs-on: ubuntu-24.04
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]
-        part:
-          - models
-          - crash
-          - crash-asyncpg
-          - crash-psycopg2
-          - crash-mariadb
-          - soak
-          - torture
-          - released
-          - conformance
-          - postgres
-          - orm
-          - kafka
-          - operations
-          - other
-          - postgres-15
-          - mysql
-          - crash-mysql
-          - etcd-current
+  # `make test-remainder` needs Debian packages. PostgreSQL and Java come from conda-forge.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - name: Install etcd
+        run: |
+          brew install etcd
+          echo "SYNCPOINT_ETCD=$(brew --prefix)/bin/etcd" >> "$GITHUB_ENV"
+      - name: Add the loopback addresses that Linux has by default
+        run: |
+          sudo ifconfig lo0 alias 127.0.0.2
+          sudo ifconfig lo0 alias 127.0.0.3
       - uses: ./.github/actions/setup
         with:
-          python: ${{ matrix.python }}
-          suite: ${{ matrix.part }}
-      - run: make test-long PART=${{ matrix.part }}
-        timeout-minutes: 30
+          suite: main
+      - run: make test
+        env:
+          TMPDIR: /private/tmp # the default leaves little room in the path of a Unix socket
 
   docker:
     runs-on: ubuntu-24.04

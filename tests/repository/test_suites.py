@@ -45,7 +45,7 @@ def test_suite_patterns_name_existing_tests(patterns):
 def test_long_parts_each_have_a_target_and_a_job():
     commands = dry_run("test-long").stdout
     assert sorted(re.findall(r"--suite=(\S+)", commands)) == sorted(LONG_PARTS)
-    workflow = yaml.safe_load((ROOT / ".github/workflows/test.yml").read_text())
+    workflow = yaml.safe_load((ROOT / ".github/workflows/nightly.yml").read_text())
     jobs = workflow["jobs"]["long"]["strategy"]["matrix"]["part"]
     assert jobs == re.findall(r'echo "Part (\S+)"', commands)
 

@@ -1,0 +1,74 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+
+jobs:
+  long:
+    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+        part:
+          - models
+          - crash
+          - crash-asyncpg
+          - crash-psycopg2
+          - crash-mariadb
+          - soak
+          - torture
+          - released
+          - previous-release
+          - conformance
+          - postgres
+          - orm
+          - kafka
+          - operations
+          - other
+          - postgres-15
+          - mysql
+          - crash-mysql
+          - etcd-current
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # previous-release reads its tests from the history
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          python: ${{ matrix.python }}
+          suite: ${{ matrix.part }}
+      - run: make test-long PART=${{ matrix.part }}
+        timeout-minutes: 30
+
+  # Syncpoint uses private parts of psycopg, SQLAlchemy and Django, which any release may change.
+  latest:
+    name: latest (${{ matrix.name }})
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: drivers
+            tests: "" # the target's default
+          - name: orm
+            tests: tests/integration/orm tests/integration/django tests/integration/differential
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+        with:
+          python: "3.14" # the newest Django does not install on 3.11
+          suite: latest-${{ matrix.name }}
+      - run: make test-latest TESTS="${{ matrix.tests }}"
