@@ -40,12 +40,16 @@ from syncpoint.coordinator import (
 )
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.locks.lock import AsyncLock, BlockingLock, LockHandle
+from syncpoint.coordinator.members.base import RELEASE as _RELEASE
 from syncpoint.saga import Limit, ListedSaga, Sagas, SagaState, State, Unknown
 from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.handles import BlockingHandle, Handle
 from syncpoint.saga.worker.locks import SagaLock
 from syncpoint.saga.worker.step_context import BarrierBlock
+
+__version__: str = _RELEASE
+"""The version of Syncpoint that this process runs."""
 
 __all__ = [
     "AlreadyDecided",

@@ -22,8 +22,11 @@ import msgspec
 from ..errors import ProtocolError
 from ..model import BranchSession, MemberId, TransactionId
 
-RELEASE = "0.5.0"
-"""The release of the running code. Package metadata may be missing, or describe a later install."""
+RELEASE = "0.6.0"
+"""The release of the running code, and the source of the package's version.
+
+Package metadata may be missing, or describe a later install.
+"""
 MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 POLL_SECONDS = 0.25
 """How often a member of a local log looks for changes."""

@@ -39,6 +39,7 @@ _OVERLAP = "start one older worker, and keep a worker of this release until they
 _RECOVER = "run `syncpoint recover` until it exits with 0"
 _EXPIRE = "stop recording such results, and wait for `key_retention`, or repeated calls will raise"
 _RULES: dict[str, dict[str, tuple[str, str]]] = {
+    "0.5.0": {},
     "0.4.0": {
         "step-key": ("Sagas that may call or compensate a step with a recorded key", _OVERLAP),
         "unreadable": ("Sagas that this check cannot read", "set their `payload_codec`, if any"),
@@ -125,7 +126,7 @@ async def _iter_features(
     for name, schedule in (await list_schedules(log)).items():
         if not schedule.paused:
             yield "schedule", name
-    if release in ("0.4.0", "0.3.0"):  # they support the rest, which takes a read for each key
+    if release not in ("0.2.0", "0.1.0"):  # later ones support the rest, which takes a read per key
         return
     after = ""
     while keys := list(await log.attempts(KEY_SPACE, after, PAGE_SIZE)):

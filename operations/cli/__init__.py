@@ -13,7 +13,6 @@ import signal
 import sys
 from contextlib import suppress
 from difflib import get_close_matches
-from importlib.metadata import version
 from io import TextIOWrapper
 from types import FrameType
 from typing import Annotated, Any, NoReturn
@@ -27,6 +26,7 @@ from syncpoint.coordinator.errors import (
     TransactionError,
     one_line,
 )
+from syncpoint.coordinator.members.base import RELEASE
 from syncpoint.coordinator.passwords import MASK, is_secret_address, mask_arguments
 from syncpoint.coordinator.runtime.log_setup import configure_logging
 
@@ -103,7 +103,7 @@ def _apply_global_options(
     ] = False,
 ) -> None:
     if show_version:
-        print(f"{PROGRAM} {version('syncpoint')}")
+        print(f"{PROGRAM} {RELEASE}")
         raise typer.Exit
     configure_logging("debug" if verbose else "warning")
     if context.invoked_subcommand is None:

@@ -132,6 +132,13 @@ def test_mypy_resolves_legacy_names(present: Path, tmp_path: Path) -> None:
     assert [line.rpartition(" ")[2] for line in output.splitlines()[:2]] == ['"str"', '"bool"']
 
 
+def test_version_is_the_same_in_package_wheel_and_command(present: Path, tmp_path: Path) -> None:
+    code = "import syncpoint; print(syncpoint.__version__)"
+    version = run(present, "-c", code, cwd=tmp_path).strip()
+    assert (present / f"syncpoint-{version}.dist-info").is_dir()
+    assert run(present, "-m", "syncpoint", "--version", cwd=tmp_path) == f"syncpoint {version}\n"
+
+
 def test_legacy_names_are_the_same_objects(present: Path, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(IMPORT_BOTH_NAMES)
     for installed in (present, ROOT):  # a regular and an editable installation

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import re
 from functools import cache
-from importlib.metadata import version
 from typing import Any
 
 import msgspec
 
 from syncpoint.coordinator.log.base import OperatorDecision
-from syncpoint.coordinator.members.base import DrainOrder
+from syncpoint.coordinator.members.base import RELEASE, DrainOrder
 from syncpoint.coordinator.model import Verdict
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.saga.core.failing import FailingOperation
@@ -174,7 +173,7 @@ def build_openapi_document(prefix: str) -> dict[str, Any]:
         "openapi": "3.1.0",
         "info": {
             "title": "Syncpoint",
-            "version": version("syncpoint"),
+            "version": RELEASE,
             "description": "Transactions, sagas and members, and the actions on them.",
         },
         "paths": paths,

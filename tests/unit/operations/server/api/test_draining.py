@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-import tomllib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
+from syncpoint import __version__
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.api import members
 from syncpoint.coordinator.engine.drain import DrainState
@@ -17,7 +17,6 @@ from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.metrics import Metrics
 from syncpoint.coordinator.model import MemberId
-from tests.repository.docs.pages import ROOT
 from tests.support.operations.dashboard import DashboardHarness
 from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import virtual_clock
@@ -111,7 +110,7 @@ async def test_member_is_drained_and_resumed_from_dashboard(
 
 
 async def test_release_is_shown_in_api_pages_and_metrics(place: DashboardHarness) -> None:
-    release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    release = __version__
     await place.look()
     browser = await place.house.browser(Role.READER)
     path = f"/members/{place.coordinator.engine().member}"
