@@ -113,6 +113,9 @@ class Memory:
         branch = await self._enlist(transaction)
         return self._open_branches[branch].get(key, self.store.committed.get(key))
 
+    def _has_written(self, xid: Xid) -> bool:
+        return bool(self._open_branches.get(xid.branch))
+
     async def _open_reader(self, *, blocking: bool) -> _MemoryReader:
         return _MemoryReader(self)
 

@@ -99,6 +99,8 @@ class GlobalTransaction:
     """
 
     _is_callee = False
+    _has_called = False
+    """True once it has called a service."""
     _deadlock: TransactionAborted | None = None
     """The caller's error, if the transaction is the victim of a deadlock."""
     _cancel_body: Callable[[], None] | None = None
@@ -208,6 +210,19 @@ class GlobalTransaction:
     def has_branches(self) -> bool:
         """True if any participant is enlisted, and so may hold locks."""
         return bool(self._driver.core.branches)
+
+    @property
+    def _has_work_elsewhere(self) -> bool:
+        """True if it spans services, or if its commit would start a saga or deliver an event."""
+        return self._is_callee or self._has_called or bool(self._sagas)
+
+    def _list_local_branches(self) -> list[tuple[Participant, Xid]]:
+        driver = self._driver
+        return [
+            (self._engine.participants[branch.participant], branch.xid)
+            for branch in driver.core.branches
+            if branch.id not in driver.remote_branches
+        ]
 
     @property
     def is_doomed(self) -> bool:

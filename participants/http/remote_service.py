@@ -108,6 +108,7 @@ class RemoteService:
         If an earlier response was lost, first have the service roll back that call, which may hold
         row locks that this one needs.
         """
+        transaction._has_called = True
         if self._lost_calls:
             abandoned = tuple(self._lost_calls)
             with suppress(TransactionError):  # the call itself will show if the service is up

@@ -67,6 +67,12 @@ _READ_COUNTERS = (  # needs no privilege; only MariaDB has some of these
     "SHOW SESSION STATUS WHERE Variable_name IN "
     f"{(*_COUNTERS, *_RECOVERIES, 'Com_create_temporary_table')}"
 )
+_WRITE_COMMANDS = (
+    "Com_insert", "Com_insert_select", "Com_replace", "Com_replace_select", "Com_load",
+    "Com_update", "Com_update_multi", "Com_delete", "Com_delete_multi",
+)  # fmt: skip
+_READ_MYSQL_COUNTERS = f"{_READ_COUNTERS} OR Variable_name IN {_WRITE_COMMANDS}"
+"""Unlike MariaDB, MySQL counts the temporary table of a GROUP BY among the `_WRITES`."""
 _RESET_POOLED = (
     "SET wait_timeout = DEFAULT, autocommit = IF(concat(@@read_only) IN ('0', 'OFF'), "
     "RELEASE_ALL_LOCKS() < LAST_INSERT_ID(0), 2)"  # the comparison gives 0
@@ -109,6 +115,7 @@ class MySQLBranch:
         """True on a connection of a `ParticipantPool`, whose state must not outlive the branch."""
         self.has_written = False
         """True once a write is certain. Until then, only the session's counters can tell."""
+        self.counters_query = _READ_COUNTERS if database.is_mariadb else _READ_MYSQL_COUNTERS
         self._database = database
         self._recovery = recovery
         self._xa_id = format_xa_id(xid, database.schema)
@@ -176,7 +183,7 @@ class MySQLBranch:
                 rows = await session.execute(*session.setup, *start, reset=True)
                 session.counters = dict.fromkeys(previous, 0)
             else:
-                await session.execute(*start, _READ_COUNTERS, results=results)
+                await session.execute(*start, self.counters_query, results=results)
                 rows = results[-2]
                 session.counters = _parse_counters(session, results[-1])
                 # The adapter's own two changes are this limit and the removal of the previous one.
@@ -204,7 +211,7 @@ class MySQLBranch:
         select = select_on_primary(self._get_lock, "database(), user(), connection_id()")
         results: list[Rows] = []
         try:
-            await session.execute(self._xa_start, select, _READ_COUNTERS, results=results)
+            await session.execute(self._xa_start, select, self.counters_query, results=results)
             _, schema, user, self._session_id = session.check_primary(results[1])
             # The lock is visible only on the same server, and only the same user may KILL.
             owner = await database.find_lock_owner(format_lock_name(self.xid))
@@ -249,6 +256,16 @@ class MySQLBranch:
         is_hidden = self._state is XAState.ACTIVE and not (self._is_pooled or self.is_in_orm)
         session = self._database.name_session(self._session_id)
         return BranchActivity(session, "" if is_hidden else self._running, self._statement_count)
+
+    def has_changed_rows(self, counters: Rows) -> bool:
+        """Return False if a result of `counters_query` shows that the branch has only read."""
+        if (session := self.session) is None:
+            return True
+        now = _parse_counters(session, counters)
+        if now["Com_xa_start"] == 0:  # FLUSH STATUS has hidden any writes
+            return True
+        names = _WRITES if self._database.is_mariadb else _WRITE_COMMANDS
+        return any(now[name] != session.counters[name] for name in names)
 
     def ensure_active(self) -> None:
         """Raise `TransactionError` unless `is_active`."""

@@ -93,6 +93,12 @@ class ServerSession(ABC):
             self.close()
             raise
 
+    @property
+    def is_streaming(self) -> bool:
+        """True if a statement would discard the unread rows of an unbuffered cursor."""
+        result = getattr(self.connection, "_result", None)  # no driver has a public equivalent
+        return bool(getattr(result, "unbuffered_active", False))
+
     async def require_primary(self, *expressions: str) -> list[str]:
         """Return the values of the expressions, or raise `ReadOnlyServer`."""
         return self.check_primary(await self.execute(select_on_primary(*expressions)))

@@ -147,6 +147,19 @@ class MySQLORMDatabase:
         server = url.query.get("unix_socket") or f"{url.host or 'localhost'}:{url.port or 3306}"
         return (server, url.database) == (own.server, own.database)
 
+    def may_have_written(self, transaction: Transaction, connection: Any) -> bool:
+        """Compare the session's counters with those from the start of the branch."""
+        branch = self._branches.by_transaction.get(transaction)
+        if branch is None or branch.session is None or not branch.session.counters:
+            return False
+        if branch.has_written or branch.session.is_streaming:
+            return True
+        if connection is None:
+            rows = run_coroutine(transaction, branch.session.execute(branch.counters_query))
+        else:
+            rows = execute_on_dbapi(self._name, connection, branch.counters_query)
+        return branch.has_changed_rows(rows)
+
     def has_written(self, connection: Any) -> bool | None:
         """Compare the counters with those of the previous call in the same transaction."""
         driver = getattr(connection, "driver_connection", connection)

@@ -68,6 +68,7 @@ from .shared_connection import (
     SharedConnection,
     SnapshotConnection,
     TransactionLock,
+    end_locally,
     get_own_pool,
     is_autocommit,
 )
@@ -190,6 +191,8 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
             f"{database.participant.name} has a connection in this transaction that is not from "
             "its engine, and can have only one: with auto_enlist, do all work through the engine"
         )
+    if database.participant not in _strict:
+        shared.abort_if_work = scope.abort_if_work
     return ConnectionHandle(shared, check_out=engine.raw_connection)
 
 
@@ -291,6 +294,9 @@ class _JoiningConnection(Connection):
         join_connection(self)
         return super().exec_driver_sql(*args, **options)
 
+    def close(self) -> None:
+        end_locally(super().close)
+
 
 _JoiningConnection.__name__ = "Connection"  # as messages call it
 
@@ -352,6 +358,8 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
         sqlalchemy_compat.replace_proxy(connection, proxy)
         guard = _join_earlier_connection(scope, database, connection, lock)
         guard.handle.forget_work()  # it has only read
+        if database.participant not in _strict:
+            guard.shared.abort_if_work = scope.abort_if_work
     guard.is_automatic = True
     guard.is_strict = database.participant in _strict
     guard.allow_commit(True)

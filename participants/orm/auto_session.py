@@ -39,14 +39,14 @@ from .expiry import (
 from .guard import Scope, guards
 from .handover import ConnectionOptions, SessionCheckpoint, get_options, reuse_options
 from .session_guard import SessionGuard
-from .shared_connection import refuse
+from .shared_connection import end_locally, refuse
 
 
 class AutoSessionGuard(SessionGuard):
     """A session that has joined by itself. `join` enlists one of its connections.
 
     Unless `is_strict`, it tolerates code that treats `commit()` as a flush: objects stay readable,
-    a `begin()` block and the connection's options continue, `rollback()` covers committed writes,
+    a `begin()` block and the connection's options continue, `rollback()` covers all earlier work,
     and the function's return commits.
     """
 
@@ -166,7 +166,7 @@ class AutoSessionGuard(SessionGuard):
 
     def _end_root(self, root: SessionTransaction, invalidate: bool = False) -> None:
         """Keep listeners from clearing the state that they have collected for `after_commit`."""
-        close = partial(SessionTransaction.close, root, invalidate)
+        close = partial(end_locally, SessionTransaction.close, root, invalidate)
         if self._has_committed:
             self._unannounced.append(root)
             sqlalchemy_compat.call_muted(self.session, "after_transaction_end", close)
@@ -256,14 +256,19 @@ class AutoSessionGuard(SessionGuard):
     def _roll_back(self) -> None:
         if self._has_committed_work or self.is_explicit:
             self.abort()
+        elif not self.session.in_transaction():  # or `_undo` checks
+            self._scope.abort_if_work(self.abort)
         type(self.session).rollback(self.session)
 
     def _undo(self, root: SessionTransaction, **options: Any) -> None:
         """Roll back. The handles abort the global transaction if they have sent writes."""
-        has_work = self._has_committed_work or self._has_unflushed_changes
-        if self.is_explicit or (has_work and not self.is_strict):
-            self.abort()
-        SessionTransaction.rollback(root, **options)
+        try:
+            if self.is_explicit or self._has_committed_work:
+                self.abort()
+            elif not self.is_strict:
+                self._scope.abort_if_work(self.abort)
+        finally:
+            end_locally(partial(SessionTransaction.rollback, root, **options))
 
     def _close(self, close: Callable[[], None]) -> None:
         session = self.session
@@ -272,7 +277,7 @@ class AutoSessionGuard(SessionGuard):
                 guard.handle.abandon_stream()
             if self.is_explicit and session.in_transaction() and session.is_active:
                 self.commit()
-            elif self._has_writes or (not self.is_strict and self._has_unflushed_changes):
+            elif self._has_writes or (not self.is_strict and self.has_unflushed_changes):
                 self._abort_unfinished()
                 self._ended.append(self._root)
             for guard in self._list_connection_guards():
@@ -293,11 +298,6 @@ class AutoSessionGuard(SessionGuard):
     def _has_writes(self) -> bool:
         return any(each.handle.has_uncommitted_writes for each in self._list_connection_guards())
 
-    @property
-    def _has_unflushed_changes(self) -> bool:
-        session = self.session
-        return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))
-
     def _before_commit(self) -> Any:
         if self.session.in_transaction():
             return super()._before_commit()
@@ -309,9 +309,9 @@ class AutoSessionGuard(SessionGuard):
         is_in_block = self._has_suspended_block or sqlalchemy_compat.is_in_block(session)
         if self.requires_commit and not is_in_block:
             self._is_abandoned = True
-            self._has_discarded = self._has_unflushed_changes
+            self._has_discarded = self.has_unflushed_changes
             discard_changes(session)  # the connections' guards abort if there are flushed ones
-        elif not self._has_committed or self._has_writes or self._has_unflushed_changes:
+        elif not self._has_committed or self._has_writes or self.has_unflushed_changes:
             super()._prepare_root()
             for guard in self._list_connection_guards():
                 guard.reject_running_writer()

@@ -33,6 +33,7 @@ from .shared_connection import (
     MODES,
     ConnectionHandle,
     SharedConnection,
+    end_locally,
     refuse,
 )
 
@@ -89,6 +90,8 @@ class ConnectionGuard(Guard):
         if self._ends_own_transactions:
             if self.handle.has_committed_work and not self.is_strict:
                 self.abort()
+            elif not (self.is_strict or self.connection.in_transaction()):  # or the handle checks
+                self._scope.abort_if_work(self.abort)
             Connection.rollback(self.connection)
         else:
             super()._roll_back()
@@ -106,7 +109,7 @@ class ConnectionGuard(Guard):
         super()._close_later()
         if self._ends_own_transactions:
             self.handle.forget_work()
-            Connection.close(self.connection)
+            end_locally(Connection.close, self.connection)
 
     def _begin(self) -> Any:
         """Also called by a session and by autobegin, whose transaction must be the real one."""

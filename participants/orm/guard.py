@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from itertools import starmap
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary, ref
 
@@ -28,11 +29,14 @@ from syncpoint.adapter import (
     Transaction,
     TransactionAborted,
     TransactionError,
+    Xid,
 )
 from syncpoint.coordinator.transaction.context import (
     current,
 )
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from ..memory import Memory
 from . import sqlalchemy_compat
 from .interface import SQLDatabase
 from .shared_connection import (
@@ -213,6 +217,45 @@ class Scope:
         for guard in (*self.sessions, *self.connections):
             guard.is_explicit |= not guard.is_strict
 
+    def abort_if_work(self, abort: Callable[[], None]) -> None:
+        """Call `abort` for a rollback under `auto_enlist=True`, unless nothing has been done yet.
+
+        The application expects that rollback to undo its work in the other participants too.
+        """
+        transaction = cast(GlobalTransaction, self.transaction)
+        if transaction.is_doomed or transaction.is_over:
+            return
+        try:
+            has_work = (
+                transaction._has_work_elsewhere
+                or any(guard.has_unflushed_changes for guard in self.sessions)
+                or any(guard.handle.has_uncommitted_writes for guard in self.connections)
+                or any(starmap(self._may_have_written, transaction._list_local_branches()))
+            )
+        except BaseException as error:  # without an answer, only an abort is safe
+            abort()
+            if not isinstance(error, Exception):
+                raise
+        else:
+            if has_work:
+                abort()
+
+    def _may_have_written(self, participant: object, xid: Xid) -> bool:
+        if isinstance(participant, Memory):
+            return participant._has_written(xid)
+        if not hasattr(participant, "_sql_database"):
+            return True  # Kafka enlists only to send, and other adapters do not tell
+        database: SQLDatabase = participant._sql_database()
+        if (shared := self.shared.get(database)) is None:
+            return database.may_have_written(self.transaction, None)
+        seconds = max(self.transaction.deadline - self.transaction.loop.time(), 0.0)
+        if not shared.statement_lock.acquire(timeout=seconds):
+            return True
+        try:
+            return database.may_have_written(self.transaction, shared.dbapi_connection)
+        finally:
+            shared.statement_lock.release()
+
     def lock(self, *key: object) -> TransactionLock:
         return self._locks.setdefault(key, TransactionLock(self.transaction))
 
@@ -231,6 +274,7 @@ class Scope:
             stack.callback(self._break_cycles)
             for shared in self.shared.values():
                 shared.is_over = True
+                shared.abort_if_work = None
             for owner in self.connections:
                 sqlalchemy_compat.deactivate_savepoints(owner.connection)
             # The stack runs backwards, so sessions end before the connections that they use.

@@ -120,6 +120,12 @@ class SQLDatabase(Protocol):
     def is_named_by(self, url: Any) -> bool:
         """Return True if a SQLAlchemy URL has this database's address and name."""
 
+    def may_have_written(self, transaction: Transaction, connection: Any) -> bool:
+        """Return False if the transaction's branch has only read. The branch stays usable.
+
+        `connection` is the branch's DBAPI connection if SQLAlchemy uses it, and otherwise None.
+        """
+
     def has_written(self, connection: Any) -> bool | None:
         """Return whether the connection's open transaction has written, or None if unknown.
 

@@ -101,6 +101,11 @@ class SessionGuard(Guard):
         event.listen(connection, "before_cursor_execute", check)
         self._scope.cleanup.callback(event.remove, connection, "before_cursor_execute", check)
 
+    @property
+    def has_unflushed_changes(self) -> bool:
+        session = self.session
+        return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))
+
     def enter(self) -> None:
         on_enter, self._on_enter = self._on_enter, lambda: None
         on_enter()

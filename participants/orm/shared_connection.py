@@ -12,6 +12,8 @@ import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
+from contextvars import ContextVar
+from functools import partial
 from typing import Any, NoReturn, cast
 from weakref import WeakKeyDictionary, ref
 
@@ -63,6 +65,16 @@ _pool_processes: WeakKeyDictionary[Pool, int] = WeakKeyDictionary()
 _readers: WeakKeyDictionary[Connection, ref[ORMReader]] = WeakKeyDictionary()
 _inherited_pools: list[Pool] = []
 """Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
+_is_local_rollback = ContextVar("syncpoint.is_local_rollback", default=False)
+
+
+def end_locally(end: Callable[..., None], *args: object) -> None:
+    """Call a method such as `close()`, whose rollbacks concern only their own handles' work."""
+    token = _is_local_rollback.set(True)
+    try:
+        end(*args)
+    finally:
+        _is_local_rollback.reset(token)
 
 
 def get_own_pool(engine: Engine) -> Pool:
@@ -136,6 +148,9 @@ class SharedConnection:
 
     The branch begins at the first use, so that the engine can set the transaction's modes first.
     """
+
+    abort_if_work: Callable[[Callable[[], None]], None] | None = None
+    """The scope's method of that name, under `auto_enlist=True`."""
 
     def __init__(
         self, transaction: Transaction, database: SQLDatabase, dialect: Dialect, proxy: Any
@@ -333,6 +348,7 @@ class ConnectionHandle(BaseProxy):
         """True if SQLAlchemy has run a statement that evidently writes since the last commit."""
         self.has_committed_work = False
         self._check_out = check_out
+        self._is_used = own is not None
         self.has_failed = False
         self._untracked_uses = int(own is not None)
         """Counts the uses since the last commit that may have written, such as raw cursors."""
@@ -369,6 +385,7 @@ class ConnectionHandle(BaseProxy):
     def _use(self) -> Any:
         if not self.shared.is_over and self.shared.branch is None:
             self.shared.begin()
+        self._is_used = True
         self._untracked_uses += 1
         if not self.is_valid:
             self.shared.require_branch()
@@ -402,6 +419,8 @@ class ConnectionHandle(BaseProxy):
         elif self.has_uncommitted_writes or self.has_failed or self._untracked_uses:
             self.shared.abort("rolled back")
             self.forget_work()
+        elif self._is_used and self.shared.abort_if_work and not _is_local_rollback.get():
+            self.shared.abort_if_work(partial(self.shared.abort, "rolled back"))
 
     def close(self) -> None:
         if self._has_own:

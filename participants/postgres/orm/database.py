@@ -53,7 +53,7 @@ from ..connection.psycopg_compat import convert_connection
 from ..managed.external import ExternalConnection, check_candidate, enable_reset, enlist_error
 from ..resource_manager import Enlistment, PostgresResourceManager
 from ..sql.responses import abort_if_unavailable
-from . import inspection
+from . import inspection, write_locks
 from .session_changes import FunctionCatalog, may_change_session
 
 if TYPE_CHECKING:
@@ -148,6 +148,10 @@ class PostgresDatabase:
 
     def is_target_of(self, connection: Any) -> bool | None:
         return inspection.has_identity(connection, self.identity)
+
+    def may_have_written(self, transaction: Transaction, connection: Any) -> bool:
+        transaction = cast(GlobalTransaction, transaction)
+        return write_locks.may_have_written(self._get_manager(), transaction, connection)
 
     def is_named_by(self, url: Any) -> bool:
         return inspection.has_location(url, self.location)

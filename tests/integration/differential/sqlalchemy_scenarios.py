@@ -447,7 +447,11 @@ def second_session_reads_uncommitted_write(run, outer):
         return inner.get_one(Item, 1).quantity
 
 
-@body(*AUTOMATIC)
+@body(
+    *AUTOMATIC,
+    **differs(Difference.ROLLBACK, outcomes=[ABORTED], stored=""),
+    when=lambda run: run.setup.way == AUTO,
+)
 def reading_session_rolls_back(run, outer):
     execute(outer, TAKE)
     with Session(run.engine) as inner:

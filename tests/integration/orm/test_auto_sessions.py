@@ -195,10 +195,10 @@ async def test_close_aborts_only_after_a_statement_that_wrote(app):
     )
 
     def work(statement):
-        app.add(1)
         with app.sessions() as session:
-            assert count(session) == 1
+            assert count(session) == 0
             session.rollback()
+            app.add(1)
             session.execute(text(statement))
 
     writes = ["SELECT erase(1)", "/* a\nb */ DELETE FROM note"]
