@@ -2,6 +2,10 @@
 
 The callers of transactional functions may hold all connections of the engine's own pool, and the
 state of those connections belongs to the application.
+
+The server may have room for only one of the pools. So when a pool and its copies together are at
+the engine's limit, each closes an idle connection of another before it opens one. If none is idle,
+it exceeds the limit, because waiting could deadlock.
 """
 
 from __future__ import annotations
@@ -9,21 +13,25 @@ from __future__ import annotations
 import copy
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from sqlalchemy import Connection, Engine, Pool, event
+from sqlalchemy import Connection, Engine, Pool, QueuePool, event
 from sqlalchemy.pool.events import PoolEvents
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
 from syncpoint.coordinator.runtime.posix import register_at_fork
 
+from . import sqlalchemy_compat
 from .shared_connection import DISCARD_IF_CHANGED, get_own_pool
 
 _EVENTS = [name for name in vars(PoolEvents) if name[0] != "_" and name != "dispatch"]
 _SAVED_INFO = "syncpoint.saved_info"
 
 _open_pools: WeakSet[ParticipantPool] = WeakSet()
+_limited_pools: WeakSet[QueuePool] = WeakSet()
+"""The pools and copies that `_share_limit` has set up."""
 _inherited: list[Pool | None] = []
 """Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
 _lock = threading.Lock()
@@ -66,6 +74,9 @@ class ParticipantPool:
 
     def _copy(self, original: Pool) -> Pool:
         pool = _recreate(original, self._size)
+        if isinstance(original, QueuePool) and isinstance(pool, QueuePool) and original.size() > 0:
+            _share_limit(original, original)
+            _share_limit(pool, original)
 
         def on_connect(_: object, entry: Any) -> None:
             if self._enable_reset is not None:
@@ -126,6 +137,36 @@ def _recreate(pool: Pool, size: int) -> Pool:
     template = copy.copy(pool)
     template.__class__ = type(type(pool).__name__, (type(pool),), {"__new__": create})
     return template.recreate()
+
+
+def _share_limit(pool: QueuePool, original: QueuePool) -> None:
+    """Make an engine's pool, or a copy of it, count the others' connections before it connects."""
+    if pool not in _limited_pools:
+        _limited_pools.add(pool)
+        sqlalchemy_compat.call_before_connect(pool, partial(_make_room, pool, original))
+        # Otherwise the pools would keep closing each other's connections, even under light load.
+        sqlalchemy_compat.prefer_open_connections(pool)
+
+
+def _make_room(pool: QueuePool, original: QueuePool) -> None:
+    """Close an idle connection of another pool if the one that `pool` opens exceeds the limit."""
+    limit = original.size() + max(sqlalchemy_compat.get_max_overflow(original), 0)
+    with _lock:
+        copies = [each._pool for each in _open_pools if each.engine.pool is original]
+        counts = {
+            each: sqlalchemy_compat.count_connections(each)
+            for each in (original, *copies)
+            if isinstance(each, QueuePool)
+        }
+        if pool not in counts or sum(counts.values()) <= limit:
+            return
+        del counts[pool]
+        for other in sorted(counts, key=counts.__getitem__, reverse=True):
+            if (entry := sqlalchemy_compat.take_idle_connection(other)) is not None:
+                break
+        else:
+            return
+    sqlalchemy_compat.close_idle_connection(entry)
 
 
 def _list_contents(value: Any) -> list[object]:

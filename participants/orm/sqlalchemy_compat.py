@@ -6,14 +6,17 @@ missing. The contract test is `tests/integration/postgres/test_sqlalchemy_compat
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Iterator, MutableSequence
+from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
 
 import sqlalchemy
-from sqlalchemy import Connection, Dialect, Engine, NestedTransaction, Pool
+from sqlalchemy import Connection, Dialect, Engine, NestedTransaction, Pool, QueuePool
 from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.pool import ConnectionPoolEntry
 
 from syncpoint.coordinator.runtime.asyncio_compat import class_uses, require_names
 
@@ -44,6 +47,15 @@ def verify() -> None:
         present[f"SessionTransaction.{name}"] = hasattr(SessionTransaction, name)
     for name in ("_state", "_new", "_deleted", "_key_switches"):
         present[f"SessionTransaction.{name}"] = class_uses(SessionTransaction, name)
+    for name in ("_pool", "_max_overflow", "_do_get"):
+        present[f"QueuePool.{name}"] = class_uses(QueuePool, name)
+    record = getattr(sqlalchemy.pool.base, "_ConnectionRecord", object)
+    for name in ("_invoke_creator", "_ConnectionRecord__close"):
+        present[f"the pool entry's {name}"] = class_uses(record, name)
+    queues = getattr(sqlalchemy.util, "queue", None)
+    for owner, name in (("Queue", "queue"), ("Queue", "mutex"), ("AsyncAdaptedQueue", "_queue")):
+        present[f"{owner}.{name}"] = class_uses(getattr(queues, owner, object), name)
+    present["asyncio.Queue._queue"] = class_uses(asyncio.Queue, "_queue")
     version = sqlalchemy.__version__
     fix = f"install an earlier SQLAlchemy: pip install 'sqlalchemy<{version}'"
     require_names("SQLAlchemy", version, present, fix)
@@ -157,6 +169,84 @@ def deactivate_savepoints(connection: Connection) -> None:
 def expire_pool(pool: Any) -> None:
     """Replace each existing connection at its next checkout, as after a disconnect."""
     pool._invalidate(None)
+
+
+def get_max_overflow(pool: QueuePool) -> int:
+    """Return the pool's `max_overflow`, which is negative if it has no limit."""
+    return pool._max_overflow
+
+
+def call_before_connect(pool: Pool, function: Callable[[], None]) -> None:
+    """Call a function before this pool, but no copy of it, opens a connection.
+
+    The only public event at that time, `do_connect`, does not fire for an engine with a `creator`.
+    """
+    create = pool._invoke_creator
+
+    def connect(entry: ConnectionPoolEntry) -> Any:
+        function()
+        return create(entry)
+
+    vars(pool)["_invoke_creator"] = connect
+
+
+def prefer_open_connections(pool: QueuePool) -> None:
+    """Make a checkout use an idle connection, if there is one, before it fills an empty entry."""
+    get = pool._do_get
+
+    def get_open() -> ConnectionPoolEntry:
+        entry = get()
+        if entry.dbapi_connection is not None:
+            return entry
+        return _exchange_entry(pool, entry, newest=pool._pool.use_lifo) or entry
+
+    vars(pool)["_do_get"] = get_open
+
+
+def count_connections(pool: QueuePool) -> int:
+    """Count the connections that are idle, in use or being opened."""
+    with _lock_queue(pool) as entries:
+        empty = sum(entry.dbapi_connection is None for entry in list(entries))
+        return pool.size() + pool.overflow() - empty
+
+
+def take_idle_connection(pool: QueuePool) -> ConnectionPoolEntry | None:
+    """Remove the connection that has been idle longest, if any. The caller must close it.
+
+    An empty entry takes its place, since a checkout that has found the pool full waits for one.
+    """
+    empty = sqlalchemy.pool.base._ConnectionRecord(pool, connect=False)
+    return _exchange_entry(pool, empty, newest=False)
+
+
+def close_idle_connection(entry: Any) -> None:
+    """Close a connection as `pool_recycle` does; `close()` may wait forever for a silent server."""
+    entry._ConnectionRecord__close(terminate=True)
+
+
+def _exchange_entry(
+    pool: QueuePool, empty: ConnectionPoolEntry, *, newest: bool
+) -> ConnectionPoolEntry | None:
+    """Put an empty entry in the place of an idle connection, if any, and return that one."""
+    with _lock_queue(pool) as entries:
+        indexes = range(len(entries))
+        for index in reversed(indexes) if newest else indexes:
+            entry = entries[index]
+            if entry.dbapi_connection is not None:
+                entries[index] = empty
+                return entry
+    return None
+
+
+@contextmanager
+def _lock_queue(pool: QueuePool) -> Iterator[MutableSequence[ConnectionPoolEntry]]:
+    """Yield the entries that are checked in, oldest first. The block must not wait."""
+    queue: Any = pool._pool
+    if hasattr(queue, "mutex"):
+        with queue.mutex:
+            yield queue.queue
+    else:
+        yield queue._queue._queue
 
 
 def replace_proxy(connection: Connection, proxy: Any) -> None:

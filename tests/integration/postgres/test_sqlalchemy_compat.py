@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import sqlalchemy
-from sqlalchemy import Connection, NullPool, create_engine, event, text
+from sqlalchemy import Connection, NullPool, QueuePool, create_engine, event, text
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
@@ -79,6 +79,9 @@ async def test_unpooled_connection_accepts_connection_options(database):
         (PGDialect_psycopg, "_on_connect_isolation_level"),
         (Connection, "_dbapi_connection"),
         (Connection, "_close_special"),
+        (QueuePool, "_max_overflow"),
+        (sqlalchemy.pool._ConnectionRecord, "_invoke_creator"),
+        (sqlalchemy.util.queue.Queue, "mutex"),
     ],
 )
 def test_missing_name_is_reported_before_any_work(database, engine, monkeypatch, cls, name):
