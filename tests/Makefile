@@ -10,7 +10,8 @@ help-all:
 
 # The parts of `make test-long`. The last four run tests again on other server versions.
 LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak torture released \
-	conformance postgres orm kafka operations other postgres-15 mysql crash-mysql etcd-current
+	previous-release conformance postgres orm kafka operations other postgres-15 mysql crash-mysql \
+	etcd-current
 
 ON_15 = $(foreach each,postgres_votes postgres_preflight postgres_faults barrier* session_failures \
 	coordinator limiter_on_servers,$(wildcard tests/integration/postgres/test_$(each).py)) \
@@ -22,6 +23,12 @@ long-%:
 
 # Each torture starts a cluster and many clients, which leave no core idle.
 long-torture: PARALLEL = logical
+
+# RELEASE=0.4.0 selects an earlier release than the latest, and TESTS=tests/unit some of its tests.
+long-previous-release:
+	@echo "Part previous-release"
+	@$(BIN)/python -m tests.previous_release --workers $(PARALLEL) \
+	    $(if $(RELEASE),--release $(RELEASE)) $(TESTS)
 
 long-postgres-15:
 	@echo "Part postgres-15"

@@ -1,0 +1,1 @@
+"""Runs a release's own tests, unedited, against the current source."""

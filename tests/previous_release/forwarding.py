@@ -1,0 +1,71 @@
+"""Keeps a release's fixtures and support code importable after internal names have moved.
+
+The temporary installation of the current source gets an alias for each internal import that would
+fail. A name that has no single new location becomes a placeholder, so that only the tests that use
+it fail. A public path never gets an alias: its loss is a break.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from pathlib import Path
+
+from tests.previous_release.selection import find_definitions, find_imports
+
+# Aliases are resolved on first use, so they add no import cycle.
+_ALIASES = """
+
+def __getattr__(name, fallback=globals().get("__getattr__")):
+    import pkgutil
+
+    def removed(*args, **kwargs):
+        raise ImportError(f"the internal name {__name__}.{name} was renamed or removed")
+
+    if fallback is not None:
+        try:
+            return fallback(name)
+        except AttributeError:
+            if name not in _FORWARDED:
+                raise
+    if name not in _FORWARDED:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return pkgutil.resolve_name(_FORWARDED[name]) if _FORWARDED[name] else removed
+"""
+
+
+def forward_moved_names(tree: Path, public: Collection[str]) -> None:
+    """Add aliases to `tree/syncpoint` for the internal names that `tree/tests` imports."""
+    files = {_module_name(tree, path): path for path in (tree / "syncpoint").rglob("*.py")}
+    locations: dict[str, set[str]] = defaultdict(set)
+    for module, path in files.items():
+        locations[module.rpartition(".")[2]].add(module)
+        for name, _ in find_definitions(path):
+            locations[name].add(f"{module}:{name}")
+
+    imports = {each for path in (tree / "tests").rglob("*.py") for each in find_imports(path)}
+    public_modules = {each.partition(":")[0] for each in public}
+    aliases: dict[str, dict[str, str | None]] = defaultdict(dict)
+    for module, name, _ in imports:
+        is_public = f"{module}:{name}" in public or f"{module}.{name}" in public_modules
+        is_in_place = locations[name] & {f"{module}:{name}", f"{module}.{name}"}
+        if not is_public and not is_in_place:
+            aliases[module][name] = _closest(module, locations[name])
+
+    for module, targets in aliases.items():
+        path = files.get(module, tree.joinpath(*module.split("."), "__init__.py"))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("a", encoding="utf-8") as file:
+            file.write(f"\n_FORWARDED = {targets!r}\n{_ALIASES}")
+
+
+def _closest(module: str, locations: Collection[str]) -> str | None:
+    """Return the location whose path shares the most parts with `module`, or None for a tie."""
+    parts = set(module.split("."))
+    shared = {each: len(parts & set(each.partition(":")[0].split("."))) for each in locations}
+    best = [each for each in locations if shared[each] == max(shared.values())]
+    return best[0] if len(best) == 1 else None
+
+
+def _module_name(tree: Path, path: Path) -> str:
+    return ".".join(path.relative_to(tree).with_suffix("").parts).removesuffix(".__init__")

@@ -1,0 +1,45 @@
+"""A pytest plugin that is copied into a release's tree, to deselect tests and record outcomes."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+SELECTION = "selection.json"
+"""Maps each selected module to the names in it that are left out."""
+OUTCOMES = "outcomes.jsonl"
+"""Each line has a test's id, and its failure or null."""
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    selection = json.loads(Path(__file__).with_name(SELECTION).read_text("utf-8"))
+
+    def is_selected(item: pytest.Item) -> bool:
+        module, name, *_ = re.split(r"::|[\[@]", item.nodeid)
+        return name not in selection[module]
+
+    items[:] = filter(is_selected, items)
+
+
+def pytest_collectreport(report: pytest.CollectReport) -> None:
+    if not report.passed:
+        _record(report)
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    if report.when == "call" or not report.passed:
+        _record(report)
+
+
+def _record(report: pytest.CollectReport | pytest.TestReport) -> None:
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        return  # the controller receives the same report
+    test, separator, group = report.nodeid.rpartition("@")  # xdist appends the group
+    if not separator or "]" in group:
+        test = report.nodeid
+    with Path(__file__).with_name(OUTCOMES).open("a", encoding="utf-8") as file:
+        print(json.dumps([test, None if report.passed else report.longreprtext]), file=file)
