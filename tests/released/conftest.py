@@ -12,6 +12,7 @@ import pytest
 from tests.released.dependencies import build_once
 from tests.released.depot_scenario import Depot
 from tests.released.versions import (
+    FIFTH,
     FIRST,
     FOURTH,
     SECOND,
@@ -52,6 +53,12 @@ def third() -> Path:
 def fourth() -> Path:
     """Version 0.4.0."""
     return install_release(FOURTH)
+
+
+@pytest.fixture(scope="session")
+def fifth() -> Path:
+    """Version 0.5.0."""
+    return install_release(FIFTH)
 
 
 @pytest.fixture(scope="session")

@@ -14,10 +14,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.released import manual
-from tests.released.bakery_scenario import BACKUP_LOGS, RECORDED, WITHOUT_BACKUP, Bakery
+from tests.released.bakery_scenario import RECORDED, WITHOUT_BACKUP, Bakery
 from tests.released.hotel_scenario import VARIANTS, dump_rooms, run_hotel
+from tests.released.scenario_0_5_0 import RESTORED, Billing
+from tests.released.service import BACKUP_LOGS
 from tests.released.versions import (
     COMMITS,
+    FIFTH,
     FIRST,
     FOURTH,
     THIRD,
@@ -33,9 +36,9 @@ EXCLUDED_SUFFIXES = ("-shm", ".lock", "lock")
 OTHER_MACHINE = """
 import os, socket
 
-__file__ = "/srv/bakery/bakery.py"
-os.environ["LOGNAME"] = "baker"
-socket.gethostname = lambda: "bakery-1"
+__file__ = "/srv/{name}/{name}.py"
+os.environ["LOGNAME"] = "{name}"
+socket.gethostname = lambda: "{name}-1"
 readlink = os.readlink
 os.readlink = lambda path: "pid:[1]" if path == "/proc/self/ns/pid" else readlink(path)
 """
@@ -78,19 +81,56 @@ def record_bakery(target: Path) -> None:
     with tempfile.TemporaryDirectory() as name, postgres.new_server() as server:
         version = unpack_release(FOURTH, Path(name, "version"))
         data = Path(name, "data")
-        programs = shutil.copytree(FOURTH, Path(name, "bakery"))
-        service = programs / "bakery.py"
-        head, future, body = service.read_text().partition("import annotations\n")
-        service.write_text(head + future + OTHER_MACHINE + body)
-        Bakery(data / WITHOUT_BACKUP, **RECORDED).leave(version, programs)
+        programs = copy_as_foreign(FOURTH, Path(name, "bakery"))
+        bakery = Bakery(data / WITHOUT_BACKUP, **RECORDED)
+        bakery.programs = programs
+        bakery.leave(version)
         for log in BACKUP_LOGS:
             bakery = Bakery(Path(name, log), **RECORDED)
+            bakery.programs = programs
             bakery.add_databases(server, f"bakery_{log}", log)
-            bakery.leave(version, programs)
-            bakery.back_up(version, programs)
+            bakery.leave(version)
+            bakery.back_up(version)
             shutil.copytree(bakery.folder / "backup", data / log / "backup")
             shutil.copy(bakery.folder / "listings.json", data / log)
         pack(data, target, EXCLUDED_SUFFIXES)
+
+
+def record_billing(target: Path) -> None:
+    """Archive a log that 0.5.0 has restored and used, and that release's backups of such logs."""
+    with tempfile.TemporaryDirectory() as name, postgres.new_server() as server:
+        version = unpack_release(FIFTH, Path(name, "version"))
+        data = Path(name, "data")
+        programs = copy_as_foreign(FIFTH, Path(name, "billing"))
+        for log in BACKUP_LOGS:
+            original = Billing(Path(name, f"original_{log}"))
+            restored = Billing(Path(name, f"restored_{log}"))
+            for billing in (original, restored):
+                billing.programs = programs
+                billing.add_databases(server, billing.folder.name, log)
+            original.leave(version, "early")
+            original.back_up(version)
+            backup = (original.folder / "backup").rename(restored.folder / "backup")
+            restored.restore(version)
+            shutil.rmtree(backup)
+            restored.leave(version, "late")
+            if log == "sqlite":
+                shutil.copytree(restored.folder, data / RESTORED)
+            restored.back_up(version)
+            shutil.copytree(backup, data / log / "backup")
+            restored.finish(version)  # records the keys that 0.5.0 gives to the remaining steps
+            shutil.copy(restored.folder / "provider.json", data / log)
+        shutil.copy(data / "sqlite/provider.json", data / RESTORED)
+        pack(data, target, EXCLUDED_SUFFIXES)
+
+
+def copy_as_foreign(release: Path, folder: Path) -> Path:
+    """Copy a release's programs, and add `OTHER_MACHINE` to the service named like `folder`."""
+    shutil.copytree(release, folder)
+    service = folder / f"{folder.name}.py"
+    head, future, body = service.read_text().partition("import annotations\n")
+    service.write_text(head + future + OTHER_MACHINE.format(name=folder.name) + body)
+    return folder
 
 
 def record_manual(commit: str, target: Path) -> None:
@@ -133,3 +173,6 @@ if __name__ == "__main__":
     elif release == FOURTH:
         record_manual(COMMITS[release], release / manual.ARCHIVE)
         record_bakery(FOURTH / "data.tar.xz")
+    elif release == FIFTH:
+        record_manual(COMMITS[release], release / manual.ARCHIVE)
+        record_billing(FIFTH / "data.tar.xz")

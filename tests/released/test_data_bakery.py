@@ -6,7 +6,8 @@ import secrets
 
 import pytest
 
-from tests.released.bakery_scenario import BACKUP_LOGS, RECORDED, WITHOUT_BACKUP, Bakery
+from tests.released.bakery_scenario import RECORDED, WITHOUT_BACKUP, Bakery
+from tests.released.service import BACKUP_LOGS
 from tests.released.versions import FOURTH, unpack_data
 
 

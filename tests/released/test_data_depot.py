@@ -9,7 +9,8 @@ from tests.support.marks import long
 
 BACKENDS = ("sqlite", "postgresql", "paxos", "zookeeper", "consul", "etcd")
 SAMPLE = (("second", "sqlite"), ("third", "postgresql"))
-CASES = [(release, backend) for release in ("second", "third", "fourth") for backend in BACKENDS]
+RELEASES = ("second", "third", "fourth", "fifth")
+CASES = [(release, backend) for release in RELEASES for backend in BACKENDS]
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.released.dependencies import install_dependencies
-from tests.released.versions import FIRST, FOURTH, SECOND, THIRD, run
+from tests.released.versions import FIFTH, FIRST, FOURTH, SECOND, THIRD, run
 
 VERSIONS = """
 import importlib.metadata, json, sys, psycopg
@@ -27,6 +27,7 @@ print(json.dumps(versions | {"psycopg": psycopg.__version__}))
         ("second", SECOND, "0.2.0"),
         ("third", THIRD, "0.2.0"),
         ("fourth", FOURTH, "0.4.0"),
+        ("fifth", FIFTH, "0.5.0"),
     ],
     indirect=["release"],
 )

@@ -1,12 +1,12 @@
-"""The examples and the manual's programs of the latest release run unedited on the present code."""
+"""The examples and the manual's programs of recorded releases run unedited on the present code."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.released.manual import TIMEOUT, assemble_project, run_tests
-from tests.released.versions import FOURTH
-from tests.support.marks import long_except
+from tests.released.versions import FIFTH, FOURTH, HERE
+from tests.support.marks import long
 
 HOWTO = "tests/integration/howto"
 PARTS = {
@@ -37,6 +37,16 @@ PARTS = {
         f"{HOWTO}/test_migrations_page.py",
         f"{HOWTO}/test_postgresql_and_kafka_page.py",
     ),
+    "pages": (
+        f"{HOWTO}/test_configuration_page.py",
+        f"{HOWTO}/test_deployment_page.py",
+        f"{HOWTO}/test_django_page.py",
+        f"{HOWTO}/test_kafka_page.py",
+        f"{HOWTO}/test_log_runbooks.py",
+        f"{HOWTO}/test_saga_workers_page.py",
+        f"{HOWTO}/test_services_page.py",
+        f"{HOWTO}/test_stuck_sagas_page.py",
+    ),
     "orders": ("-m", "", f"{HOWTO}/test_orders_service.py"),
     "shop": (
         "-m",
@@ -46,12 +56,17 @@ PARTS = {
     "tutorial": ("-m", "", "tests/repository/docs/test_tutorial.py"),
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
+CASES = [
+    (FIFTH.name, "guides"),
+    *(long(FIFTH.name, part) for part in PARTS if part != "guides"),
+    *(long(FOURTH.name, part) for part in ("guides", "frameworks")),
+]
 
 
 @pytest.mark.timeout(TIMEOUT + 20)  # each part is a whole run of pytest
-@pytest.mark.parametrize("part", long_except(PARTS, "guides"))
-def test_manual_of_0_4_0_behaves_as_released(part, tmp_path):
-    project = assemble_project(FOURTH, tmp_path)
+@pytest.mark.parametrize(("version", "part"), CASES)
+def test_manual_behaves_as_released(version, part, tmp_path):
+    project = assemble_project(HERE / version, tmp_path)
     result = run_tests(project, *PARTS[part])
     print(result.stdout, result.stderr)
     assert result.returncode == 0

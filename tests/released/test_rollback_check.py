@@ -162,6 +162,7 @@ def shop(tmp_path):
 @pytest.mark.parametrize(
     ("release", "number", "blocking"),
     [
+        ("fifth", "0.5", []),
         ("fourth", "0.4", []),
         ("third", "0.3", BLOCKS_THIRD),
         ("second", "0.2", BLOCKS_SECOND),
@@ -216,6 +217,7 @@ asyncio.run(main())
         ("fourth", "sqlite", (), "0.4.0"),
         ("fourth", "postgresql", ("orders",), "0.4.0"),
         ("fourth", "etcd", ("orders",), "0.4.0"),
+        ("fifth", "postgresql", ("orders",), "0.5.0"),
     ],
     indirect=["release", "log_url"],
 )

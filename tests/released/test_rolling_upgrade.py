@@ -107,7 +107,10 @@ def deployment(log_url: str, postgres_server: Any, tmp_path: Path) -> Deployment
 @pytest.mark.parametrize(
     ("release", "log_url"),
     [
-        ("fourth", "sqlite"),
+        ("fifth", "sqlite"),
+        long("fifth", "postgresql"),
+        long("fifth", "etcd"),
+        long("fourth", "sqlite"),
         long("fourth", "postgresql"),
         long("fourth", "etcd"),
         long("third", "sqlite"),

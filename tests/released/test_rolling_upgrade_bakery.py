@@ -1,4 +1,4 @@
-"""Release 0.4.0 and the present code share members, limits, queues, schedules and due times."""
+"""A release and the present code share members, limits, queues, schedules and due times."""
 
 from __future__ import annotations
 
@@ -10,15 +10,18 @@ from tests.support.waiting import until_blocking
 
 BACKENDS = ("sqlite", "postgresql", "etcd")
 
-pytestmark = pytest.mark.parametrize(
-    "versions", long_except(["upgrade", "rollback"], "upgrade"), indirect=True
-)
+pytestmark = [
+    pytest.mark.parametrize("release", long_except(["fifth", "fourth"], "fifth"), indirect=True),
+    pytest.mark.parametrize(
+        "versions", long_except(["upgrade", "rollback"], "upgrade"), indirect=True
+    ),
+]
 
 
 @pytest.fixture
-def versions(request, fourth, present):
+def versions(request, release, present):
     """The version that starts first, and the one that follows it."""
-    return (fourth, present) if request.param == "upgrade" else (present, fourth)
+    return (release, present) if request.param == "upgrade" else (present, release)
 
 
 @pytest.mark.parametrize("log_url", long_except(BACKENDS, "etcd"), indirect=True)

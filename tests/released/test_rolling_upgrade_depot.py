@@ -16,7 +16,10 @@ from tests.support.waiting import until_blocking
 pytestmark = pytest.mark.parametrize(
     ("release", "log_url"),
     [
-        ("fourth", "sqlite"),
+        ("fifth", "sqlite"),
+        long("fifth", "postgresql"),
+        long("fifth", "etcd"),
+        long("fourth", "sqlite"),
         long("fourth", "postgresql"),
         long("fourth", "etcd"),
         long("third", "sqlite"),

@@ -28,7 +28,15 @@ THIRD = HERE / "0.3.0"
 """The recorded source, programs and data of release 0.3.0, which reports its version as 0.2.0."""
 FOURTH = HERE / "0.4.0"
 """The recorded source, programs, data and manual of release 0.4.0."""
-COMMITS = {FIRST: "76ae34e", SECOND: "2b4df4d", THIRD: "f816617", FOURTH: "c0177d7"}
+FIFTH = HERE / "0.5.0"
+"""The recorded source, programs, data and manual of release 0.5.0."""
+COMMITS = {
+    FIRST: "76ae34e",
+    SECOND: "2b4df4d",
+    THIRD: "f816617",
+    FOURTH: "c0177d7",
+    FIFTH: "f2c5215",
+}
 """The commit of each release, by the directory that records it."""
 DEPENDENCIES = ".dependencies"
 """The link from an installed release to its pinned dependencies."""

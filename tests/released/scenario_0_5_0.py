@@ -1,0 +1,28 @@
+"""Run the billing service of 0.5.0 on any version."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+from tests.released.service import Service
+from tests.released.versions import FIFTH
+
+RESTORED = "restored"
+"""The data directory with an SQLite log that 0.5.0 restored, and then used until it was killed."""
+SHORT_RETENTION = "0.5"
+
+
+class Billing(Service):
+    """The service in `0.5.0/billing.py`."""
+
+    release = FIFTH
+    app = "billing:coordinator"
+
+    def leave(self, version: Path, stage: str) -> None:
+        """Run a stage of `leave.py`, which kills itself with work unfinished."""
+        self.run(version, self.programs / "leave.py", stage, codes=(-signal.SIGKILL,))
+
+    def finish(self, version: Path) -> None:
+        """Finish the work with a shorter retention than its writer's, and check every result."""
+        assert self.run(version, self.programs / "finish.py", RETENTION=SHORT_RETENTION) == "done\n"
