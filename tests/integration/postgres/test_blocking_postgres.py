@@ -263,14 +263,14 @@ def test_prepared_statements_survive_transactions(bank: Bank) -> None:
 
 def test_collected_connection_does_not_warn_close_or_leak(bank: Bank) -> None:
     bank.coordinator.transactional(transfer)(bank)
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         for _ in range(10):
             bank.coordinator.transactional(transfer)(bank)
         gc.collect()
     # A sweep may have opened connections meanwhile, but not one per transaction.
-    assert len(os.listdir("/proc/self/fd")) < before + 10
+    assert len(os.listdir("/dev/fd")) < before + 10
     assert query(bank.direct[0], COUNT) == [(2,)]
 
 
