@@ -11,6 +11,7 @@ import select
 import signal
 import socket
 import sys
+import time
 from asyncio import BaseTransport
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -29,6 +30,8 @@ _ATTRIBUTES = (
     (select, "poll"),
     (signal, "SIGKILL"),
 )
+
+_start_time = time.time()
 
 
 def require_posix(feature: str, alternative: str = "") -> None:
@@ -56,6 +59,22 @@ def register_at_fork(**handlers: Callable[[], object]) -> None:
     """Call `os.register_at_fork`, unless this system cannot fork."""
     if hasattr(os, "register_at_fork"):
         os.register_at_fork(**handlers)
+
+
+def get_start_time() -> float:
+    """Return the time of this module's import, or of a later fork that created this process.
+
+    Anything older may be inherited from a parent process.
+    """
+    return _start_time
+
+
+def _reset_start_time() -> None:
+    global _start_time
+    _start_time = time.time()
+
+
+register_at_fork(after_in_child=_reset_start_time)
 
 
 # Files.

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterator, MutableSequence
 from contextlib import contextmanager
 from functools import cache, partial
-from typing import Any
+from typing import Any, cast
 
 import sqlalchemy
 from sqlalchemy import Connection, Dialect, Engine, NestedTransaction, Pool, QueuePool
@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from syncpoint.coordinator.runtime.asyncio_compat import class_uses, require_names
+from syncpoint.coordinator.runtime.posix import get_start_time
 
 OPEN_BLOCK = dict.fromkeys(("_transaction_is_active", "_rollback_can_be_called"), lambda: True)
 """The methods with which an ended transaction lets its `with` block continue."""
@@ -50,7 +51,7 @@ def verify() -> None:
     for name in ("_pool", "_max_overflow", "_do_get"):
         present[f"QueuePool.{name}"] = class_uses(QueuePool, name)
     record = getattr(sqlalchemy.pool.base, "_ConnectionRecord", object)
-    for name in ("_invoke_creator", "_ConnectionRecord__close"):
+    for name in ("_invoke_creator", "_ConnectionRecord__close", "starttime"):
         present[f"the pool entry's {name}"] = class_uses(record, name)
     queues = getattr(sqlalchemy.util, "queue", None)
     for owner, name in (("Queue", "queue"), ("Queue", "mutex"), ("AsyncAdaptedQueue", "_queue")):
@@ -214,9 +215,10 @@ def take_idle_connection(pool: QueuePool) -> ConnectionPoolEntry | None:
     """Remove the connection that has been idle longest, if any. The caller must close it.
 
     An empty entry takes its place, since a checkout that has found the pool full waits for one.
+    A connection that may be inherited stays, because closing it would end the parent's session.
     """
     empty = sqlalchemy.pool.base._ConnectionRecord(pool, connect=False)
-    return _exchange_entry(pool, empty, newest=False)
+    return _exchange_entry(pool, empty, newest=False, opened_since=get_start_time())
 
 
 def close_idle_connection(entry: Any) -> None:
@@ -225,14 +227,14 @@ def close_idle_connection(entry: Any) -> None:
 
 
 def _exchange_entry(
-    pool: QueuePool, empty: ConnectionPoolEntry, *, newest: bool
+    pool: QueuePool, empty: ConnectionPoolEntry, *, newest: bool, opened_since: float = 0.0
 ) -> ConnectionPoolEntry | None:
     """Put an empty entry in the place of an idle connection, if any, and return that one."""
     with _lock_queue(pool) as entries:
         indexes = range(len(entries))
         for index in reversed(indexes) if newest else indexes:
             entry = entries[index]
-            if entry.dbapi_connection is not None:
+            if entry.dbapi_connection is not None and cast(Any, entry).starttime >= opened_since:
                 entries[index] = empty
                 return entry
     return None

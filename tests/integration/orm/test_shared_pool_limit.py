@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
@@ -23,6 +25,24 @@ LIMIT = 4
 ASYNC_DRIVERS = ("psycopg_async", "asyncpg", "asyncmy")
 every_driver = pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "pymysql", *ASYNC_DRIVERS])
 both_apis = pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+
+FORKING_PROGRAM = """
+import os, sys
+from sqlalchemy import create_engine, text
+from syncpoint import Coordinator
+from syncpoint.postgres import PostgreSQL
+
+engine = create_engine(sys.argv[1], pool_size=1, max_overflow=0)
+engine.connect().close()
+if os.fork() == 0:
+    stock = PostgreSQL("stock", engine)
+    coordinator = Coordinator("memory:", cluster="forked", participants=[stock])
+    with coordinator.blocking.transaction():
+        stock.blocking.session().execute(text("SELECT 1"))
+    os._exit(0)
+assert os.wait()[1] == 0
+print(engine.connect().scalar(text("SELECT 'open'")))
+"""
 
 
 class Shop:
@@ -202,3 +222,9 @@ async def test_waiter_connects_if_the_connection_returned_for_it_gives_way(open_
     await shop.call(overtake_waiter)
     await asyncio.wait_for(waiter, PATIENCE)
     assert returned.is_closed()
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+def test_forked_child_leaves_the_idle_connection_of_its_parent_open(server, driver):
+    command = [sys.executable, "-c", FORKING_PROGRAM, sqlalchemy_url(server, driver)]
+    assert subprocess.check_output(command, text=True) == "open\n"
