@@ -256,7 +256,7 @@ class AutoSessionGuard(SessionGuard):
     def _roll_back(self) -> None:
         if self._has_committed_work or self.is_explicit:
             self.abort()
-        elif not self.session.in_transaction():  # or `_undo` checks
+        elif not (self.session.in_transaction() or self._uses_savepoints):  # or `_undo` checks
             self._scope.abort_if_work(self.abort)
         type(self.session).rollback(self.session)
 
@@ -265,10 +265,19 @@ class AutoSessionGuard(SessionGuard):
         try:
             if self.is_explicit or self._has_committed_work:
                 self.abort()
-            elif not self.is_strict:
+            elif not self.is_strict and (self.has_unflushed_changes or not self._uses_savepoints):
                 self._scope.abort_if_work(self.abort)
         finally:
             end_locally(partial(SessionTransaction.rollback, root, **options))
+
+    @property
+    def _uses_savepoints(self) -> bool:
+        """True if the session's transactions are savepoints in that of its connection."""
+        session = self.session
+        bind = session.bind
+        if not isinstance(bind, Connection) or session.join_transaction_mode != "create_savepoint":
+            return False
+        return bind.in_nested_transaction() if session.in_transaction() else bind.in_transaction()
 
     def _close(self, close: Callable[[], None]) -> None:
         session = self.session

@@ -230,6 +230,7 @@ class Scope:
                 transaction._has_work_elsewhere
                 or any(guard.has_unflushed_changes for guard in self.sessions)
                 or any(guard.handle.has_uncommitted_writes for guard in self.connections)
+                or any(shared.has_committed_writes for shared in self.shared.values())
                 or any(starmap(self._may_have_written, transaction._list_local_branches()))
             )
         except BaseException as error:  # without an answer, only an abort is safe

@@ -151,6 +151,8 @@ class SharedConnection:
 
     abort_if_work: Callable[[Callable[[], None]], None] | None = None
     """The scope's method of that name, under `auto_enlist=True`."""
+    has_committed_writes = False
+    """True if a handle has committed an evident write. The server cannot report some DDL."""
 
     def __init__(
         self, transaction: Transaction, database: SQLDatabase, dialect: Dialect, proxy: Any
@@ -406,6 +408,7 @@ class ConnectionHandle(BaseProxy):
         self._untracked_uses = 0
 
     def commit(self) -> None:
+        self.shared.has_committed_writes |= self.has_uncommitted_writes
         self.has_committed_work |= self.has_uncommitted_writes or self._untracked_uses > 0
         self.forget_work()
         if self._has_own:

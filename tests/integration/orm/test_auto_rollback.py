@@ -153,6 +153,36 @@ async def test_rollback_covers_the_work_of_another_session(app, earlier):
     assert app.stored == [1]
 
 
+@on("psycopg", among=["psycopg", "asyncpg"])
+@pytest.mark.parametrize("statement", ["CREATE SCHEMA tenant", "GRANT SELECT ON note TO PUBLIC"])
+async def test_rollback_covers_a_write_that_keeps_no_table_lock(app, statement):
+    def work():
+        with app.sessions.begin() as session:
+            session.execute(text(statement))
+        with app.sessions() as session:
+            roll_back(session)
+
+    with expect(aborts=True):
+        await app.run(work)
+
+
+@on("psycopg", "asyncpg")
+@pytest.mark.parametrize("is_nested", [True, False])
+async def test_rollback_of_a_session_is_harmless_if_it_ends_only_a_savepoint(app, is_nested):
+    def work():
+        app.add(1)
+        with (
+            app.engine.begin() if is_nested else app.engine.connect() as connection,
+            app.sessions(bind=connection, join_transaction_mode="create_savepoint") as session,
+        ):
+            roll_back(session)
+            session.rollback()
+
+    with expect(aborts=not is_nested):
+        await app.run(work)
+    assert app.stored == ([1] if is_nested else [])
+
+
 @on("psycopg")
 async def test_rollback_of_an_unused_connection_is_harmless(app):
     def work():
