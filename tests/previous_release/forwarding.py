@@ -19,8 +19,17 @@ _ALIASES = """
 def __getattr__(name, fallback=globals().get("__getattr__")):
     import pkgutil
 
-    def removed(*args, **kwargs):
-        raise ImportError(f"the internal name {__name__}.{name} was renamed or removed")
+    class Removed:
+        def __getattr__(self, attribute):  # a shared fixture may patch a module's constant
+            if not attribute.isupper():
+                raise AttributeError(f"{self}: it has no {attribute}")
+            return self
+
+        def __call__(self, *args, **kwargs):
+            raise ImportError(repr(self))
+
+        def __repr__(self):
+            return f"the internal name {__name__}.{name} was renamed or removed"
 
     if fallback is not None:
         try:
@@ -30,7 +39,7 @@ def __getattr__(name, fallback=globals().get("__getattr__")):
                 raise
     if name not in _FORWARDED:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return pkgutil.resolve_name(_FORWARDED[name]) if _FORWARDED[name] else removed
+    return pkgutil.resolve_name(_FORWARDED[name]) if _FORWARDED[name] else Removed()
 """
 
 

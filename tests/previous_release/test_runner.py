@@ -42,6 +42,7 @@ def write_files(tree, files):
 
 def run_module(tree, source, requested=(), workers="0"):
     write_files(tree, {MODULE: source, SELECTION: json.dumps({MODULE: ["test_internal"]})})
+    (tree / "pytest.ini").write_text("[pytest]\naddopts = --disable-plugin-autoload -p xdist")
     return run_tests(tree, requested, workers)
 
 
@@ -123,11 +124,11 @@ def test_selection_leaves_out_users_of_internal_names(tmp_path):
     [
         ("from syncpoint.old.module import LIMIT; print(LIMIT)", "seven"),
         ("from syncpoint.old import moved; print(moved.LIMIT)", "seven"),
-        ("from syncpoint.moved import gone; print(6 * 7)", "42\n"),
+        ("from syncpoint.moved import gone; gone.DELAY = gone.DELAY; print(6 * 7)", "42\n"),
         ("from syncpoint.moved import gone; gone()", "moved.gone was renamed or removed"),
         ("from syncpoint import LIMIT", "cannot import name 'LIMIT'"),
     ],
-    ids=["moved name", "moved module", "removed and unused", "removed and used", "public"],
+    ids=["moved name", "moved module", "removed and patched", "removed and used", "public"],
 )
 def test_forwarding_covers_only_internal_names(tmp_path, program, output):
     package = {"syncpoint/__init__.py": "", "syncpoint/moved.py": "LIMIT = 'seven'"}
