@@ -3,7 +3,9 @@
 A transaction's span has a child for each branch and one for the decision. A branch's span has a
 child for each request (`prepare`, `finish`). A called service's span is linked to the caller's by
 the `traceparent` header (W3C Trace Context). Kafka records carry that header to the span of their
-consumer. A saga's span has a child for each step. Without `install`, OpenTelemetry is not imported.
+consumer. A saga's span has a child for each step. Sagas that call another service, and the sagas
+that they call, store the header in their start record. Without `install`, OpenTelemetry is not
+imported.
 """
 
 from __future__ import annotations
@@ -146,11 +148,29 @@ def _process_span(group: str, record: Any) -> Iterator[None]:
         context.detach(token)
 
 
+def get_saga_headers(saga: str) -> dict[str, str]:
+    """Return the headers with which any process continues the current trace in a new saga."""
+    headers: dict[str, str] = {}
+    if _tracer is not None:
+        trace, propagate = _api
+        span = trace.get_current_span()
+        if not span.get_span_context().is_valid:  # the saga's spans need a common parent
+            span = _start_span("start", None, {"saga": saga})
+            span.end()
+        propagate.inject(headers, context=trace.set_span_in_context(span))
+    return headers
+
+
 class SagaSpan:
     """The span of a saga in one process. It lasts until `end` and is the parent of step spans."""
 
-    def __init__(self, name: str, **attributes: str) -> None:
-        self._span = None if _tracer is None else _start_span(name, None, attributes)
+    def __init__(
+        self, name: str, headers: Mapping[str, str] | None = None, **attributes: str
+    ) -> None:
+        self._span = None
+        if _tracer is not None:
+            parent = _api[1].extract(headers) if headers else None
+            self._span = _start_span(name, parent, attributes)
 
     def child(self, name: str, **attributes: str) -> AbstractContextManager[None]:
         """Return a context manager for a child span, which is the current span inside the block."""

@@ -10,8 +10,9 @@ from contextvars import ContextVar
 from datetime import datetime, timedelta
 from typing import Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
-import msgspec
+from msgspec.structs import replace
 
+from syncpoint.coordinator import tracing
 from syncpoint.coordinator.barrier import BarrierProvider
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import (
@@ -35,7 +36,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .core.failing import FailureThreshold
 from .core.model import LOCK_STEP, ChildLinked, ChildStart, OperationKind, ParentLink, SagaState
-from .core.service import ServiceResolver
+from .core.service import ServiceIdentity, ServiceResolver
 from .definition import context
 from .definition.options import (
     DEFAULT_BACKOFF,
@@ -45,6 +46,7 @@ from .definition.options import (
     UndeclaredErrors,
     check_undeclared_errors,
 )
+from .definition.remote import RemoteSaga
 from .definition.saga import SagaDecorator, SagaFunction
 from .definition.signature import InstanceRegistry, RecordedFunction, UserFunction
 from .definition.step import (
@@ -65,12 +67,12 @@ from .replay.context_variables import ContextVariables, as_optional
 from .replay.loop import verify_asyncio
 from .serialization.exceptions import DeclaredErrorCodec
 from .worker import evictable_function, locks, outbox, step_context
-from .worker.child_calls import ChildCall
+from .worker.child_calls import ChildCall, RemoteCall
 from .worker.clock import WorkerClock
 from .worker.driver import SagaDriver
 from .worker.engine import SagaEngine
 from .worker.executor import no_barriers_error
-from .worker.handle import BlockingHandleAdapter, LookupHandle, RunHandle
+from .worker.handle import BlockingHandleAdapter, LookupHandle, RemoteHandle, RunHandle
 from .worker.locks import SagaLock
 from .worker.scheduler import bind_schedule
 from .worker.step_context import StepContext, current_step
@@ -156,6 +158,7 @@ class Sagas:
         self.functions: dict[str, SagaFunction[..., Any, Any]] = {}
         """The saga functions."""
         self._instances = InstanceRegistry()
+        self._has_remote_sagas = False
         self._engine: SagaEngine | None = None
         self.context_variables = ContextVariables()
         self._clock = self._system_clock = WorkerClock()
@@ -363,6 +366,47 @@ class Sagas:
             return definition
 
         return decorate if function is None else decorate(function)
+
+    def remote(
+        self,
+        service: str,
+        *,
+        name: str | None = None,
+        errors: tuple[type[Exception], ...] = (),
+        pivot: bool = False,
+    ) -> SagaDecorator:
+        """Declare a saga of another service that shares the log. The function's body is unused.
+
+        A saga function calls it like one of its own sagas, and waits while that service is down.
+        Other code can call or enqueue it. The arguments that a call passes are sent as JSON, and
+        the result is validated against the annotation here.
+
+        Args:
+            service: The name that the other service gives to `Sagas(service=...)`.
+            name: The name of the saga in that service; by default the function's.
+            errors: The exception classes of its refusals. If a declared error of the same class
+                name compensates it, the caller gets this class instead of `SagaCompensated`.
+            pivot: The call is its parent's pivot: it is not cancelled, and nothing is undone after
+                it has completed.
+
+        Returns:
+            A decorator that creates the saga function.
+
+        Raises:
+            ConfigurationError: The function or an option is invalid.
+        """
+        if callable(service):
+            raise ConfigurationError(
+                '@sagas.remote needs the name of the service, as in @sagas.remote("stock")'
+            )
+
+        def decorate(target: Any) -> SagaFunction[..., Any, Any]:
+            saga = RemoteSaga(target, self._instances, self, service, name, errors)
+            saga._child_call = self._add(self.steps, RemoteCall(saga, target, self, pivot=pivot))
+            self._has_remote_sagas = True
+            return saga
+
+        return decorate
 
     def limit(
         self, name: str, *, concurrency: int | None = None, per_second: float | None = None
@@ -734,7 +778,7 @@ class Sagas:
         variables = self.context_variables.record(name)
         if saga is None and not (is_own and service):
             variables = as_optional(variables)
-        return await self._submit(name, saga, id, msgspec.structs.replace(body, context=variables))
+        return await self._submit(name, saga, id, replace(body, context=variables))
 
     # Starting sagas, for `SagaInvocation`.
 
@@ -766,13 +810,44 @@ class Sagas:
                 service.
             LogUnavailable: The saga may have started. Start it again with the same id.
         """
-        identity = self._services.identity_for(saga)
-        enqueued = None
-        if at is not None or not self._runs:
-            enqueued = codec.Enqueued(starts.to_start_ms(at, self.engine().clock.now_ms()))
+        at_ms = starts.to_start_ms(at, self.engine().clock.now_ms())
         variables = self.context_variables.record(saga.name)
-        body = codec.SagaStartRecord(arguments, digest, identity, "", variables, None, enqueued)
+        body = codec.SagaStartRecord(arguments, digest, context=variables)
+        if isinstance(saga, RemoteSaga):
+            return await self._start_remote(saga, saga_id, body, at_ms, detached=detached)
+        enqueued = codec.Enqueued(at_ms) if at is not None or not self._runs else None
+        body = replace(body, service=self._services.identity_for(saga), enqueued=enqueued)
         return await self._submit(saga.name, saga, saga_id, body, detached=detached)
+
+    async def _start_remote(
+        self,
+        remote: RemoteSaga,
+        saga_id: str | None,
+        body: codec.SagaStartRecord,
+        at_ms: int,
+        *,
+        detached: bool,
+    ) -> Handle[Any]:
+        """Enqueue another service's saga, or start the substitute that a test has given it."""
+        step = current_step()
+        if saga_id is None and step is not None and active_transaction() is None:
+            # The next attempt of the step or compensation finds the saga under the same id.
+            call = f"{remote.full_name}:{body.digest}"
+            saga_id = f"{step.key(step.operation)}/{call}:{step.number_child(call)}"
+        if (saga := remote.substitute) is not None:
+            enqueued = codec.Enqueued(at_ms) if at_ms else None
+            body = replace(body, service=self._services.identity_for(saga), enqueued=enqueued)
+        else:
+            body = replace(
+                body,
+                arguments=remote.export_arguments(body.arguments),
+                service=ServiceIdentity(remote.service),
+                context=as_optional(body.context),
+                enqueued=codec.Enqueued(at_ms, is_input=True),
+                optional_arguments=remote.optional_parameters,
+            )
+        name = (saga or remote).name
+        return await self._submit(name, saga, saga_id, body, detached=detached, remote=remote)
 
     async def _submit(
         self,
@@ -782,6 +857,7 @@ class Sagas:
         body: codec.SagaStartRecord,
         *,
         detached: bool = False,
+        remote: RemoteSaga | None = None,
     ) -> Handle[Any]:
         ensure_no_snapshot(f"saga {name} was started")
         transaction = active_transaction()
@@ -793,6 +869,8 @@ class Sagas:
             engine.engine.drain_state.ensure_not_drained(f"saga {name}")
         requested_id = None if saga_id is None else starts.validate_saga_id(saga_id)
         key_base = _derive_key_base(self._coordinator, name, service, requested_id, body.digest)
+        # A parent that waits for another service is unloaded, and its trace must outlast that.
+        trace = tracing.get_saga_headers(name) if self._has_remote_sagas else {}
         # Ids are scoped by service. The plain id is tried first, because other processes of the
         # service may run an older release or have no name yet.
         for candidate in (requested_id, f"{requested_id}@{service}"):
@@ -802,7 +880,7 @@ class Sagas:
             parent = await link_to_parent(
                 self._coordinator, candidate or run, run, name, detached=detached
             )
-            linked = msgspec.structs.replace(body, parent=parent, key_base=key_base)
+            linked = replace(body, parent=parent, key_base=key_base, trace=trace)
             start = starts.build_start(name, candidate, run, linked)
             if transaction is not None:
                 existing = None if candidate is None else await find_run(engine.journal, start.saga)
@@ -820,6 +898,8 @@ class Sagas:
             if not (foreign and service and candidate == requested_id):
                 starts.check_same_saga(recorded, start, foreign)
                 break
+        if remote is not None:
+            return RemoteHandle(self, remote, requested_id, start.saga, recorded.run, transaction)
         return RunHandle(self, saga, requested_id, start.saga, recorded.run, transaction)
 
     def _begin_on_commit(self, transaction: GlobalTransaction, start: SagaStart) -> SagaStart:
@@ -1014,9 +1094,7 @@ def _derive_key_base(
         return driver.keys.derive_child_base(step, service, function, saga_id)
     if _get_start_mode(step) is not ChildStart.WITH_STEP:
         return ""  # each attempt of the step can start another saga
-    call = f"{function}:{digest}"
-    number = step.unnamed_children.get(call, 0)
-    step.unnamed_children[call] = number + 1
+    number = step.number_child(f"{function}:{digest}")
     return driver.keys.derive_child_base(step, service, function, digest, str(number))
 
 

@@ -123,7 +123,7 @@ def _strip(node: Any, reveal: bool) -> Any:
     if VALUE in node:
         return _strip(node[VALUE], reveal)
     if PAIRS in node:
-        return {_key_text(key): item for key, item in _strip(node[PAIRS], reveal)}
+        return {to_key(key): item for key, item in _strip(node[PAIRS], reveal)}
     aliases = node.get(ALIASES, {})
     fields = {
         aliases.get(name, name): _strip(item, reveal)
@@ -133,5 +133,6 @@ def _strip(node: Any, reveal: bool) -> Any:
     return {**fields, **_strip(node[EXTRA], reveal)} if EXTRA in node else fields
 
 
-def _key_text(key: Any) -> str:
+def to_key(key: Any) -> str:
+    """Return plain data as the key of a JSON object."""
     return key if isinstance(key, str) else msgspec.json.encode(key).decode()

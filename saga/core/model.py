@@ -34,6 +34,9 @@ LOCK_STEP = "sagas.lock"
 CHILD_STEP_PREFIX = "child:"
 """Precedes a saga function's name in the name of the built-in step that runs it as a child."""
 
+REMOTE_STEP_PREFIX = f"{CHILD_STEP_PREFIX}remote:"
+"""The same for another service's saga. It precedes the service, a slash and the function's name."""
+
 MARKED_AS_FAILED = "MarkedAsFailed"
 """The `StepFailed.error` of a step that an operator marked as failed."""
 

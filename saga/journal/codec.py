@@ -79,7 +79,7 @@ class Enqueued(msgspec.Struct, array_like=True, frozen=True):
     is_input: bool = False
 
 
-class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
+class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """The body of a saga's start record.
 
     Attributes:
@@ -100,6 +100,10 @@ class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
     enqueued: Enqueued | None = None
     key_base: str | None = None
     """Replaces the run's id in idempotency keys, unless empty. None in releases up to 0.4.0."""
+    optional_arguments: tuple[str, ...] = ()
+    """The arguments that a remote call's declaration gives a default; see `InputArguments`."""
+    trace: dict[str, str] = {}
+    """The headers of the trace that the saga's spans continue."""
 
     @property
     def at_ms(self) -> int:

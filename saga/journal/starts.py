@@ -102,7 +102,9 @@ def get_arguments(body: codec.SagaStartRecord, entries: Sequence[JournalEntry]) 
         match entry.events:
             case (EventValidated(sent, value),) if sent == ARGUMENTS:
                 return value
-    return values.InputArguments(body.arguments)
+    given = values.InputArguments(body.arguments)
+    given.optional = body.optional_arguments
+    return given
 
 
 def unconfirmed_start_error(start: SagaStart, seconds: float) -> LogUnavailable:

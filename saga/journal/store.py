@@ -312,8 +312,12 @@ async def wake_parent(journal: Journal, child: SagaStart) -> str:
     Raises:
         LogUnavailable: Calling again is safe.
     """
-    link = envelopes.outline_start(child).parent if is_called_child(child.saga) else None
-    parent = None if link is None else await journal.find_saga(link.saga)
+    if not is_called_child(child.saga):
+        return ""
+    if (link := envelopes.outline_start(child).parent) is not None:
+        parent = await journal.find_saga(link.saga)
+    else:  # the link is encoded, but the child's id begins with its parent's run
+        parent = await find_saga_or_run(journal, child.saga.partition("/")[0])
     if parent is None or parent.ended_ms is not None:
         return ""
     if parent.due_ms:

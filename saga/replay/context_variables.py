@@ -12,6 +12,7 @@ from __future__ import annotations
 import decimal
 import logging
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any
 
@@ -96,6 +97,12 @@ class _Declaration(msgspec.Struct, frozen=True):
 
     def encode(self, context: Context) -> bytes | None:
         return self.codec.encode(context[self.variable]) if self.variable in context else None
+
+    def convert(self, data: bytes) -> bytes:
+        """Drop the fields of another service's value that are not defined here."""
+        with suppress(TransactionError):  # restoring the value reports it
+            return self.codec.encode(self.codec.decode(data, ignore_unknown=True))
+        return data
 
 
 class _StepChanges(msgspec.Struct, frozen=True, array_like=True):
@@ -226,7 +233,7 @@ class SagaContext:
         }
         for name, entry in recorded.items():
             if entry.optional is not None and name in variables.declared:
-                self._initial[name] = entry.optional
+                self._initial[name] = variables.declared[name].convert(entry.optional)
         self._call_sites: dict[StepId, _CallSite] = {}
 
     def create(self) -> Context:

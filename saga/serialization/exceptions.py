@@ -315,6 +315,19 @@ class DeclaredErrorCodec:
         """
         return self._rebuild(_decoder.decode(data))
 
+    def find_refusal(self, data: bytes) -> Exception | None:
+        """Return another service's declared error, if a class of that name is declared here.
+
+        The error may also be the cause with which a child of that service's saga failed.
+        """
+        payload = _decoder.decode(data)
+        while not isinstance(error := self._rebuild(payload), self.classes):
+            if payload.cause is None or not payload.cause.step:
+                return None
+            payload = payload.cause
+        _fill_defaults(error)
+        return error
+
     def _rebuild(self, payload: ExceptionPayload) -> Exception:
         kind = next(
             (cls for cls in _with_subclasses(self.classes) if cls.__name__ == payload.error), None
@@ -327,6 +340,15 @@ class DeclaredErrorCodec:
                 codec = self._get_codecs().get(cause.step) or DeclaredErrorCodec((), "")
                 error.__cause__ = codec._rebuild(cause)
         return error
+
+
+def _fill_defaults(error: Exception) -> None:
+    """Set the attributes for the optional parameters that the recorded class did not have."""
+    initializer = type(error).__init__
+    if inspect.isfunction(initializer):
+        for name, parameter in inspect.signature(initializer).parameters.items():
+            if parameter.default is not parameter.empty and not hasattr(error, name):
+                object.__setattr__(error, name, parameter.default)
 
 
 def _has_class_of(copy: Exception, error: Exception) -> bool:

@@ -10,7 +10,7 @@ the order of fields. Code can thus gain parameters while sagas run.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -36,7 +36,9 @@ from syncpoint.coordinator.values.hints import (
     reachable_classes,
 )
 from syncpoint.coordinator.values.plain import RECORDABLE_TYPES_HINT
+from syncpoint.coordinator.values.portable import to_input
 from syncpoint.coordinator.values.scalars import is_scalar
+from syncpoint.coordinator.values.stored import COMPATIBLE, is_exact
 from syncpoint.coordinator.values.tags import name_class
 
 # JSON schemas.
@@ -392,6 +394,9 @@ class RecordedValueCodec:
 class InputArguments(bytes):
     """A JSON object of arguments from outside the program, which have not been validated."""
 
+    optional: Collection[str] = ()
+    """The arguments to ignore if the function has no such parameter."""
+
 
 class ArgumentsCodec:
     """Codec for a function's arguments, which are recorded together as one JSON object.
@@ -465,15 +470,18 @@ class ArgumentsCodec:
             {name: getattr(record, name) for name in self._by_keyword},
         )
 
-    def encode_input(self, data: bytes) -> bytes:
-        """Validate `InputArguments`, and return their stored form. Raises `TransactionError`."""
+    def encode_input(self, data: InputArguments) -> bytes:
+        """Validate the arguments, and return their stored form. Raises `TransactionError`."""
         invalid = f"{self.name} was enqueued with invalid arguments"
+        prefix = COMPATIBLE if is_exact(data) else b""
         arguments = {}
         for name, raw in msgspec.json.decode(data, type=dict[str, msgspec.Raw]).items():
-            if name not in self._codecs:
+            if (codec := self._codecs.get(name)) is None:
+                if name in data.optional:
+                    continue
                 raise TransactionError(f"{invalid}: it has no parameter {name!r:.80}")
             try:
-                arguments[name] = self._codecs[name].validate(bytes(raw))
+                arguments[name] = codec.validate(to_input(prefix + bytes(raw), codec.annotation))
             except Exception as error:  # the application's validators may raise anything
                 raise TransactionError(f"{invalid}: {name!r}: {error}") from error
         for parameter in self.parameters:

@@ -2,21 +2,24 @@
 
 Such a call is a built-in plain step, which starts the child under its idempotency key and waits for
 the end. Links, cancellation and replay are therefore those of any child of a step. Releases up to
-0.3.0 lack the step, and leave its saga to another process.
+0.3.0 lack the step, and leave its saga to another process. A child in another service differs only
+in that it is enqueued, and that its outcome is validated.
 
 A parent that only waits for children is *unloaded*: it leaves the worker's memory, and is marked in
 the log as waiting, without an owner. A child must wake it, even if the child ends at that very
 moment. Each side writes before it reads, so that one sees the other: the parent is marked and then
 checks its children, and a child ends and then removes the parent's mark. The child also removes the
 mark before it ends, in case its process dies between the two writes. A due time covers the
-remaining crashes, and children that an older release ends.
+remaining crashes, and children that an older release ends. It is hours away while a remote child
+waits in the log: no process is then between those two writes, and the backlog of a service that is
+down must not be loaded over and over.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -31,12 +34,13 @@ from syncpoint.coordinator.errors import (
     SagaCompensated,
     TransactionError,
 )
-from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.log.journal import INDEFINITELY, Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from ..core.model import (
     CHILD_STEP_PREFIX,
+    REMOTE_STEP_PREFIX,
     OperationKind,
     SagaFinished,
     SagaState,
@@ -45,13 +49,15 @@ from ..core.model import (
     StepResult,
 )
 from ..definition.options import StepOptions
+from ..definition.remote import RemoteSaga
 from ..definition.saga import SagaFunction
 from ..definition.step import CompensationFunction, StepFunction
 from ..journal.retention import get_purged_outcome
 from ..journal.store import is_called_child, read_entries, wake_parent
 from ..log_records import log_saga
 from ..serialization.exceptions import DeclaredErrorCodec
-from .handle import RunHandle
+from ..serialization.values import ArgumentsCodec, RecordedValueCodec
+from .handle import RemoteHandle, RunHandle
 from .polling import next_poll_delay
 from .step_context import NULL_RESULT, current_run, current_step, step_key
 
@@ -71,17 +77,24 @@ MAX_RECHECK_SECONDS = 6 * 3600.0
 class ChildCall(StepFunction[..., Any, Any]):
     """The step that runs a saga function as a child, and undoes it if it has completed."""
 
-    def __init__(self, saga: SagaFunction[..., Any, Any], function: Any, sagas: Sagas) -> None:
+    _handle_class = RunHandle
+
+    def __init__(
+        self, saga: SagaFunction[..., Any, Any], function: Any, sagas: Sagas, name: str = ""
+    ) -> None:
+        self._saga = saga
+        self._sagas = sagas
         options = StepOptions().with_defaults(sagas._defaults, {})
-        super().__init__(function, options, saga.instances, CHILD_STEP_PREFIX + saga.name)
+        super().__init__(function, options, saga.instances, name or CHILD_STEP_PREFIX + saga.name)
         self.is_coroutine = True
         # Both errors are final for the child's id, so calling the step again would change nothing.
         errors = SagaCompensated, CompensationFailed
         self.errors = DeclaredErrorCodec(errors, self.name, sagas._get_error_codecs, is_saga=True)
         limit = options.to_policy(compensatable=True).compensation_attempts
         self.policy = StepPolicy(compensatable=True, attempts=0, compensation_attempts=limit)
-        self._saga = saga
-        self._sagas = sagas
+
+    def _create_codecs(self, hints: Mapping[str, Any]) -> tuple[ArgumentsCodec, RecordedValueCodec]:
+        return self._saga._create_codecs(hints)
 
     def compensation(self, function: Any, /) -> Any:
         """Register the function that undoes a completed child; see `SagaFunction.compensation`."""
@@ -132,7 +145,7 @@ class ChildCall(StepFunction[..., Any, Any]):
             await self._sagas.start(self._saga, child, arguments, digest)
         run, done = await engine.child_waits.wait(parent, child)
         if done.state is not SagaState.COMPLETED:
-            RunHandle(self._sagas, self._saga, child, child, run)._return_or_raise(done)
+            self._handle_class(self._sagas, self._saga, child, child, run)._return_or_raise(done)
         return StepResult(self._get_result(child, done))
 
     async def _find_result(self, child: str) -> bytes | None:
@@ -161,6 +174,37 @@ class ChildCall(StepFunction[..., Any, Any]):
             log_saga(logging.WARNING, "child-kept", saga, run, message, **fields)
 
 
+class RemoteCall(ChildCall):
+    """The step that enqueues another service's saga as a child. It can be its parent's pivot."""
+
+    _handle_class = RemoteHandle
+    _saga: RemoteSaga
+
+    def __init__(self, saga: RemoteSaga, function: Any, sagas: Sagas, *, pivot: bool) -> None:
+        StepOptions(pivot=pivot).validate(saga.display_name)
+        super().__init__(saga, function, sagas, REMOTE_STEP_PREFIX + saga.full_name)
+        self.errors.classes += saga.errors.classes
+        if pivot:
+            self.policy = StepPolicy(pivot=True, attempts=0)
+
+    def compensation(self, function: Any, /) -> Any:
+        """Register the function that undoes a completed child, unless the call is the pivot."""
+        if self.policy.pivot:
+            raise ConfigurationError(
+                f"{self._saga.display_name} is the pivot, after which nothing is undone: it has "
+                "no compensation"
+            )
+        return super().compensation(function)
+
+    def check(self) -> None:
+        """Raise `ConfigurationError` for an invalid annotation."""
+        self._saga.resolve_hints()
+        super().check()
+
+    def _get_result(self, child: str, done: SagaFinished) -> bytes:
+        return self._saga.import_result(child, super()._get_result(child, done))
+
+
 async def _find_run(journal: Journal, saga: str) -> SagaRun | None:
     """Look up the journal before the purged ids, so that a concurrent purge cannot hide a saga."""
     return await journal.find_saga(saga) or await journal.forgotten_saga(saga)
@@ -186,10 +230,6 @@ class _Wait(msgspec.Struct):
     changed: asyncio.Event
     run: SagaRun | None = None
 
-    def wake(self) -> None:
-        self.run = None
-        self.changed.set()
-
 
 class ChildWaits:
     """The calls of one engine that wait for a child. They keep neither saga in memory."""
@@ -197,13 +237,13 @@ class ChildWaits:
     def __init__(self, engine: SagaEngine) -> None:
         self._engine = engine
         self._waits: dict[str, _Wait] = {}
+        self._polled: dict[asyncio.Event, tuple[RunId, int]] = {}
+        """The events to set when a run has the entry with this number."""
         self._polling: asyncio.Task[None] | None = None
 
     async def wait(self, parent: SagaDriver, child: str) -> tuple[RunId, SagaFinished]:
         """Return the run and the final event of a child that has started, once it has ended."""
         wait = self._waits[child] = _Wait(asyncio.Event())
-        if self._polling is None or self._polling.done():
-            self._polling = asyncio.create_task(self._poll(), context=Context())
         try:
             while True:
                 wait.run = None
@@ -215,23 +255,38 @@ class ChildWaits:
                     continue
                 if run is not None and done is not None:
                     return run.start.run, done
-                if not wait.changed.is_set():
+                if run is None:
+                    await asyncio.sleep(REREAD_INTERVAL)
+                elif not wait.changed.is_set():
                     wait.run = run
                     parent.update_idle()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(REREAD_INTERVAL):
-                        await wait.changed.wait()
+                    await self.wait_for_entry(run.start.run, run.entries, wait.changed)
         finally:
             if self._waits.get(child) is wait:
                 del self._waits[child]
-            if not self._waits and self._polling is not None:
+
+    async def wait_for_entry(
+        self, run: RunId, number: int, changed: asyncio.Event | None = None
+    ) -> None:
+        """Return when a run may have entry `number`, or `changed` is set. Waits share one poll."""
+        changed = changed or asyncio.Event()
+        self._polled[changed] = run, number
+        if self._polling is None or self._polling.done():
+            self._polling = asyncio.create_task(self._poll(), context=Context())
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REREAD_INTERVAL):
+                    await changed.wait()
+        finally:
+            del self._polled[changed]
+            if not self._polled and self._polling is not None:
                 self._polling.cancel()
                 self._polling = None
 
     def get_awaited(self, parent: RunId, step: StepId) -> SagaRun | None:
         """Return the child for which a step does nothing but wait, if any."""
         wait = self._waits.get(f"{parent}/{step}/{OperationKind.STEP}") if self._waits else None
-        return None if wait is None else wait.run
+        return None if wait is None or wait.changed.is_set() else wait.run
 
     async def _poll(self) -> None:
         engine = self._engine
@@ -240,12 +295,15 @@ class ChildWaits:
 
         async def poll() -> None:
             nonlocal delay
-            runs = (wait.run for wait in self._waits.values() if wait.run is not None)
-            remote = {run.start.run: run for run in runs if run.start.run not in engine.drivers}
-            expected = {key: run.entries for key, run in remote.items()}
+            expected: dict[RunId, int] = {}
+            for run, number in self._polled.values():
+                if run not in engine.drivers:
+                    expected[run] = min(number, expected.get(run, number))
             started_at = clock()
-            for changed in await engine.journal.runs_with_entry(expected) if remote else ():
-                self._wake(remote[changed].start.saga)
+            grown = set(await engine.journal.runs_with_entry(expected) if expected else ())
+            for changed, (run, _) in self._polled.items():
+                if run in grown:
+                    changed.set()
             delay = next_poll_delay(clock() - started_at, POLL_INTERVAL)
 
         # Scans report an outage.
@@ -256,7 +314,7 @@ class ChildWaits:
     def _wake(self, child: str) -> bool:
         """Let the call that waits for a child read it again; return False if there is none."""
         if (wait := self._waits.get(child)) is not None:
-            wait.wake()
+            wait.changed.set()
         return wait is not None
 
     def has_absent_parent(self, saga: str) -> bool:
@@ -278,17 +336,23 @@ class ChildWaits:
     ) -> None:
         """Mark an unloaded saga with its due time, unless one of its `children` has ended."""
         journal = self._engine.journal
-        now_ms = self._engine.clock.now_ms()
-        if children:
-            # Each check adds entries to the journal, so the interval grows with the wait.
-            started_ms = max(id_time_ms(TransactionId(child.start.run)) for child in children)
-            longest = min(self._engine.engine.settings.saga_retention / 4, MAX_RECHECK_SECONDS)
-            seconds = max(min((now_ms - started_ms) / 1000, longest), MIN_RECHECK_SECONDS)
-            due_ms = min(due_ms, now_ms + int(1000 * seconds))
-        await journal.mark_waiting(parent, entries, due_ms)
+        recheck_ms = await self._choose_recheck_ms(children)
+        await journal.mark_waiting(parent, entries, min(due_ms, recheck_ms))
         # Checked after marking, since a child that ended earlier found no mark to remove.
+        if (earlier_ms := await self._choose_recheck_ms(children)) < min(due_ms, recheck_ms):
+            await journal.mark_waiting(parent, entries, earlier_ms)
+
+    async def _choose_recheck_ms(self, children: Sequence[SagaRun]) -> int:
+        """Return when to load a parent that no child has woken, or 0 if a child has ended."""
+        engine = self._engine
+        seconds = min(engine.engine.settings.saga_retention / 4, MAX_RECHECK_SECONDS)
         for child in children:
-            run = await journal.find_saga(child.start.saga)
+            run = await engine.journal.find_saga(child.start.saga)
             if run is None or run.ended_ms is not None:
-                await journal.mark_waiting(parent, entries, 0)
-                return
+                return 0
+            if not (run.due_ms and f"/{REMOTE_STEP_PREFIX}" in run.start.saga):
+                # Each check adds entries to the journal, so the interval grows with the wait.
+                age_ms = engine.clock.now_ms() - id_time_ms(TransactionId(run.start.run))
+                seconds = min(seconds, age_ms / 1000)
+        delay_ms = int(1000 * max(seconds, MIN_RECHECK_SECONDS))
+        return engine.clock.now_ms() + delay_ms if children else INDEFINITELY

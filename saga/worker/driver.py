@@ -151,7 +151,7 @@ class SagaDriver:
         self.is_started_directly = False
         self.admissions: dict[StepId, Admission] = {}
         """The calls that have not begun."""
-        self._trace = tracing.SagaSpan("saga", saga=saga.name, run=run)
+        self._trace = tracing.SagaSpan("saga", body.trace, saga=saga.name, run=run)
         self._marker = MarkerWriter(self.machine, self.post, host.engine.settings.timeout)
         self._start = start
         self._children: ChildSupervisor | None = None
@@ -608,7 +608,8 @@ class SagaDriver:
     # Asynchronous actions.
 
     def _must_wake_parent(self, action: AppendEntry) -> bool:
-        is_last = isinstance(action.events[-1], SagaFinished) and action.number > 0
+        is_recorded = action.number > 0 or self._start_record is None
+        is_last = is_recorded and isinstance(action.events[-1], SagaFinished)
         return is_last and self._host.child_waits.has_absent_parent(self.saga_id)
 
     def _append_nowait(self, action: AppendEntry) -> bool:

@@ -38,6 +38,7 @@ from ..core.interventions import InterventionResult
 from ..core.model import CompensationCause, SagaFinished, SagaState
 from ..core.state import SagaJournalState
 from ..core.timeline import Timeline, read_timeline
+from ..definition.remote import RemoteSaga
 from ..definition.saga import SagaFunction
 from ..handles import Handle
 from ..journal.retention import get_purged_outcome, read_start_record
@@ -51,6 +52,8 @@ if TYPE_CHECKING:
 
 INITIAL_POLL_INTERVAL = 0.05
 MAX_POLL_INTERVAL = 1.0
+SHARED_POLL_AFTER = 0.2
+"""The interval at which a step that waits for another service joins the worker's shared poll."""
 LOCAL_POLL_INTERVAL = 0.5
 """For a locally driven saga, whose end is reported directly; the poll only detects parking."""
 HANDOVER_TIMEOUT = 60.0
@@ -161,15 +164,23 @@ class RunHandle:
             if driver is None and state.parked:  # the code of this process may continue it
                 await engine.takeovers.load(self._id)
             reason = engine.explain_blocked(self._run, state.entries) if driver is None else ""
-            is_remote = self._saga is None or not self._sagas._runs
-            is_blocked = reason or (driver is None and is_remote and state.parked)
+            is_blocked = reason or (driver is None and self._runs_elsewhere and state.parked)
             blocked_seconds = blocked_seconds + backoff.delay if is_blocked else 0.0
             awaits_peer = has_seen_peers and blocked_seconds < HANDOVER_TIMEOUT
             if is_blocked and (state.parked or not awaits_peer) and not _is_in_step():
                 raise self._blocked_error(
                     f"it is parked, {state.parked}" if state.parked else reason
                 )
-            backoff.advance()
+            is_long = driver is None and backoff.delay >= SHARED_POLL_AFTER
+            if is_long and self._runs_elsewhere and _is_in_step():
+                # Such steps take no slot, so thousands can wait for a service that is down.
+                await engine.child_waits.wait_for_entry(self._run, state.entries)
+            else:
+                backoff.advance()
+
+    @property
+    def _runs_elsewhere(self) -> bool:
+        return self._saga is None or not self._sagas._runs
 
     async def status(self) -> SagaState:
         self._check_outside_start_transaction()
@@ -264,9 +275,7 @@ class RunHandle:
         if done.state is SagaState.COMPLETED:
             if not done.result:
                 self._check_returns_none()
-            if self._saga is None:
-                return to_plain(done.result)
-            return self._saga.result.decode(done.result or NULL_RESULT, ignore_unknown=True)
+            return self._decode_result(done.result or NULL_RESULT)
         if done.state is SagaState.COMPENSATED:
             cause = self._rebuild_exception(done.cause)
             raise SagaCompensated(self._id, _format_cause(done.cause)) from cause
@@ -275,6 +284,11 @@ class RunHandle:
             for skipped in done.skipped
         ]
         raise self._compensation_error(done.cause, tuple(remaining))
+
+    def _decode_result(self, result: bytes) -> Any:
+        if self._saga is None:
+            return to_plain(result)
+        return self._saga.result.decode(result, ignore_unknown=True)
 
     def _compensation_error(
         self, cause: CompensationCause | None, remaining: tuple[str, ...]
@@ -292,10 +306,37 @@ class RunHandle:
             return step.errors.decode(cause.value)
         if cause.value and not cause.step and self._saga is not None:
             return self._saga.errors.decode(cause.value)
-        if not cause.error:  # a declared error, of a step that this process does not have
-            name, _, text = format_declared_error(cause.value).partition(": ")
-            return StepFailed(name, text)
-        return StepFailed(cause.error, cause.message)
+        return _to_step_failed(cause)
+
+
+class RemoteHandle(RunHandle):
+    """A `Handle` that reads the outcome of another service's saga through its declaration."""
+
+    _saga: RemoteSaga
+
+    @property
+    def _runs_elsewhere(self) -> bool:
+        return True
+
+    def _return_or_raise(self, done: SagaFinished) -> Any:
+        declared = done.cause.value if done.cause and done.state is SagaState.COMPENSATED else b""
+        if declared and (refusal := self._saga.errors.find_refusal(declared)) is not None:
+            raise refusal
+        return super()._return_or_raise(done)
+
+    def _decode_result(self, result: bytes) -> Any:
+        return super()._decode_result(self._saga.import_result(self._id, result))
+
+    def _rebuild_exception(self, cause: CompensationCause | None) -> Exception | None:
+        """Return the cause as text, since the step that it names is not one of this service."""
+        return None if cause is None else _to_step_failed(cause)
+
+
+def _to_step_failed(cause: CompensationCause) -> StepFailed:
+    if not cause.error:  # a declared error, of a step that this process does not have
+        name, _, text = format_declared_error(cause.value).partition(": ")
+        return StepFailed(name, text)
+    return StepFailed(cause.error, cause.message)
 
 
 def _format_cause(cause: CompensationCause | None) -> str:

@@ -15,8 +15,9 @@ those read anyway.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import blake2b
@@ -47,6 +48,7 @@ from ..core.model import (
 from ..journal import codec
 from ..journal.starts import ARGUMENTS, get_arguments, get_started_ms
 from ..journal.store import DUE_AT_EVENT, PASSED_ON, append_events, iter_due_pages, read_entries
+from ..log_records import log_saga
 from ..serialization.values import InputArguments
 from .backlog import MAX_KEY_WAITERS, MAX_UNCOUNTED_WAITERS, LimitBacklogs
 from .executor import logger
@@ -92,6 +94,8 @@ class WorkQueue:
         self._seen_at: dict[RunId, float] = {}
         """When each listed saga was first left to another process."""
         self._timed: set[RunId] = set()
+        self._ignored: set[tuple[str, str]] = set()
+        """The functions and names of the ignored arguments that have been reported."""
         self._call = ""
         """The duty that an elected process offers in order to make the others poll."""
         self._worked_at = -inf
@@ -411,9 +415,20 @@ class WorkQueue:
         if isinstance(given, InputArguments):
             with suppress(TransactionError):  # the driver parks the saga with the reason
                 valid = self._sagas.functions[start.definition].parameters.encode_input(given)
+                self._report_ignored(start, stored.parse(given))
                 if stored.to_plain(valid, reveal_secrets=True) != stored.parse(given):
                     return valid
         return b""
+
+    def _report_ignored(self, start: SagaStart, arguments: Iterable[str]) -> None:
+        """Warn once about each optional argument that the function lacks: it may be misspelled."""
+        parameters = self._sagas.functions[start.definition].signature.parameters
+        for name in arguments:
+            if name not in parameters and (start.definition, name) not in self._ignored:
+                self._ignored.add((start.definition, name))
+                message = "%s has no parameter %r, so its caller's optional argument is ignored"
+                fields = {"function": start.definition, "argument": name}
+                log_saga(logging.WARNING, "argument", start.saga, start.run, message, **fields)
 
     async def record_validation(
         self, saga_run: SagaRun, entries: list[JournalEntry], valid: bytes

@@ -89,7 +89,7 @@ class StepContext:
         """Describes the first call without `await`, with its location."""
         self.not_before_ms = 0
         self.recorded_key = ""
-        self.unnamed_children: dict[str, int] = {}
+        self._unnamed_children: dict[str, int] = {}
         """The number of children without an id that this attempt has started, by their call."""
         self._loop = asyncio.get_running_loop()
         self._next_heartbeat = -inf
@@ -113,6 +113,12 @@ class StepContext:
             self.missing_await = f"{self.name} returned {returned.__qualname__}() without `await`"
         if self.missing_await:
             raise NeverAwaited(self.missing_await)
+
+    def number_child(self, call: str) -> int:
+        """Count a child without an id, and return the number of equal calls before it."""
+        number = self._unnamed_children.get(call, 0)
+        self._unnamed_children[call] = number + 1
+        return number
 
     def key(self, operation: OperationKind) -> str:
         # Every release finds a called child under the default key, which is the child's saga id.

@@ -1,0 +1,387 @@
+"""A saga function calls a saga of another service, with which it shares only the log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import AsyncExitStack
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+import msgspec
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from syncpoint import (
+    ConfigurationError,
+    Coordinator,
+    SagaCompensated,
+    Sagas,
+    SagaState,
+    TransactionError,
+)
+from syncpoint.coordinator import tracing
+from syncpoint.saga.worker import child_calls
+from syncpoint.testing import QUICK
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
+
+
+@dataclass
+class Reservation:
+    number: int
+    shelf: str = "unknown"
+
+
+@dataclass
+class Tenant:
+    name: str
+    plan: str = "free"
+
+
+class OutOfStock(Exception):
+    def __init__(self, sku: str, restock_days: int = 7) -> None:
+        super().__init__(sku)
+        self.sku = sku
+        self.restock_days = restock_days
+
+
+class Service:
+    def __init__(self, log, name):
+        settings = msgspec.structs.replace(QUICK, sweep_interval=1.0)
+        self.coordinator = Coordinator(log, cluster="shop", settings=settings)
+        self.sagas = Sagas(self.coordinator, service=name)
+        self.tenant = ContextVar("tenant", default=None)
+
+    async def find(self, saga):
+        return await self.sagas.engine().journal.find_saga(saga)
+
+    async def until_unloaded(self, saga="order"):
+        async def is_unloaded():
+            run = await self.find(saga)
+            return run.entries and run.due_ms
+
+        await until(is_unloaded)
+
+    async def kill(self):
+        self.sagas.died(TransactionError("killed"))
+        await self.coordinator.close()
+
+
+class Stock(Service):
+    """The called service. Its classes have other fields than the caller's."""
+
+    def __init__(self, log):
+        super().__init__(log, "stock")
+        sagas = self.sagas
+        self.calls = calls = []
+
+        @dataclass
+        class Hold:
+            number: int
+            warehouse: str
+
+        @dataclass
+        class Account:
+            name: str
+
+        class OutOfStock(Exception):
+            def __init__(self, sku: str) -> None:
+                super().__init__(sku)
+                self.sku = sku
+
+        sagas.context_variable(self.tenant, Account)
+
+        @sagas.step(errors=(OutOfStock,))
+        async def note(action: str, sku: str) -> None:
+            if sku == f"cannot {action}":
+                raise OutOfStock(sku)
+            if sku == "bug":
+                raise KeyError(sku)
+            tenant = self.tenant.get()
+            calls.append(f"{action} {sku}" + (f" for {tenant.name}" if tenant else ""))
+
+        @note.compensation
+        async def erase(result: object, action: str, sku: str) -> None:
+            calls.append(f"undo {action}")
+
+        @sagas.saga
+        async def reserve(sku: str, quantity: int = 1) -> Hold:
+            await note("reserve", sku)
+            if sku == "slow":
+                await sagas.event("go")
+            return Hold(quantity, "north")
+
+        @sagas.saga
+        async def release(number: int) -> None:
+            await note("release", str(number))
+
+        @sagas.saga
+        async def pack(sku: str) -> None:
+            await note("ship", sku)
+
+        @sagas.saga
+        async def ship(sku: str) -> str:
+            await pack(sku)
+            return "a result that the caller does not declare"
+
+
+class Orders(Service):
+    def __init__(self, log, *, deadline=None, result_type=Reservation):
+        super().__init__(log, "orders")
+        sagas = self.sagas
+        sagas.context_variable(self.tenant, Tenant)
+
+        @sagas.remote("stock", errors=(OutOfStock,))
+        async def reserve(sku: str, quantity: int = 1, gift: bool = False) -> result_type: ...
+
+        @sagas.remote("stock")
+        async def release(number: int) -> None: ...
+
+        @sagas.remote("stock", name="ship", errors=(OutOfStock,), pivot=True)
+        async def dispatch(sku: str) -> None: ...
+
+        @reserve.compensation
+        async def undo(held: result_type, sku: str, quantity: int, gift: bool) -> None:
+            await release(held.number)
+            if sagas.attempt() == 1:
+                raise ConnectionError
+
+        @sagas.saga(timeout=deadline)
+        async def order(sku: str) -> str:
+            held = await reserve(sku, 3)
+            await dispatch(sku)
+            return repr(held)
+
+        self.reserve = reserve
+        self.dispatch = dispatch
+        self.order = order.with_id("order")
+
+
+@pytest.fixture
+async def deploy(request):
+    async with AsyncExitStack() as stack:
+
+        async def open_service(cls, **options):
+            service = cls(f"memory:{id(stack)}{request.node.originalname}", **options)
+            await stack.enter_async_context(service.coordinator)
+            return service
+
+        yield open_service
+
+
+def list_warnings(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+async def test_result_and_context_arrive_as_the_receivers_classes(deploy, caplog):
+    orders, stock = await deploy(Orders), await deploy(Stock)
+    orders.tenant.set(Tenant("acme", "gold"))
+    assert await orders.order("chair") == "Reservation(number=3, shelf='unknown')"
+    assert stock.calls == ["reserve chair for acme", "ship chair for acme"]
+    assert not list_warnings(caplog)
+
+
+async def test_refusal_is_the_callers_class_and_raises_no_alert(deploy, caplog):
+    orders, stock = await deploy(Orders), await deploy(Stock)
+    with pytest.raises(SagaCompensated) as compensated:
+        await orders.order("cannot reserve")
+    with pytest.raises(OutOfStock) as direct:
+        await orders.reserve("cannot reserve")
+    for refusal in (compensated.value.__cause__, direct.value):
+        assert type(refusal) is OutOfStock
+        assert (refusal.sku, refusal.restock_days) == ("cannot reserve", 7)
+    assert not list_warnings(caplog)
+    for service in (orders, stock):
+        totals = service.coordinator.engine().stats.sagas.totals
+        assert not (totals.undone or totals.undeclared or totals.failures)
+
+
+async def test_undeclared_error_is_not_a_refusal(deploy):
+    orders, _ = await deploy(Orders), await deploy(Stock)
+    with pytest.raises(SagaCompensated) as compensated:
+        await orders.reserve("bug")
+    assert compensated.value.__cause__.error == "KeyError"
+
+
+async def test_refused_pivot_undoes_an_earlier_call_once_despite_a_retry(deploy):
+    orders, stock = await deploy(Orders), await deploy(Stock)
+    with pytest.raises(SagaCompensated) as compensated:
+        await orders.order("cannot ship")
+    assert type(compensated.value.__cause__) is OutOfStock
+    assert stock.calls == ["reserve cannot ship", "release 3"]
+
+
+async def test_pivot_outlasts_the_parents_deadline(deploy):
+    orders = await deploy(Orders)
+
+    @orders.sagas.saga(timeout=5)
+    async def rush() -> None:
+        await orders.dispatch("chair")
+
+    handle = await rush.with_id("order").start()
+    await orders.until_unloaded()
+    stock = await deploy(Stock)
+    await handle.result()
+    assert stock.calls == ["ship chair"]
+
+
+async def test_parent_stays_unloaded_until_the_service_returns(deploy, monkeypatch):
+    monkeypatch.setattr(child_calls, "MIN_RECHECK_SECONDS", 10)
+    orders = await deploy(Orders)
+    handle = await orders.order.enqueue("chair")
+    await orders.until_unloaded()
+    unloaded = await orders.find("order")
+    await asyncio.sleep(30)
+    assert await orders.find("order") == unloaded
+    assert not orders.sagas.engine().drivers
+    await deploy(Stock)
+    async with asyncio.timeout(10):
+        await handle.result()
+
+
+async def test_child_starts_once_across_a_takeover(deploy):
+    first = await deploy(Orders)
+    await first.order.start("chair")
+    await until(lambda: first.sagas.list(service="stock"))
+    await first.kill()
+    second = await deploy(Orders)
+    await second.until_unloaded()
+    stock = await deploy(Stock)
+    await second.order("chair")
+    assert stock.calls == ["reserve chair", "ship chair"]
+
+
+async def test_cancelled_parent_cancels_the_running_child(deploy):
+    orders, stock = await deploy(Orders), await deploy(Stock)
+    handle = await orders.order.start("slow")
+    await orders.until_unloaded()
+    await handle.cancel("withdrawn")
+    with pytest.raises(SagaCompensated, match="withdrawn"):
+        await handle.result()
+    assert stock.calls == ["reserve slow", "undo reserve"]
+
+
+async def test_deadline_cancels_a_queued_child_without_its_service(deploy):
+    orders = await deploy(Orders, deadline=5)
+    with pytest.raises(SagaCompensated, match="longer than 5 s"):
+        await orders.order("chair")
+    assert len(await orders.sagas.list(service="stock", state=SagaState.COMPENSATED)) == 1
+
+
+async def test_invalid_result_parks_the_parent_until_a_deploy(deploy):
+    orders, stock = await deploy(Orders, result_type=Tenant), await deploy(Stock)
+    with pytest.raises(TransactionError, match=r"parked.*does not fit the annotation.*`name`"):
+        await orders.order("chair")
+    await orders.coordinator.close()
+    corrected = await deploy(Orders)
+    await corrected.order("chair")
+    assert stock.calls == ["reserve chair", "ship chair"]
+
+
+async def test_unknown_argument_is_ignored_only_if_it_is_optional(deploy, caplog):
+    orders, _ = await deploy(Orders), await deploy(Stock)
+    for _ in range(2):
+        assert await orders.reserve("chair", gift=True) == Reservation(1)
+    [warning] = list_warnings(caplog)
+    assert "reserve has no parameter 'gift'" in warning
+
+    @orders.sagas.remote("stock")
+    async def pack(sku: str, gift: bool) -> None: ...
+
+    with pytest.raises(TransactionError, match=r"parked.*no parameter 'gift'"):
+        await pack("chair", True)
+
+
+async def test_enqueue_follows_its_transaction_and_its_id(deploy):
+    orders, stock = await deploy(Orders), await deploy(Stock)
+    with pytest.raises(ZeroDivisionError):
+        async with orders.coordinator.transaction():
+            await orders.reserve.enqueue("table")
+            raise ZeroDivisionError
+    async with orders.coordinator.transaction():
+        first = await orders.reserve.with_id("hold").enqueue("chair", 2)
+    repeat = await orders.reserve.with_id("hold").enqueue("chair", quantity=2)
+    assert await first.result() == await repeat.result() == Reservation(2)
+    assert stock.calls == ["reserve chair"]
+
+
+async def test_synchronous_saga_calls_a_remote_saga_of_its_own_name(deploy):
+    orders, stock = await deploy(Orders), await deploy(Stock)
+
+    @orders.sagas.remote("stock", name="pack")
+    def pack_in_stock(sku: str) -> None: ...
+
+    @orders.sagas.saga
+    def pack(sku: str) -> None:
+        pack_in_stock(sku)
+
+    await asyncio.to_thread(pack, "chair")
+    assert stock.calls == ["ship chair"]
+
+
+async def test_trace_continues_in_both_services_after_the_parent_was_unloaded(deploy, request):
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    tracing.install(provider)
+    request.addfinalizer(tracing.uninstall)
+    orders = await deploy(Orders)
+    handle = await orders.order.enqueue("chair")
+    await orders.until_unloaded()
+    await deploy(Stock)
+    await handle.result()
+    spans = exporter.get_finished_spans()
+    sagas = [span.attributes["syncpoint.saga"] for span in spans if span.name == "syncpoint.saga"]
+    assert sagas == ["order", "reserve", "pack", "ship", "order"]
+    assert len({span.context.trace_id for span in spans}) == 1
+
+
+async def test_steps_that_await_another_service_share_one_poll(deploy, monkeypatch):
+    orders = await deploy(Orders)
+    sagas = orders.sagas
+
+    @sagas.step(pivot=True)
+    async def call() -> None:
+        key = sagas.idempotency_key()
+        child = await sagas.enqueue("pack", {"sku": "chair"}, id=key, service="stock")
+        await child.result()
+
+    @sagas.saga
+    async def by_hand() -> None:
+        await call()
+
+    handles = [await by_hand.start() for _ in range(5)]
+    await asyncio.sleep(2)
+    reads = []
+    journal = sagas.engine().journal
+    find = journal.find_saga
+    monkeypatch.setattr(journal, "find_saga", lambda saga: reads.append(saga) or find(saga))
+    await asyncio.sleep(10)
+    assert not reads
+    await deploy(Stock)
+    async with asyncio.timeout(5):
+        await asyncio.gather(*(handle.result() for handle in handles))
+
+
+async def stub(sku: str) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("declare", "message"),
+    [
+        (lambda remote: remote(stub), "needs the name of the service"),
+        (lambda remote: remote(" ")(stub), "give the service a name"),
+        (lambda remote: remote("stock", errors=OutOfStock)(stub), "give a tuple"),
+        (lambda remote: remote("stock", errors=(Exception,))(stub), "after Exception"),
+        (lambda remote: remote("stock", pivot="no")(stub), "give True or False"),
+        (lambda remote: remote("stock", pivot=True)(stub).compensation(stub), "is the pivot"),
+    ],
+)
+def test_invalid_declaration_is_rejected(declare, message):
+    with pytest.raises(ConfigurationError, match=message):
+        declare(Service("memory:", "orders").sagas.remote)
