@@ -115,6 +115,8 @@ class Coordinator:
         for participant in self._participants.values():
             if isinstance(participant, DependentParticipant):
                 participant.meet(self._participants)
+        self._substitutes: Sequence[Participant] = ()
+        """The participants that a test opens instead."""
         open_log(self.log_url)  # reject an invalid URL now, not at the first request
         self._engine: TransactionEngine | None = None
         self._log: Log | None = None
@@ -346,7 +348,8 @@ class Coordinator:
         binding = ParticipantBinding(
             identity.id, generate_member_id(), self.cluster, self._member_count, notes
         )
-        self._registry = registry = ParticipantRegistry(self.participants, binding, log)
+        participants = self._substitutes or self.participants
+        self._registry = registry = ParticipantRegistry(participants, binding, log)
         opened = await registry.open(tolerate_unreachable=tolerate_unreachable, seconds=seconds)
         engine = TransactionEngine(
             log,

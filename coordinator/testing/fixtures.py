@@ -34,7 +34,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config: The configuration of pytest.
     """
     config.addinivalue_line(
-        "markers", "syncpoint(max_attempts, in_memory): options of syncpoint.testing.clean_log"
+        "markers",
+        "syncpoint(max_attempts, in_memory, offline): options of syncpoint.testing.clean_log",
     )
 
 
@@ -42,10 +43,11 @@ def _read_options(request: pytest.FixtureRequest) -> dict[str, Any]:
     """Merge the test's `syncpoint` markers. The closest marker wins."""
     options: dict[str, Any] = {}
     for marker in reversed(list(request.node.iter_markers("syncpoint"))):
-        if marker.args or not marker.kwargs.keys() <= {"max_attempts", "in_memory"}:
+        if marker.args or not marker.kwargs.keys() <= {"max_attempts", "in_memory", "offline"}:
             given = ", ".join([*map(repr, marker.args), *marker.kwargs])
             raise ConfigurationError(
-                f"pytest.mark.syncpoint got {given}: give max_attempts=... or in_memory=..."
+                f"pytest.mark.syncpoint got {given}: give max_attempts=..., in_memory=... or "
+                "offline=..."
             )
         options.update(marker.kwargs)
     return options

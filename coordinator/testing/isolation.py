@@ -11,17 +11,20 @@ import asyncio
 import os
 import re
 import secrets
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Any
 
+from syncpoint.participants.memory import Memory
 from syncpoint.saga.sagas import Sagas
 
+from ..barrier import Barrier, BarrierRow, BarrierStore
 from ..coordinator import Coordinator
 from ..engine.engine import TransactionEngine
 from ..errors import ConfigurationError, TransactionError
 from ..log import _named_memory_logs
+from ..model import RunId
 from ..runtime import asyncio_compat
 from ..runtime.loop_thread import LoopThread, run_on_loop
 from ..stores.postgresql.url import TEST_SCHEMA_PREFIX, PostgresURL, parse_log_address
@@ -37,6 +40,7 @@ def clean_log(
     *coordinators: Coordinator,
     max_attempts: int | None = DEFAULT_MAX_ATTEMPTS,
     in_memory: bool = False,
+    offline: bool = False,
 ) -> CleanLog:
     """Run a block on an empty log, without the idempotency keys, sagas and locks of other tests.
 
@@ -54,6 +58,8 @@ def clean_log(
             is replaced by a temporary schema, for which its role needs CREATE on the database.
             Use the same role for the participant in that database. The schema is used only if
             there is a PostgreSQL participant; a log in memory survives closing and `crash_at`.
+        offline: Use a log in memory, and open only `Memory` participants, so that no server is
+            needed. Replace the steps that use other participants with `mock_step`.
 
     Returns:
         The context manager.
@@ -65,7 +71,7 @@ def clean_log(
     if not coordinators or not all(isinstance(item, Coordinator) for item in coordinators):
         kinds = ", ".join(type(item).__name__ for item in coordinators) or "nothing"
         raise ConfigurationError(f"clean_log() got {kinds}: give the application's Coordinator")
-    return CleanLog(tuple(dict.fromkeys(coordinators)), max_attempts, in_memory)
+    return CleanLog(tuple(dict.fromkeys(coordinators)), max_attempts, in_memory, offline)
 
 
 class CleanLog:
@@ -75,14 +81,20 @@ class CleanLog:
         coordinators: The coordinators that get a temporary log.
         max_attempts: The limit of `retry_limit`.
         in_memory: Do not use a schema in PostgreSQL.
+        offline: Do not open the participants that need a server.
     """
 
     def __init__(
-        self, coordinators: tuple[Coordinator, ...], max_attempts: int | None, in_memory: bool
+        self,
+        coordinators: tuple[Coordinator, ...],
+        max_attempts: int | None,
+        in_memory: bool,
+        offline: bool = False,
     ) -> None:
         self._coordinators = coordinators
         self._max_attempts = max_attempts
         self._in_memory = in_memory
+        self._offline = offline
         self._cleanup = ExitStack()
 
     def __enter__(self) -> None:
@@ -95,7 +107,9 @@ class CleanLog:
         with ExitStack() as stack:
             stack.enter_context(retry_limit(*self._coordinators, max_attempts=self._max_attempts))
             for group in groups.values():
-                _switch_to_temporary_log(group, stack, in_memory=self._in_memory)
+                _switch_to_temporary_log(
+                    group, stack, in_memory=self._in_memory, offline=self._offline
+                )
             self._cleanup = stack.pop_all()
 
     def __exit__(
@@ -133,10 +147,10 @@ class CleanLog:
 
 
 def _switch_to_temporary_log(
-    group: list[Coordinator], stack: ExitStack, *, in_memory: bool
+    group: list[Coordinator], stack: ExitStack, *, in_memory: bool, offline: bool
 ) -> None:
     """Move coordinators that share a log to a new one, and push the cleanup onto `stack`."""
-    log = _TemporaryLog(group, in_memory=in_memory)
+    log = _TemporaryLog(group, in_memory=in_memory or offline)
     switches = [_LogSwitch(coordinator) for coordinator in group]
     for switch in switches:
         switch.close()
@@ -146,7 +160,7 @@ def _switch_to_temporary_log(
         stack.callback(switch.recover)
     for switch in switches:  # all stop before any recovers
         stack.callback(switch.stop)
-        switch.start(log.url)
+        switch.start(log.url, offline=offline)
 
 
 class _TemporaryLog:
@@ -206,6 +220,38 @@ def _identify_login(address: dict[str, str]) -> tuple[object, ...]:
     return servers, address.get("user")
 
 
+class _OfflineParticipant(Memory):
+    """Takes the place of a participant that needs a server."""
+
+    @property
+    def barriers(self) -> BarrierStore:
+        return _OfflineBarriers()
+
+
+class _OfflineBarriers:
+    """A `BarrierStore` for mocked steps, which write no barrier rows."""
+
+    async def barrier(self, row: BarrierRow, *, timeout: float) -> Callable[[Any], Barrier]:
+        def refuse(connection: Any) -> Barrier:
+            raise ConfigurationError(
+                f"step {row.step} opened its barrier in a test with offline=True: mock the step"
+            )
+
+        return refuse
+
+    async def close(self, row: BarrierRow) -> bytes | None:
+        return None
+
+    def is_outage(self, error: BaseException) -> bool:
+        return False
+
+    async def forget(self, before: RunId, limit: int) -> int:
+        return 0
+
+    async def check(self) -> None:
+        return None
+
+
 class _LogSwitch:
     """Moves one coordinator to a temporary log and back, on the event loop that has it open.
 
@@ -215,6 +261,7 @@ class _LogSwitch:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._configured_url = coordinator.log_url
+        self._previous_substitutes = coordinator._substitutes
         self._was_blocking_closed = coordinator.blocking._closed
         self._runs_recovery = coordinator._recovery_task is not None
         self._was_open = coordinator.loop is not None
@@ -231,11 +278,16 @@ class _LogSwitch:
         if coordinator.loop is not None:
             _run_on(coordinator.loop, coordinator.close())
 
-    def start(self, url: str) -> None:
+    def start(self, url: str, *, offline: bool) -> None:
         """Use the temporary log. A synchronous call opens the coordinator, as in a new process."""
         coordinator = self._coordinator
         coordinator.companions.append(self)
         coordinator.log_url = url
+        if offline:
+            coordinator._substitutes = [
+                each if isinstance(each, Memory) else _OfflineParticipant(each.name)
+                for each in coordinator.participants
+            ]
         coordinator.blocking._closed = False
         if not coordinator._is_in_use:
             coordinator._loop = None  # set again by any attempt to open it
@@ -264,6 +316,7 @@ class _LogSwitch:
     def restore(self) -> None:
         """Return to the configured log, and to the state before the block."""
         self._coordinator.log_url = self._configured_url
+        self._coordinator._substitutes = self._previous_substitutes
         self._coordinator.blocking._closed = self._was_blocking_closed
         self._reopen()
 

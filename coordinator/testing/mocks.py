@@ -10,11 +10,12 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from os import PathLike
 from pathlib import Path
 from typing import Any
 
+from syncpoint.saga.definition.remote import RemoteSaga
 from syncpoint.saga.definition.signature import UserFunction
 from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.replay_check import ReplayReport, check_unfinished
@@ -29,12 +30,12 @@ from ..sanitize import escape_text
 def mock_step(
     step: Callable[..., Any], replacement: Callable[..., Any] | None = None, **mock_options: Any
 ) -> Iterator[Any]:
-    """Replace the code of a step within a `with` block.
+    """Replace the code of a step, or another service's saga, within a `with` block.
 
     The step keeps its name, options, compensation and annotations, wherever it was imported.
 
     Args:
-        step: A function decorated with `@sagas.step`.
+        step: A function decorated with `@sagas.step` or `@sagas.remote`.
         replacement: A function, coroutine function, `Mock` or `AsyncMock`. It gets the step's
             arguments, without `self`, and runs where the step would: on the event loop or in a
             thread. Default: a new `AsyncMock`, or a `Mock` for a synchronous step.
@@ -46,7 +47,10 @@ def mock_step(
     Raises:
         ConfigurationError: `step` is not a step, or the replacement is invalid.
     """
-    with _replace(_require_step(step, "mock_step"), replacement, mock_options) as mock:
+    with (
+        _substitute(step) if isinstance(step, RemoteSaga) else nullcontext(step) as target,
+        _replace(_require_step(target, "mock_step"), replacement, mock_options) as mock,
+    ):
         yield mock
 
 
@@ -57,7 +61,7 @@ def mock_compensation(
     """Replace the code of a step's compensation within a `with` block; see `mock_step`.
 
     Args:
-        step: The step, not its compensation.
+        step: The step or remote saga, not its compensation.
         replacement: Gets the step's result or `Unknown`, followed by the step's arguments.
         **mock_options: Arguments for the new mock, if there is no replacement.
 
@@ -77,12 +81,45 @@ def mock_compensation(
 
 
 def _require_step(step: object, caller: str) -> StepFunction[..., Any, Any]:
+    if isinstance(step, RemoteSaga):
+        return step._child_call
     if not isinstance(step, StepFunction):
         raise ConfigurationError(
             f"{caller}(): {step!r:.80} is not a step: give the function decorated with "
             "@sagas.step. To replace a compensation, give its step to mock_compensation()"
         )
     return step
+
+
+@contextmanager
+def _substitute(remote: RemoteSaga) -> Iterator[StepFunction[..., Any, Any]]:
+    """Run a local saga instead of a remote one, and yield its only step, for the caller to replace.
+
+    Calls, handles, transactions and cancellation then work as they do with the other service.
+    """
+    sagas = remote._sagas
+    name = remote.full_name
+    if remote.substitute is not None:  # an enclosing block has defined it
+        yield sagas.steps[name]
+        return
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        return await step(*args, **kwargs)
+
+    def call_sync(*args: Any, **kwargs: Any) -> Any:
+        return step(*args, **kwargs)
+
+    function: Any = call_async if remote.is_coroutine else call_sync
+    function.__signature__ = remote.signature
+    function.__annotations__ = remote.resolve_hints()
+    define_step = sagas.step(name=name, harmless=True, attempts=1, errors=remote.errors.classes)
+    step: StepFunction[..., Any, Any] = define_step(function)
+    remote.substitute = saga = sagas.saga(name=name)(function)
+    try:
+        yield step
+    finally:
+        remote.substitute = None
+        del sagas.functions[name], sagas.steps[name], sagas.steps[saga._child_call.name]
 
 
 @contextmanager
