@@ -153,6 +153,8 @@ class _RetryLimiter(RetryObserver):
 
     def _fail(self, problem: str, error: BaseException) -> None:
         last = f"{type(error).__name__}: {get_error_message(error)}"
+        if self.coordinator._substitutes:
+            problem += ". With offline=True, mock the steps that use a participant"
         exceeded = RetryLimitExceeded(f"{problem}; last exception: {last}")
         exceeded.__cause__ = error
         self.errors.append(exceeded)

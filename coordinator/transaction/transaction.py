@@ -484,10 +484,10 @@ class GlobalTransaction:
                 "has begun"
             )
         if self._engine.participants.get(name) is not participant:
-            fix = "name it in Coordinator(participants=[...])"
-            if name in self._engine.participants:
-                fix += ", or in a test with offline=True, mock the step that uses it"
-            raise ConfigurationError(f"{name} is not a participant of this coordinator: {fix}")
+            raise ConfigurationError(
+                f"{name} is not a participant of this coordinator: name it in "
+                "Coordinator(participants=[...])"
+            )
         if last_resource and core.has_last_resource:
             raise ConfigurationError(
                 f"{name} cannot prepare, and the transaction has such a participant "
