@@ -50,8 +50,8 @@ $(INSTALLED) $(DEMO_INSTALLED): pyproject.toml constraints.txt
 	@touch $@ $(DEMO_INSTALLED)
 
 quick: PARALLEL = logical
-quick: setup  ## run the unit tests, which need no server
-	@$(PYTEST) tests/unit
+quick: setup  ## run the fast unit tests, which need no server
+	@$(PYTEST) --suite=main tests/unit
 
 # tests/support/suites.py assigns each test to a suite.
 test: setup  ## run `make check` and the main tests; AREA=postgres runs all tests of one area instead

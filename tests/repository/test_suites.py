@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from tests.support.areas import TESTS
-from tests.support.suites import LONG_PARTS, MAIN
+from tests.support.suites import LONG_PARTS, MAIN, SAMPLES, SLOW
 from tests.support.tools import ROOT, run_tool
 
 
@@ -33,7 +33,9 @@ def test_suites_select_each_test_once():
     assert sorted(selected) == sorted(collect(directory, "-m", "not docker"))
 
 
-@pytest.mark.parametrize("patterns", [MAIN, *LONG_PARTS.values()], ids=["main", *LONG_PARTS])
+@pytest.mark.parametrize(
+    "patterns", [MAIN + SLOW + SAMPLES, *LONG_PARTS.values()], ids=["main", *LONG_PARTS]
+)
 def test_suite_patterns_name_existing_tests(patterns):
     for pattern in patterns:
         path, _, test = pattern.partition("::")

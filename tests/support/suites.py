@@ -2,7 +2,7 @@
 
 Every test belongs to exactly one suite:
 
-- `main` is `make test`. It needs only PostgreSQL, Kafka and etcd.
+- `main` is `make test`. It needs only PostgreSQL, Kafka and etcd. `make quick` is its unit tests.
 - `remainder` has all other unmarked tests, including those of any new integration module.
 - Each key of `LONG_PARTS` has a share of the tests marked `long`, for `make test-long`.
 - `docker` has the tests marked `docker`.
@@ -41,7 +41,7 @@ MAIN = (
     "faults/crash/test_saga_crash.py",
     "faults/crash/test_shared_log_crash.py",
     # The latest release
-    "released/test_data_bakery.py",
+    "released/test_data_0_5_0.py",
     # Interfaces
     "integration/conformance/test_freeze.py",
     "integration/conformance/test_journal.py",
@@ -49,9 +49,10 @@ MAIN = (
     "integration/conformance/test_members.py",
     "integration/conformance/test_participant.py",
     # PostgreSQL and the ORMs
-    "integration/backup/",
+    "integration/backup/test_restore.py",
     "integration/differential/",
     "integration/orm/test_auto_enlist.py",
+    "integration/orm/test_auto_rollback.py",
     "integration/orm/test_auto_sessions.py",
     "integration/postgres/test_barriers.py",
     "integration/postgres/test_blocking_postgres.py",
@@ -86,6 +87,57 @@ MAIN = (
     "integration/commands/test_list.py",
     "integration/commands/test_resolve.py",
     "integration/server/test_serve.py",
+)
+
+SLOW = (
+    "integration/differential/test_django_orm.py::test_django_libraries",
+    "integration/differential/test_engines_and_drivers.py::test_matrix",
+    "models/exhaustive/test_exhaustive.py::test_no_state*forgetting",
+    "models/exhaustive/test_exhaustive.py::test_no_state*two branches",
+    "released/test_data_0_5_0.py::test_backup",
+    "released/test_data_0_5_0.py::test_finish_detects",
+    "unit/coordinator/engine/test_limiter_adaptation.py",
+    "unit/coordinator/engine/test_logging_protocol.py",
+    "unit/coordinator/members/test_election.py",
+    "unit/coordinator/members/test_progress.py",
+    "unit/coordinator/stores/test_etcd_messages.py::*protobuf",
+    "unit/coordinator/test_passwords.py::test_password_is_hidden_in_",
+    "unit/coordinator/test_snapshot.py::test_stream_of_readers",
+    "unit/coordinator/transaction/test_fingerprint.py::test_different_arguments_are_conflict",
+    "unit/coordinator/transaction/test_fingerprint.py::test_equal_arguments_are_duplicate",
+    "unit/coordinator/values/test_codec.py::test_round_trip_of_nested_types",
+    "unit/operations/admin/test_interventions.py::test_every_reachable_state",
+    "unit/operations/cli/test_auditing.py",
+    "unit/operations/server/api/",
+    "unit/operations/server/dashboard/",
+    "unit/protocol/test_document.py",
+    "unit/protocol/test_rules.py",
+    "unit/saga/journal/test_workers.py::test_worker_publishes",
+    "unit/saga/replay/test_cancellation_differential.py",
+    "unit/saga/replay/test_context_variables.py",
+    "unit/saga/worker/test_capacity.py",
+    "unit/saga/worker/test_children.py",
+    "unit/saga/worker/test_combined_backlog.py",
+    "unit/saga/worker/test_conditions.py",
+    "unit/saga/worker/test_crash_loop.py",
+    "unit/saga/worker/test_foreign_backlog.py",
+    "unit/saga/worker/test_limits.py",
+    "unit/saga/worker/test_lock_backlog.py",
+    "unit/saga/worker/test_scan_warnings.py",
+    "unit/saga/worker/test_start.py::test_burst_of_starts",
+    "unit/saga/worker/test_thread_pool.py",
+)
+"""Large matrices and long scenarios, which `main` leaves to `remainder` except for `SAMPLES`."""
+
+SAMPLES = (
+    "unit/coordinator/members/test_election.py::test_closed_connection_proves_nothing_after",
+    "unit/coordinator/members/test_progress.py::test_healthy_sweepers_finish_a_crash",
+    "unit/coordinator/members/test_progress.py::test_one_healthy_member*takeover-login",
+    "unit/operations/server/api/test_endpoints.py",
+    "unit/saga/worker/test_capacity.py::test_retr",
+    "unit/saga/worker/test_children.py::test_timeout_stops_child",
+    "unit/saga/worker/test_crash_loop.py::test_crashing_saga_is_parked",
+    "unit/saga/worker/test_limits.py::test_limit_applies_to_each_key",
 )
 
 _NOT_IN_MAIN = re.compile(
@@ -130,6 +182,8 @@ def suite_of(test: str, markers: Collection[str]) -> str:
         return "docker"
     if "long" in markers:
         return next(part for part, patterns in LONG_PARTS.items() if _matches(test, patterns))
+    if _matches(test, SLOW) and not _matches(test, SAMPLES):
+        return "remainder"
     is_left_out = _NOT_IN_MAIN.search(test) and not test.startswith("unit/")
     return "main" if _matches(test, MAIN) and not is_left_out else "remainder"
 
