@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from typing import Any
 
 from syncpoint.coordinator.coordinator import Coordinator
@@ -44,13 +44,16 @@ class TransactionMiddleware:
     Args:
         app: The ASGI application.
         coordinator: The service's coordinator. It must be open on the application's event loop.
-        secret: The secret that all services of the cluster share.
+        secret: The secret that all services of the cluster share. To rotate it, give a list: the
+            first one signs, and all are accepted.
 
     Raises:
-        ConfigurationError: The secret is too short, or `coordinator` is not a `Coordinator`.
+        ConfigurationError: A secret is too short, or `coordinator` is not a `Coordinator`.
     """
 
-    def __init__(self, app: Application, *, coordinator: Coordinator, secret: str) -> None:
+    def __init__(
+        self, app: Application, *, coordinator: Coordinator, secret: str | Sequence[str]
+    ) -> None:
         self._app = app
         self._handler = CallHandler(coordinator, secret)
 

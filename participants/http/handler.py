@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Generic, TypeVar
 
 import msgspec
@@ -84,7 +84,7 @@ _LOCK_NOT_AVAILABLE = "55P03"  # SQLSTATE of a lock timeout
 class CallHandler:
     """Logic shared by the ASGI and WSGI middleware. `secret` is the cluster's shared secret."""
 
-    def __init__(self, coordinator: Coordinator, secret: str) -> None:
+    def __init__(self, coordinator: Coordinator, secret: str | Sequence[str]) -> None:
         if not isinstance(coordinator, Coordinator):
             raise ConfigurationError(
                 f"coordinator is {coordinator!r}: give the Coordinator whose participants the "

@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeVar
 from urllib.parse import quote, unquote
 
@@ -54,7 +54,7 @@ class InvalidMessage(Exception):
 
 
 class InvalidSignature(InvalidMessage):
-    """The message was not signed with this cluster's secret."""
+    """The message was not signed with any of this service's secrets."""
 
 
 class CallMessage(msgspec.Struct, frozen=True):
@@ -146,27 +146,27 @@ _WIRE_KINDS: dict[type, str] = {
 
 
 class MessageSigner:
-    """Signs and verifies messages with the secret that all services of a cluster share."""
+    """Signs messages with the first of the services' secrets, and verifies them with any."""
 
-    def __init__(self, secret: str) -> None:
-        if not isinstance(secret, str):
+    def __init__(self, secret: str | Sequence[str]) -> None:
+        if isinstance(secret, str | bytes | bytearray) or not isinstance(secret, Sequence):
+            self._keys = [_derive_key(secret, "the secret of the services")]
+        elif secret:
+            self._keys = [
+                _derive_key(entry, f"entry {number} of the services' secrets")
+                for number, entry in enumerate(secret, 1)
+            ]
+        else:
             raise ConfigurationError(
-                f"the secret of the services is of type {type(secret).__name__}: it must be a str"
+                "the list of the services' secrets is empty: give at least the one to sign with"
             )
-        if len(secret) < MIN_SECRET_LENGTH:
-            raise ConfigurationError(
-                f"the secret of the services has {len(secret)} characters: give all of them "
-                f"the same one of at least {MIN_SECRET_LENGTH}, for instance from "
-                "`python -c 'import secrets; print(secrets.token_hex())'`"
-            )
-        self._key = hashlib.sha256(secret.encode()).digest()
 
     def sign(
         self, message: CallMessage | VotesMessage | SecondPhaseRequest | SecondPhaseResponse
     ) -> str:
         payload = urlsafe_b64encode(msgspec.json.encode(message)).decode().rstrip("=")
         text = f"{VERSION}.{_WIRE_KINDS[type(message)]}.{payload}"
-        return f"{text}.{self._signature(text)}"
+        return f"{text}.{_compute_signature(self._keys[0], text)}"
 
     def verify(self, text: str, kind: type[_Message]) -> _Message:
         """Verify and decode a message of type `kind`. Raises `InvalidMessage` with the reason."""
@@ -179,9 +179,12 @@ class MessageSigner:
                 f"it has version {version[:20]!r} and this service reads {VERSION}: upgrade the "
                 "older of the two"
             )
-        if not hmac.compare_digest(signature, self._signature(text.rpartition(".")[0])):
+        signed = text.rpartition(".")[0]
+        accepted = (_compute_signature(key, signed) for key in self._keys)
+        if not any(hmac.compare_digest(signature, expected) for expected in accepted):
             raise InvalidSignature(
                 "its signature is wrong: it is forged, or the two services have different secrets"
+                " (each must accept the other's first one)"
             )
         if name != _WIRE_KINDS[kind]:
             raise InvalidMessage(f"it is a message of kind {name}, not {_WIRE_KINDS[kind]}")
@@ -191,9 +194,25 @@ class MessageSigner:
         except (ValueError, msgspec.MsgspecError) as error:
             raise InvalidMessage(f"its payload cannot be read: {error}") from error
 
-    def _signature(self, text: str) -> str:
-        digest = hmac.digest(self._key, text.encode(), "sha256")
-        return urlsafe_b64encode(digest).decode().rstrip("=")
+
+def _derive_key(secret: object, subject: str) -> bytes:
+    """Validate one secret, which errors call `subject`, and return its key."""
+    if not isinstance(secret, str):
+        raise ConfigurationError(
+            f"{subject} is of type {type(secret).__name__}: it must be a str, alone or in a list"
+        )
+    if len(secret) < MIN_SECRET_LENGTH:
+        raise ConfigurationError(
+            f"{subject} has {len(secret)} characters: give all services "
+            f"the same one of at least {MIN_SECRET_LENGTH}, for instance from "
+            "`python -c 'import secrets; print(secrets.token_hex())'`"
+        )
+    return hashlib.sha256(secret.encode()).digest()
+
+
+def _compute_signature(key: bytes, text: str) -> str:
+    digest = hmac.digest(key, text.encode(), "sha256")
+    return urlsafe_b64encode(digest).decode().rstrip("=")
 
 
 # The fencing header, which is not signed.

@@ -65,11 +65,12 @@ class Services:
         urls: Base URLs of the services. The transaction header is sent only to these URLs and the
             paths under them.
         secret: The secret that all services of the cluster share, of at least 16 characters.
+            To rotate it, give a list: the first one signs, and all are accepted.
         verify: TLS verification for the decision and for the default httpx transports. A session of
             requests or aiohttp uses its own setting.
 
     Raises:
-        ConfigurationError: A URL is invalid, or the secret is too short.
+        ConfigurationError: A URL is invalid, or a secret is too short.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class Services:
         name: str,
         urls: str | Iterable[str],
         *,
-        secret: str,
+        secret: str | Sequence[str],
         verify: ssl.SSLContext | bool = True,
     ) -> None:
         if not name:

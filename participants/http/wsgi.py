@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from http import HTTPStatus
 from typing import Any
 
@@ -41,13 +41,16 @@ class WSGITransactionMiddleware:
     Args:
         app: The WSGI application.
         coordinator: The service's coordinator. The first request that needs it opens it.
-        secret: The secret that all services of the cluster share.
+        secret: The secret that all services of the cluster share. To rotate it, give a list: the
+            first one signs, and all are accepted.
 
     Raises:
-        ConfigurationError: The secret is too short, or `coordinator` is not a `Coordinator`.
+        ConfigurationError: A secret is too short, or `coordinator` is not a `Coordinator`.
     """
 
-    def __init__(self, app: Application, *, coordinator: Coordinator, secret: str) -> None:
+    def __init__(
+        self, app: Application, *, coordinator: Coordinator, secret: str | Sequence[str]
+    ) -> None:
         self._app = app
         self._handler = CallHandler(coordinator, secret)
         self._runner = coordinator.blocking

@@ -6,7 +6,7 @@ The shop debits alice in its database and calls `payments`, which credits her in
 from __future__ import annotations
 
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from functools import cached_property
 from pathlib import Path
@@ -91,7 +91,12 @@ class Payments:
     """
 
     def __init__(
-        self, log: str, database: str, *others: Services, name: str = "ledger", secret: str = SECRET
+        self,
+        log: str,
+        database: str,
+        *others: Services,
+        name: str = "ledger",
+        secret: str | Sequence[str] = SECRET,
     ) -> None:
         self.ledger = PostgreSQL(name, database, pool_size=4)
         self.coordinator = Coordinator(
@@ -136,12 +141,19 @@ class Payments:
 class Shop:
     """The calling service, with the state that tests inspect. `payments` serves `url`."""
 
-    def __init__(self, log: str, databases: tuple[str, str], payments: Any, url: str) -> None:
+    def __init__(
+        self,
+        log: str,
+        databases: tuple[str, str],
+        payments: Any,
+        url: str,
+        secret: str | Sequence[str] = SECRET,
+    ) -> None:
         self.databases = databases
         self.payments = payments
         self.url = url
         self.accounts = PostgreSQL("accounts", databases[0], pool_size=4)
-        self.services = Services("services", url, secret=SECRET)
+        self.services = Services("services", url, secret=secret)
         self.coordinator = Coordinator(
             log,
             cluster="shop",

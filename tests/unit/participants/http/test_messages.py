@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from syncpoint import ConfigurationError
+from syncpoint import ConfigurationError, Coordinator
 from syncpoint.coordinator.model import FINISHED, BranchId, LogId, TransactionId
+from syncpoint.coordinator.passwords import mask_passwords
+from syncpoint.http import Services
 from syncpoint.participants.http.handler import ExpiringMap
 from syncpoint.participants.http.messages import (
     CallMessage,
@@ -19,6 +22,8 @@ from syncpoint.participants.http.messages import (
     VotesMessage,
 )
 
+OLD = "the secret before the rotation"
+NEW = "the secret after the rotation"
 SIGNER = MessageSigner("sixteen or more letters")
 LOG, ID = LogId("0123456789abcdef"), TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 MESSAGES = [
@@ -53,6 +58,53 @@ def test_bytes_secret_reports_type_not_length() -> None:
     secret: Any = b"sixteen or more letters"
     with pytest.raises(ConfigurationError, match="is of type bytes: it must be a str"):
         MessageSigner(secret)
+
+
+def test_string_with_commas_is_one_secret() -> None:
+    with pytest.raises(InvalidMessage, match="different secrets"):
+        MessageSigner(f"{OLD},{NEW}").verify(
+            MessageSigner(OLD).sign(VotesMessage("c")), VotesMessage
+        )
+
+
+@pytest.mark.parametrize(
+    ("secret", "problem"),
+    [
+        ([], "is empty"),
+        ([OLD, ""], "entry 2 .* has 0 characters"),
+        ((OLD, None), "entry 2 .* of type NoneType"),
+        ([[OLD, NEW]], "entry 1 .* of type list"),
+        ({OLD, NEW}, "of type set: it must be a str, alone or in a list"),
+    ],
+)
+def test_invalid_secret_list_is_rejected_without_quoting_it(secret: Any, problem: str) -> None:
+    with pytest.raises(ConfigurationError, match=problem) as raised:
+        MessageSigner(secret)
+    assert "rotation" not in str(raised.value)
+
+
+def test_secret_list_is_masked_in_messages() -> None:
+    assert mask_passwords(f"Services(secret={[NEW, OLD]})") == "Services(secret=***)"
+
+
+def test_secret_list_is_read_from_configuration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("NEW_SECRET", NEW)
+    (tmp_path / "old").write_text(f"{OLD}\n")
+    (tmp_path / "syncpoint.toml").write_text("""
+        cluster = "shop"
+        log = "sqlite:///log.db"
+        [participants.services]
+        kind = "http"
+        urls = ["http://payments:8000"]
+        secret = ["${NEW_SECRET}", "file:old"]
+    """)
+    coordinator = Coordinator.from_config(tmp_path / "syncpoint.toml")
+    signer = coordinator.participant("services", Services).seal
+    votes = VotesMessage("c")
+    assert signer.sign(votes) == MessageSigner(NEW).sign(votes)
+    assert signer.verify(MessageSigner(OLD).sign(votes), VotesMessage) == votes
 
 
 def test_cache_entries_expire(monkeypatch: pytest.MonkeyPatch) -> None:
