@@ -52,12 +52,14 @@ from .recovery_rules import (
     InDoubtTracker,
     RecoveryAssignment,
     RecoveryCase,
+    can_advance,
     find_duplicated,
     find_owned,
     get_owners,
     group_by_participant,
     horizon_candidate,
     is_overdue_commit,
+    list_pending,
     low_watermark,
     smallest_clock_ms,
 )
@@ -112,6 +114,7 @@ class RecoveryLoop:
         self._seen_changes = 0
         self._is_elected = True
         self._left_in_turn: Set[TransactionId] = set()
+        self._left_to_others: Set[TransactionId] = set()
         self._failed_scans: Set[str] = set()
         self._failed_sweeps: Mapping[TransactionId, int] = {}
         """The sweeps since each transaction first failed. An attempt that hangs spans several."""
@@ -212,7 +215,7 @@ class RecoveryLoop:
 
     def _continue_turn(self, report: SweepResult) -> None:
         """Keep sweeping while that finishes work, and return soon for work that stays."""
-        left = report.in_doubt - self._engine.drivers.keys()
+        left = report.in_doubt - self._engine.drivers.keys() - self._left_to_others
         has_backlog = self._housekeeping_at == float("-inf")
         if report.committed or report.aborted or has_backlog:
             self._turns.extend()
@@ -398,6 +401,7 @@ class RecoveryLoop:
             records=records,
             driven_here=engine.drivers.keys() | report.unreadable.keys() | parked,
         )
+        cases = self._drop_foreign(cases, alive, kind)
         if kind is SweepKind.ELECTED:
             cases = self._shares.select_own(cases, alive)
         unfinished = {transaction for transaction, record in records.items() if not record.finished}
@@ -425,6 +429,33 @@ class RecoveryLoop:
         self._logger.retain_failures(report.in_doubt | report.unreadable.keys())
         report.tries = self._logger.failed_attempts
         return report
+
+    def _drop_foreign(
+        self, cases: list[RecoveryCase], alive: Mapping[MemberId, Heartbeat], kind: SweepKind
+    ) -> list[RecoveryCase]:
+        """Leave out the cases that only other services can advance.
+
+        If the owner is dead, commands and the daemon keep the case, to report it to the operator.
+        """
+        reports_all = kind is SweepKind.REQUESTED or self._engine.always_sweeps
+        left = set()
+        awaited: set[str] = set()
+        for case in cases:
+            if can_advance(case, self._is_local):
+                continue
+            pending = list_pending(case.record)
+            orphaned = {branch.participant for branch in pending if branch.xid.member not in alive}
+            awaited |= orphaned
+            if not (orphaned and reports_all):
+                left.add(case.transaction)
+        if not reports_all:
+            self._logger.warn_awaited(awaited)
+        self._left_to_others = left
+        return [case for case in cases if case.transaction not in left]
+
+    def _is_local(self, branch: Branch) -> bool:
+        name = branch.participant
+        return name in self._engine.participants or name in self.unreachable
 
     # Observing.
 
@@ -548,10 +579,23 @@ class RecoveryLoop:
             log_args = logger, logging.INFO, case.transaction
             fields = {"outcome": outcome, **driver.log_fields()}
             log_transaction(*log_args, "recovered", "recovered: %s", outcome, **fields)
-        else:
+        elif not self._has_done_own_part(case, driver):
             self._logger.record_failure(
                 case.transaction, f"not ended yet: {_describe_unfinished(driver)}"
             )
+
+    def _has_done_own_part(self, case: RecoveryCase, driver: TransactionDriver) -> bool:
+        """Return whether the driver has finished branches here, and only others' remain."""
+        listed = {branch.id for branch in case.branches}
+        pending = list_pending(case.record)
+        foreign = [b for b in pending if b.id not in listed and not self._is_local(b)]
+        return (
+            driver.core.phase is Phase.COMMITTING
+            and not driver.fatal_error
+            and can_advance(case, self._is_local)
+            and driver.is_done
+            and len(driver.abandoned_reasons) == len(foreign)
+        )
 
     async def _quarantine(self, case: RecoveryCase, report: SweepResult) -> None:
         """Quarantine the still prepared branches of a transaction that the log has purged."""
@@ -740,6 +784,7 @@ class RecoveryLogger:
         """The failed attempts for each transaction that is still unfinished."""
         self._last_warnings: dict[str, str] = {}
         self._previously_seen: Set[TransactionId] = set()
+        self._awaited: Set[str] = set()
 
     def warn(self, subject: str, reason: str, **fields: Any) -> None:
         """Warn once for each new reason, so that a long outage does not fill the disk."""
@@ -750,6 +795,16 @@ class RecoveryLogger:
     def clear_warning(self, subject: str) -> None:
         """Note that a problem is resolved, so that its next occurrence is logged again."""
         self._last_warnings.pop(subject, None)
+
+    def warn_awaited(self, names: Set[str]) -> None:
+        """Warn once for each participant of another service that a dead owner's commits need."""
+        for name in sorted(names - self._awaited):
+            reason = (
+                "commits of a stopped process wait for this participant of another service: "
+                "start that service, or run `syncpoint recover` with its configuration"
+            )
+            _warn(name, reason, participant=name)
+        self._awaited = names
 
     def record_failure(self, transaction: TransactionId, reason: str) -> None:
         """Count a failed attempt to finish a transaction, and warn if the reason has changed."""

@@ -27,7 +27,7 @@ it anyway. A new participant counts as swept. Incidents do not hold the horizon 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from hashlib import sha256
 
 import msgspec
@@ -160,6 +160,22 @@ def get_owners(branches: tuple[Branch, ...], record: DecisionRecord | None) -> s
     """Return the members that prepared `branches` or, if there are none, the record's branches."""
     named = () if record is None else record.decision.named
     return {branch.xid.member for branch in branches or named}
+
+
+def list_pending(record: DecisionRecord | None) -> list[Branch]:
+    """Return the branches that a record waits for. An undecided last resource precedes the rest."""
+    if record is None or record.finished:
+        return []
+    if record.unresolved and record.decision.last_resource is not None:
+        return [record.decision.last_resource]
+    return [branch for branch in record.decision.branches if branch.id not in record.ended]
+
+
+def can_advance(case: RecoveryCase, is_local: Callable[[Branch], bool]) -> bool:
+    """Return whether a process can do anything for a case with only its own participants."""
+    if case.branches and not (case.record and case.record.unresolved):
+        return True
+    return any(map(is_local, list_pending(case.record)))
 
 
 def find_owned(
