@@ -28,7 +28,7 @@ _ATOMS = frozenset({str, int, bool, float, bytes, type(None)})
 
 def read_model(cls: Any, node: Any) -> Any:
     """Validate a pydantic model from JSON; a `dec_hook` for msgspec."""
-    if not records.is_model(cls) and scalars.is_scalar(cls):
+    if isinstance(cls, type) and not records.is_model(cls) and scalars.is_scalar(cls):
         return cls(node)
     if not records.is_model(cls):
         return pydantic_adapter(cls).validate_json(msgspec.json.encode(node))

@@ -8,13 +8,17 @@ layout is taken from an annotation instead of the type tags.
 from __future__ import annotations
 
 from base64 import b64decode
-from typing import Any
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 
 from . import records, stored
 from .errors import CodecError
 from .hints import TypeHint, UnionMember, describe, field_annotations
+from .tags import name_class
+
+_ABSENT = {stored.TYPE: name_class(msgspec.UnsetType), stored.VALUE: None}
 
 
 def to_input(data: bytes, annotation: Any) -> bytes:
@@ -25,6 +29,28 @@ def to_input(data: bytes, annotation: Any) -> bytes:
 
 
 def _convert(node: Any, annotation: Any, bytes_format: str) -> Any:
+    if node is None:
+        return None
+    for marker in _list_pydantic_markers(annotation):  # these decode their input
+        if type(marker).__name__ == "Json" or getattr(marker, "__name__", "") == "Json":
+            return msgspec.json.encode(_convert_content(node, annotation, bytes_format)).decode()
+        if hasattr(marker, "encoder") and isinstance(node, str):
+            content = b64decode(node) if describe(annotation).implied is bytes else node.encode()
+            return marker.encoder.encode(content).decode()
+    return _convert_content(node, annotation, bytes_format)
+
+
+def _list_pydantic_markers(annotation: Any) -> list[Any]:
+    """Return pydantic's metadata in `Annotated[...]`, which may be optional."""
+    parts = get_args(annotation)
+    if get_origin(annotation) is Annotated:
+        return [marker for part in parts for marker in _list_pydantic_markers(part)]
+    if len(parts) == 2 and describe(annotation).is_optional:
+        return _list_pydantic_markers(next(part for part in parts if part is not type(None)))
+    return [annotation] if getattr(annotation, "__module__", "") == "pydantic.types" else []
+
+
+def _convert_content(node: Any, annotation: Any, bytes_format: str) -> Any:
     hint = describe(annotation)
     if isinstance(node, list):
         cls = next((m.concrete for m in hint.members if m.args), list)
@@ -35,14 +61,17 @@ def _convert(node: Any, annotation: Any, bytes_format: str) -> Any:
         return node
     if stored.SECRET in node:
         return _convert(node[stored.SECRET], _get_secret_annotation(hint), bytes_format)
+    member = _find_record(node, hint)
     if stored.VALUE in node:
-        return _convert(node[stored.VALUE], annotation, bytes_format)
+        if member is not None and records.is_root_model(member.cls):
+            return _convert_record({"root": node[stored.VALUE]}, member, bytes_format)
+        is_bytes = node.get(stored.TYPE) == name_class(bytes)
+        return _convert_content(node[stored.VALUE], bytes if is_bytes else annotation, bytes_format)
     fields = _get_fields(node)
-    if (member := _find_record(node, hint)) is not None:
+    if member is not None:
         return _convert_record(fields, member, bytes_format)
-    return {
-        key: _convert(item, hint.entry(dict, key), bytes_format) for key, item in fields.items()
-    }
+    cls = next((m.concrete for m in hint.members if issubclass(m.concrete, Mapping)), dict)
+    return {key: _convert(item, hint.entry(cls, key), bytes_format) for key, item in fields.items()}
 
 
 def _get_fields(node: dict[str, Any]) -> dict[Any, Any]:
@@ -50,50 +79,99 @@ def _get_fields(node: dict[str, Any]) -> dict[Any, Any]:
     if stored.PAIRS in node:
         pairs = node[stored.PAIRS]
         return {stored.to_key(_convert(key, Any, "base64")): item for key, item in pairs}
-    fields = {name: item for name, item in node.items() if not name.startswith("$")}
+    fields = {
+        name: item for name, item in node.items() if not name.startswith("$") and item != _ABSENT
+    }
     extras = _get_fields(node[stored.EXTRA]) if stored.EXTRA in node else {}
     return {**fields, **node.get(stored.UNSET, {}), **extras}
 
 
 def _find_record(node: dict[str, Any], hint: TypeHint) -> UnionMember | None:
-    """Return the annotation's class with fields. In a union, it has the stored class's name."""
+    """Return the class of the annotation in whose layout to write the node's fields."""
     members = [member for member in hint.members if records.field_names(member.cls) is not None]
-    if len(hint.members) > 1:
-        name = str(node.get(stored.TYPE)).rpartition(":")[2].rpartition(".")[2]
-        members = [member for member in members if member.cls.__name__ == name]
-    return members[0] if members else None
+    name = str(node.get(stored.TYPE, "")).rpartition(":")[2].rpartition(".")[2]
+    if named := [member for member in members if member.cls.__name__ == name]:
+        return named[0]
+    if len(hint.members) == 1:
+        return members[0] if members else None
+    if stored.VALUE in node or any(issubclass(m.concrete, Mapping) for m in hint.members):
+        return None
+    # The services name the class differently. Validation chooses it, so no tag may be guessed.
+    untagged = [member for member in members if not _get_tag(member.cls)]
+    given = _get_fields(node).keys()
+    return min(untagged, key=lambda m: len(given ^ {*_list_fields(m.cls)}), default=None)
+
+
+def _list_fields(cls: type) -> Iterable[str]:
+    return records.field_names(cls) or ()
+
+
+def _get_tag(cls: type) -> dict[str, Any]:
+    config = getattr(cls, "__struct_config__", None)
+    return {} if config is None or config.tag is None else {config.tag_field: config.tag}
+
+
+def _get_pydantic_config(cls: type) -> Mapping[str, Any]:
+    return getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
 
 
 def _convert_record(fields: dict[str, Any], member: UnionMember, bytes_format: str) -> Any:
     cls: Any = member.cls
     if records.is_pydantic(cls):
-        bytes_format = getattr(cls, "model_config", {}).get("val_json_bytes", "utf8")
-    annotations = field_annotations(member)
+        bytes_format = _get_pydantic_config(cls).get("val_json_bytes", "utf8")
+    annotations = dict(field_annotations(member))
+    for name, field in records.pydantic_fields(cls).items():
+        if field.metadata:
+            annotations[name] = Annotated[annotations[name], *field.metadata]
     values = {
         name: _convert(item, annotations.get(name, Any), bytes_format)
         for name, item in fields.items()
     }
     if records.is_root_model(cls):
         return values.get("root", values)
-    config = getattr(cls, "__struct_config__", None)
-    tag = {} if config is None or config.tag is None else {config.tag_field: config.tag}
-    if issubclass(cls, tuple) or (config is not None and config.array_like):
-        names = records.field_names(cls) or ()
-        return [*tag.values(), *(values[name] for name in names if name in values)]
-    keys = _get_input_keys(cls)
-    return tag | {keys.get(name, name): value for name, value in values.items()}
+    result = _get_tag(cls)
+    is_array = issubclass(cls, msgspec.Struct) and cls.__struct_config__.array_like
+    if is_array or issubclass(cls, tuple):
+        return [*result.values(), *_to_array(cls, values)]
+    paths = _get_input_paths(cls)
+    for name, value in values.items():
+        *parents, key = paths.get(name, [name])
+        target = result
+        for parent in parents:
+            target = target.setdefault(parent, {})
+        target[key] = value
+    return result
 
 
-def _get_input_keys(cls: type) -> dict[str, str]:
+def _to_array(cls: type, values: dict[str, Any]) -> list[Any]:
+    """Order the values by field. Only the last fields may be absent, or the rest would move up."""
+    present = [name for name in _list_fields(cls) if name in values]
+    for name, expected in zip(present, _list_fields(cls), strict=False):
+        if name != expected:
+            raise CodecError(
+                f"`{expected}` is missing: add new fields of {cls.__name__} at its end"
+            )
+    return [values[name] for name in present]
+
+
+def _get_input_paths(cls: type) -> dict[str, list[str]]:
     """Map the names of fields to the keys under which the class reads them, where they differ."""
     if not records.is_pydantic(cls):
-        return records.external_names(cls)
-    keys: dict[str, str] = {}
+        return {name: [key] for name, key in records.external_names(cls).items()}
+    paths: dict[str, list[str]] = {}
+    if not _get_pydantic_config(cls).get("validate_by_alias", True):
+        return paths
     for name, field in records.pydantic_fields(cls).items():
         for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):
-            if isinstance(alias, str):
-                keys.setdefault(name, alias)
-    return keys
+            path = getattr(alias, "path", [alias or name])
+            if all(isinstance(key, str) for key in path):
+                paths.setdefault(name, path)
+        if name not in paths:
+            raise CodecError(
+                f"{cls.__name__}.{name} is read from a position in a list: add a name to its "
+                "AliasChoices"
+            )
+    return paths
 
 
 def _get_secret_annotation(hint: TypeHint) -> Any:

@@ -16,6 +16,7 @@ from syncpoint.coordinator.values import stored
 from syncpoint.coordinator.values.errors import CodecError
 from syncpoint.coordinator.values.portable import to_input
 
+from ..core.model import SagaFinished, SagaState
 from ..core.service import validate_name
 from ..serialization.exceptions import DeclaredErrorCodec
 from ..serialization.values import ArgumentsCodec, RecordedValueCodec, check_size
@@ -47,6 +48,11 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
     ) -> None:
         """Raise `ConfigurationError` if the function or an option is invalid."""
         super().__init__(function, instances, sagas, name, errors=errors)
+        if name is None and "." in self.name:  # the call would wait for a saga that nobody has
+            raise ConfigurationError(
+                f"{self.display_name} is declared in a class, which the other service does not "
+                f"share: give the saga's name there, as in name={self.function.__name__!r}"
+            )
         # As for a step: a class such as `Exception` would turn an outage into a refusal.
         self.errors = DeclaredErrorCodec(errors, self.display_name)
         self.service = validate_name("service", service)
@@ -86,6 +92,11 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
                 "annotation, or give new fields a default"
             ) from error
 
+    def find_refusal(self, done: SagaFinished) -> Exception | None:
+        """Return the declared error that compensated the saga, as this service's class."""
+        declared = done.cause.value if done.cause and done.state is SagaState.COMPENSATED else b""
+        return self.errors.find_refusal(declared) if declared else None
+
     def _create_codecs(self, hints: Mapping[str, Any]) -> tuple[ArgumentsCodec, RecordedValueCodec]:
         return (
             RemoteArgumentsCodec(self.signature, self.display_name, hints),
@@ -108,7 +119,7 @@ class RemoteArgumentsCodec(ArgumentsCodec):
 
     def export(self, data: bytes) -> bytes:
         """Convert the result of `encode` to `InputArguments`. Raises `TransactionError`."""
-        if stored.is_exact(data) and stored.SECRET.encode() in data:
+        if stored.to_plain(data) != stored.to_plain(data, reveal_secrets=True):
             # In plain JSON, the dashboard could not tell which values to mask.
             return stored.COMPATIBLE + data[data.index(b"{") :]
         try:

@@ -12,6 +12,7 @@ text is stored, and using it raises an error that explains this.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -121,6 +122,9 @@ def from_payload(kind: type[Exception], payload: ExceptionPayload) -> Exception:
     error = kind.__new__(kind, *args)  # __init__ may take other arguments than `args`
     attributes = {name: read(name, name, part) for name, part in payload.fields.items()}
     for name, value in {"args": tuple(args), **attributes}.items():
+        member = getattr(kind, name, None)
+        if isinstance(member, property) and member.fset is None:
+            continue  # the class that recorded it stored what this one computes
         object.__setattr__(error, name, value)  # also works for a frozen dataclass
     return error
 
@@ -344,6 +348,9 @@ class DeclaredErrorCodec:
 
 def _fill_defaults(error: Exception) -> None:
     """Set the attributes for the optional parameters that the recorded class did not have."""
+    for field in dataclasses.fields(error) if dataclasses.is_dataclass(error) else ():
+        if callable(field.default_factory) and not hasattr(error, field.name):
+            object.__setattr__(error, field.name, field.default_factory())
     initializer = type(error).__init__
     if inspect.isfunction(initializer):
         for name, parameter in inspect.signature(initializer).parameters.items():
