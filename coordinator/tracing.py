@@ -152,12 +152,15 @@ def get_saga_headers(saga: str) -> dict[str, str]:
     """Return the headers with which any process continues the current trace in a new saga."""
     headers: dict[str, str] = {}
     if _tracer is not None:
+        from opentelemetry.context import Context
+
         trace, propagate = _api
         span = trace.get_current_span()
         if not span.get_span_context().is_valid:  # the saga's spans need a common parent
             span = _start_span("start", None, {"saga": saga})
             span.end()
-        propagate.inject(headers, context=trace.set_span_in_context(span))
+        # An empty context keeps the request's baggage, which is user data, out of the log.
+        propagate.inject(headers, context=trace.set_span_in_context(span, Context()))
     return headers
 
 

@@ -35,7 +35,15 @@ from syncpoint.coordinator.transaction.context import (
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .core.failing import FailureThreshold
-from .core.model import LOCK_STEP, ChildLinked, ChildStart, OperationKind, ParentLink, SagaState
+from .core.model import (
+    LOCK_STEP,
+    REMOTE_ID_MARK,
+    ChildLinked,
+    ChildStart,
+    OperationKind,
+    ParentLink,
+    SagaState,
+)
 from .core.service import ServiceIdentity, ServiceResolver
 from .definition import context
 from .definition.options import (
@@ -68,6 +76,7 @@ from .replay.loop import verify_asyncio
 from .serialization.exceptions import DeclaredErrorCodec
 from .worker import evictable_function, locks, outbox, step_context
 from .worker.child_calls import ChildCall, RemoteCall
+from .worker.children import choose_remote_id
 from .worker.clock import WorkerClock
 from .worker.driver import SagaDriver
 from .worker.engine import SagaEngine
@@ -383,7 +392,8 @@ class Sagas:
 
         Args:
             service: The name that the other service gives to `Sagas(service=...)`.
-            name: The name of the saga in that service; by default the function's.
+            name: The name of the saga in that service; by default the function's. Required for a
+                method.
             errors: The exception classes of its refusals. If a declared error of the same class
                 name compensates it, the caller gets this class instead of `SagaCompensated`.
             pivot: The call is its parent's pivot: it is not cancelled, and nothing is undone after
@@ -447,6 +457,11 @@ class Sagas:
                 other.qualified_name != definition.qualified_name
                 and "<locals>" not in definition.qualified_name
             ):
+                if isinstance(definition, RemoteCall):  # another name would call another saga
+                    raise ConfigurationError(
+                        f"{other.qualified_name} and {definition.qualified_name} declare the same "
+                        "remote saga: keep one declaration, and import it where it is called"
+                    )
                 raise ConfigurationError(
                     f"two functions are named {definition.name}, in {other.qualified_name} and "
                     f"{definition.qualified_name}: the journal would take one for the other; "
@@ -831,9 +846,9 @@ class Sagas:
         """Enqueue another service's saga, or start the substitute that a test has given it."""
         step = current_step()
         if saga_id is None and step is not None and active_transaction() is None:
-            # The next attempt of the step or compensation finds the saga under the same id.
             call = f"{remote.full_name}:{body.digest}"
-            saga_id = f"{step.key(step.operation)}/{call}:{step.number_child(call)}"
+            prefix = f"{step.key(step.operation)}{REMOTE_ID_MARK}{call}:{step.number_child(call)}"
+            saga_id = await choose_remote_id(self.engine().journal, remote, prefix)
         if (saga := remote.substitute) is not None:
             enqueued = codec.Enqueued(at_ms) if at_ms else None
             body = replace(body, service=self._services.identity_for(saga), enqueued=enqueued)

@@ -38,10 +38,11 @@ from ..core.model import (
 )
 from ..core.next_action import may_start
 from ..core.state import ChildKey, SagaJournalState
+from ..definition.remote import RemoteSaga
 from ..journal import codec
 from ..journal.relatives import is_child
 from ..journal.retention import read_start_record
-from ..journal.store import catch_up, end_if_unstarted, find_run, get_service
+from ..journal.store import catch_up, end_if_unstarted, find_run, get_service, read_entries
 from .clock import WorkerClock
 
 if TYPE_CHECKING:
@@ -332,6 +333,39 @@ class ChildStopper:
     def _encode(self, events: tuple[JournalEvent, ...], run: RunId, number: int) -> bytes:
         entry = JournalEntry(WriterToken(secrets.token_hex(8)), self._clock.now_ms(), events)
         return codec.encode_entry(entry, run=run, number=number)
+
+
+async def choose_remote_id(journal: Journal, remote: RemoteSaga, call: str) -> str:
+    """Return the id for a remote saga that a step or compensation starts without one.
+
+    A repeated attempt finds the saga of the previous one. If that saga failed and was undone, the
+    attempt gets the next number: otherwise no retry could succeed. A refusal is final.
+    """
+    latest: SagaRun | None = None
+    count = 0
+    stride = 1
+    while stride:  # an exponential search, since a compensation may be retried for days
+        if (run := await find_run(journal, f"{call}:{count + stride - 1}")) is None:
+            stride //= 2
+        else:
+            latest = run
+            count += stride
+            stride *= 2
+    if latest is None or await _has_failed(journal, remote, latest):
+        return f"{call}:{count}"
+    return latest.start.saga
+
+
+async def _has_failed(journal: Journal, remote: RemoteSaga, run: SagaRun) -> bool:
+    if run.is_forgotten:
+        return read_start_record(run.start).state == SagaState.COMPENSATED
+    entries = await read_entries(journal, run.start.run, run.entries - 1) if run.ended_ms else []
+    done = entries[-1].events[-1] if entries else None
+    return (
+        isinstance(done, SagaFinished)
+        and done.state is SagaState.COMPENSATED
+        and remote.find_refusal(done) is None
+    )
 
 
 def _explain_blocked(saga: str, state: SagaJournalState) -> str:

@@ -319,8 +319,7 @@ class RemoteHandle(RunHandle):
         return True
 
     def _return_or_raise(self, done: SagaFinished) -> Any:
-        declared = done.cause.value if done.cause and done.state is SagaState.COMPENSATED else b""
-        if declared and (refusal := self._saga.errors.find_refusal(declared)) is not None:
+        if (refusal := self._saga.find_refusal(done)) is not None:
             raise refusal
         return super()._return_or_raise(done)
 

@@ -73,3 +73,17 @@ def services() -> None:
     sagas.step(retry=True)  # wrong: there is no such option
     sagas.step(1)  # wrong: no function
     print(without_unknown, of_another, without_arguments, renamed, unbook, callers)
+
+
+async def remote_sagas(order: Order) -> None:
+    @sagas.remote("stock")
+    async def reserve(order: Order) -> int:
+        raise NotImplementedError
+
+    @reserve.compensation  # wrong: it gets another result
+    async def undo(result: str, order: Order) -> None: ...
+
+    await reserve("1")  # wrong: an argument's type
+    text: str = await reserve(order)  # wrong: what the saga returns
+    sagas.remote(reserve)  # wrong: no service
+    print(undo, text)

@@ -142,6 +142,31 @@ def children() -> None:
     print(recall, void, parent, plain_parent)
 
 
+def remote_sagas() -> None:
+    @sagas.remote("stock", errors=(SoldOut,))
+    async def reserve(order: Order, count: int = 1) -> int:
+        raise NotImplementedError  # mypy rejects `...` in a function that returns a value
+
+    @sagas.remote("stock")
+    async def release(number: int) -> None: ...
+
+    @reserve.compensation
+    async def undo(number: int, order: Order, count: int = 1) -> None:
+        await release(number)
+
+    @sagas.remote("billing", pivot=True)
+    def charge(order: Order) -> str:
+        raise NotImplementedError
+
+    async def callers(order: Order) -> None:
+        assert_type(await reserve(order, count=2), int)
+        assert_type(await reserve.with_id("1").enqueue(order), Handle[int])
+        assert_type(charge(order), str)
+        assert_type(charge.enqueue(order), BlockingHandle[str])
+
+    print(undo, callers)
+
+
 class Service:
     @sagas.step
     async def reserve(self, order: Order) -> int:
