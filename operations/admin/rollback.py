@@ -4,7 +4,7 @@ Before a downgrade, `syncpoint check --rollback-to` lists these *blockers*, each
 
 Records that a release ignores safely are not blockers: it continues a saga that is unloaded from
 memory, waits for a limit, or was enqueued through its function without a delay. A new record that
-stops a release needs a rule here, and a scenario in `tests/released/test_rollback_check.py`.
+stops a release needs a rule here, and a scenario in `tests/released/`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.model import Claim, SagaStart
 from syncpoint.coordinator.runtime.payloads import PREFIX, Payloads, is_encoded
-from syncpoint.coordinator.values.stored import EXACT
+from syncpoint.coordinator.values.stored import EXACT, is_exact, parse
 from syncpoint.saga.core import model
 from syncpoint.saga.core.marks import NEEDS_NEWER_RELEASE
 from syncpoint.saga.core.state import SagaJournalState, StepState
@@ -36,10 +36,14 @@ from .sagas import iter_runs
 
 _FINISH = "let them end, or end them with `syncpoint sagas cancel`"
 _OVERLAP = "start one older worker, and keep a worker of this release until they have ended"
+_START = "keep a worker of this release in their service until they have started"
 _RECOVER = "run `syncpoint recover` until it exits with 0"
 _EXPIRE = "stop recording such results, and wait for `key_retention`, or repeated calls will raise"
 _RULES: dict[str, dict[str, tuple[str, str]]] = {
-    "0.5.0": {},
+    "0.5.0": {
+        "remote-call": ("Sagas that have called a remote saga", _FINISH),
+        "remote-arguments": ("Queued remote sagas with a secret or optional argument", _START),
+    },
     "0.4.0": {
         "step-key": ("Sagas that may call or compensate a step with a recorded key", _OVERLAP),
         "unreadable": ("Sagas that this check cannot read", "set their `payload_codec`, if any"),
@@ -165,6 +169,8 @@ async def _read_saga_features(journal: Journal, payloads: Payloads, start: SagaS
                 data = envelopes.decode_entry(payloads, stored)
                 for event in codec.decode_entry(data, run=start.run, number=number).events:
                     kinds.update(_classify_event(event))
+                    if isinstance(event, model.EventValidated | model.StepStarted | model.SagaIdle):
+                        kinds.discard("remote-arguments")  # a worker has validated them
                     state.apply(event, durable=True)
                 if data[0] >= codec.EXACT_VALUES_VERSION:
                     kinds.add("journal-format")
@@ -189,6 +195,10 @@ def _classify_start(start: SagaStart) -> Iterator[str]:
     body = codec.decode_start(start.body, run=start.run)
     if start.body[0] >= codec.QUEUED_START_VERSION:
         yield "enqueued"
+    if body.is_input:
+        has_optional = parse(body.arguments).keys() & body.optional_arguments
+        if has_optional or is_exact(body.arguments):
+            yield "remote-arguments"
     if body.arguments.startswith(EXACT):
         yield "journal-format"
     for name in body.context:
@@ -200,10 +210,14 @@ def _classify_event(event: model.JournalEvent) -> Iterator[str]:
         case model.StepStarted():
             if event.name.startswith(model.CHILD_STEP_PREFIX):
                 yield "child-call"
+            if event.name.startswith(model.REMOTE_STEP_PREFIX):
+                yield "remote-call"
             if event.name == model.LOCK_STEP:
                 yield "saga-lock"
             if DECIMAL_CONTEXT.encode() in event.context:
                 yield "decimal-context"
+        case model.ChildLinked() if model.REMOTE_ID_MARK in event.saga:
+            yield "remote-call"  # code without the declaration would start it under another id
         case model.CancellationRaised():
             yield "deferred-cancellation"
         case model.FormatMarker():

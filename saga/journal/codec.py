@@ -79,7 +79,7 @@ class Enqueued(msgspec.Struct, array_like=True, frozen=True):
     is_input: bool = False
 
 
-class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
+class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
     """The body of a saga's start record.
 
     Attributes:
@@ -213,7 +213,12 @@ def encode_start(body: SagaStartRecord, *, run: str) -> bytes:
     version = EXTENDED_START_VERSION if is_extended else FORMAT_VERSION
     if body.at_ms or (body.is_input and body.arguments):
         version = QUEUED_START_VERSION
-    return frame(body, f"the start of saga run {run}", version)
+    return frame(to_stored_start(body), f"the start of saga run {run}", version)
+
+
+def to_stored_start(body: SagaStartRecord) -> Any:
+    """Omit the fields of remote sagas if they are unused. `omit_defaults` ignores arrays."""
+    return body if body.optional_arguments or body.trace else msgspec.structs.astuple(body)[:-2]
 
 
 def decode_start(data: bytes, *, run: str) -> SagaStartRecord:

@@ -79,6 +79,8 @@ _start_decoder = msgspec.msgpack.Decoder(_StartEnvelope)
 
 
 def _pack(envelope: msgspec.Struct) -> bytes:
+    if isinstance(envelope, _StartEnvelope):
+        envelope = replace(envelope, outline=codec.to_stored_start(envelope.outline))
     return PREFIX + msgspec.msgpack.encode(envelope)
 
 
