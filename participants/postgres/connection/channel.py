@@ -174,9 +174,13 @@ class SocketChannel:
         try:
             self._begin(loop, exchange, done, seconds)
         except StopIteration as stop:
+            self._detach_if_lost()
             await _yield_if_due()
             result: _T = stop.value
             return result
+        except psycopg.Error:
+            self._detach_if_lost()
+            raise
         try:
             return await future
         finally:
@@ -215,6 +219,7 @@ class SocketChannel:
                     return
             self._await_response(loop, [], done, seconds)
         except Exception as error:
+            self._detach_if_lost()
             loop.call_soon(done, None, error)
 
     def detach(self) -> None:
@@ -237,6 +242,11 @@ class SocketChannel:
         if done is not None:
             error = psycopg.OperationalError("the connection was abandoned")
             loop.call_soon(done, None, error, context=context)
+
+    def _detach_if_lost(self) -> None:
+        """Unregister a socket that libpq has closed, before another one gets its descriptor."""
+        if self.pgconn.status == ConnStatus.BAD:
+            self.detach()
 
     def _set_timer(self) -> None:
         self._timer_deadline = self._deadline
@@ -364,6 +374,7 @@ class SocketChannel:
         except psycopg.Error as error:
             failure = error
         done = self._clear_exchange()
+        self._detach_if_lost()
         if done is not None:
             done(results, failure)
 
@@ -372,6 +383,7 @@ class SocketChannel:
             events = exchange.send(ready)
         except BaseException as stop:
             done = self._clear_exchange()
+            self._detach_if_lost()
             if done is None:
                 return
             if isinstance(stop, StopIteration):

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
+import os
+import socket
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -12,6 +15,7 @@ import pytest
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import FINISHED, Branch, Verdict, Vote, VoteKind
 from syncpoint.participants.conformance import TrialTransaction, binding, trial
+from syncpoint.participants.postgres.connection.channel import SocketChannel, flush_and_fetch
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.participants.postgres.branches import (
@@ -65,6 +69,33 @@ async def test_connection_lost_before_vote_votes_no(
     assert vote.kind is VoteKind.ABORTED and vote.retryable
     assert await retry_until_completed(lambda: proxied.rollback(transaction.branch)) == FINISHED
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
+
+
+@pytest.mark.parametrize("method", ["send", "run"])
+async def test_lost_connection_unregisters_descriptor_before_reuse(
+    proxy: Proxy, database: str, method: str
+) -> None:
+    loop = asyncio.get_running_loop()
+    async with await psycopg.AsyncConnection.connect(proxy.url(database)) as connection:
+        pgconn = connection.pgconn
+        descriptor = pgconn.socket
+        channel = SocketChannel(pgconn)
+        proxy.on(b"SELECT 1", Fault.LOSE_REQUEST)
+        if method == "send":
+            exchange = loop.create_future()
+            channel.send(b"SELECT 1", lambda _, error: exchange.set_exception(error), PATIENCE)
+        else:
+            pgconn.send_query(b"SELECT 1")
+            exchange = channel.run(flush_and_fetch(pgconn))
+        with pytest.raises(psycopg.OperationalError):
+            await exchange
+        with socket.socket(type=socket.SOCK_DGRAM) as other:
+            reused = fcntl.fcntl(other, fcntl.F_DUPFD, descriptor)
+            is_writable = asyncio.Event()
+            loop.add_writer(descriptor, is_writable.set)
+            await until(is_writable.is_set)
+            loop.remove_writer(descriptor)
+            os.close(reused)
 
 
 async def test_lost_prepare_response_is_in_doubt_and_rolled_back(
