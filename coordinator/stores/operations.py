@@ -61,6 +61,7 @@ class Get(msgspec.Struct, frozen=True):
 
     `containing` is a hint: the store may omit pairs whose values contain none of these byte
     strings, except the last pair of the page. Omitted pairs count towards `limit` and `count`.
+    `values` is another: the store may read the range as if it had only pairs with these values.
     """
 
     key: bytes
@@ -70,6 +71,7 @@ class Get(msgspec.Struct, frozen=True):
     count_only: bool = False
     revision: int = 0
     containing: tuple[bytes, ...] = ()
+    values: tuple[bytes, ...] = ()
 
 
 class Delete(msgspec.Struct, frozen=True):

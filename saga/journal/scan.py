@@ -10,8 +10,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import cache
+from itertools import dropwhile
 from typing import Generic, TypeVar
 
+from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
 
@@ -66,11 +68,27 @@ class ScanListing(Generic[_Function]):
                 return  # the rest of the queue may be long
         if first_ms:
             page = await anext(iter_due_pages(self._journal, first_ms, last_ms, self._functions))
-            self._own_from_ms = page[0].due_ms if page else last_ms
-            yield page
+            rest = [*dropwhile(self.is_of_other_named_service, page)]
+            if rest:
+                self._own_from_ms = rest[0].due_ms
+            else:
+                self._own_from_ms = page[-1].due_ms if len(page) == PAGE_SIZE else last_ms
+            yield rest
+
+    def is_of_other_named_service(self, run: SagaRun) -> bool:
+        """Return whether a run belongs to another service, and that service has a name."""
+        service = get_service(run)
+        return service is not None and bool(service.name) and self._is_foreign(service)
+
+    def _is_foreign(self, service: ServiceIdentity | None) -> bool:
+        return service is not None and all(
+            self._explain_foreign(service, function) for function in self._functions.values()
+        )
 
     def _note_head(self, overdue: Sequence[SagaRun]) -> None:
-        is_foreign = bool(overdue) and not self._drop_foreign(overdue[:1])
+        is_foreign = bool(overdue) and (
+            self.is_of_other_named_service(overdue[0]) or not self._drop_foreign(overdue[:1])
+        )
         if overdue and overdue[0].due_ms in BACKLOG_MARKS:
             self._own_from_ms = max(self._own_from_ms, BACKLOG_MARKS.stop)
         else:
@@ -79,13 +97,7 @@ class ScanListing(Generic[_Function]):
 
     def _drop_foreign(self, runs: Sequence[SagaRun]) -> list[SagaRun]:
         """Omit the queued runs of which neither the function nor the service is known here."""
-
-        @cache
-        def is_foreign(service: ServiceIdentity | None) -> bool:
-            return service is not None and all(
-                self._explain_foreign(service, function) for function in self._functions.values()
-            )
-
+        is_foreign = cache(self._is_foreign)
         return [
             run
             for run in runs

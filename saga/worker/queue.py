@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import blake2b
+from itertools import dropwhile
 from math import inf, log2
 from typing import TYPE_CHECKING
 
@@ -47,7 +48,14 @@ from ..core.model import (
 )
 from ..journal import codec
 from ..journal.starts import ARGUMENTS, get_arguments, get_started_ms
-from ..journal.store import DUE_AT_EVENT, PASSED_ON, append_events, iter_due_pages, read_entries
+from ..journal.store import (
+    DUE_AT_EVENT,
+    PASSED_ON,
+    append_events,
+    get_service,
+    iter_due_pages,
+    read_entries,
+)
 from ..log_records import log_saga
 from ..serialization.values import InputArguments
 from .backlog import MAX_KEY_WAITERS, MAX_UNCOUNTED_WAITERS, LimitBacklogs
@@ -69,6 +77,8 @@ FULL_POLL_INTERVAL = 0.05
 CALL_SWEEPS = 10
 """Sweep intervals after the last work for which all processes keep polling."""
 REWIND_DELAY_FACTOR = 100
+IDLE_REWIND_DELAY_FACTOR = 2_000
+"""The delay after a rewind, as a multiple of its extra time, while the service has no work."""
 MAX_REWIND_DELAY = 5.0
 LATE_WRITE_MS = 2_000
 """How far the cursor stays behind the clock, since a due time is chosen before it is written."""
@@ -346,14 +356,17 @@ class WorkQueue:
         clock = self._engine.loop.time
         began = clock()
         now_ms = host.clock.now_ms()
-        first_ms = self._cursor.get_first_ms(began) if host.clock.source else PASSED_ON
+        is_busy = self._is_active or self._call in (self._engine.duties.calls or ())
+        first_ms = PASSED_ON
+        if host.clock.source:
+            first_ms = self._cursor.get_first_ms(began, is_busy=is_busy)
         until_ms = now_ms + LOAD_AHEAD_MS if host.clock.source else DUE_AT_EVENT - 1
         names = self._sagas.functions.keys()
         pages = (
-            page
+            rest
             for span in self.backlogs.iter_ranges(first_ms, until_ms)
             async for page in iter_due_pages(host.journal, *span, names, size)
-            if page
+            if (rest := [*dropwhile(self._is_foreign, page)])
         )
         page = await anext(pages, None) or ()
         next_ms = min(page[0].due_ms if page else now_ms, now_ms - LATE_WRITE_MS)
@@ -361,6 +374,11 @@ class WorkQueue:
         yield page
         async for page in pages:
             yield page
+
+    def _is_foreign(self, saga_run: SagaRun) -> bool:
+        """Return whether a saga is another service's, although a function here has its name."""
+        saga = self._sagas.functions.get(saga_run.start.definition)
+        return bool(saga and self._sagas.services.explain_foreign(get_service(saga_run), saga))
 
     def _is_ready(self, saga_run: SagaRun) -> bool:
         host = self._host
@@ -467,9 +485,11 @@ def _report_failed_poll(error: Exception, failures: int) -> None:
 
 
 class QueueCursor:
-    """Chooses the due time at which a poll begins, to skip the part of the index that was empty.
+    """Chooses the due time at which a poll begins, to skip the part of the index without work.
 
-    While PostgreSQL has an old snapshot open, a read visits every entry that was deleted since.
+    A read of that part visits the sagas of other services, and while PostgreSQL has an old snapshot
+    open, every entry that was deleted since.
+
     A saga can still appear behind the cursor, so polls rewind it: less often, the more that costs.
     """
 
@@ -479,10 +499,11 @@ class QueueCursor:
         self._whole_seconds = deque([0.0], maxlen=3)  # a single slow response proves nothing
         self._partial_seconds = 0.0
 
-    def get_first_ms(self, now: float) -> int:
+    def get_first_ms(self, now: float, *, is_busy: bool = False) -> int:
         """Return the earliest due time that the next poll lists."""
         extra_seconds = min(self._whole_seconds) - self._partial_seconds
-        delay = min(extra_seconds * REWIND_DELAY_FACTOR, MAX_REWIND_DELAY)
+        factor = REWIND_DELAY_FACTOR if is_busy else IDLE_REWIND_DELAY_FACTOR
+        delay = min(extra_seconds * factor, MAX_REWIND_DELAY)
         return PASSED_ON if now >= self._rewound_at + delay else self._first_ms
 
     def advance(self, first_ms: int, next_ms: int, seconds: float, now: float) -> None:

@@ -16,6 +16,7 @@ import random
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.errors import LogUnavailable, PayloadCodecError
@@ -65,6 +66,8 @@ UNLIST_PARKED_AFTER = 60.0
 
 RECONCILE_DELAY_FACTOR = 100
 MIN_RECONCILE_SCANS = 5
+RECONCILED_MARKS_PER_SCAN = 4
+"""The average rate while no old release is a member, unless a pass would then be too late."""
 MAX_RECONCILE_DELAY = 600.0
 
 
@@ -83,11 +86,14 @@ class SagaScanner:
         """The members that were live in the last scan, or have joined since."""
         self._reconciling: asyncio.Task[None] | None = None
         self._reconcile_at = 0.0
+        self._reconciled_at = -inf
+        """When the last pass ended, unless the next one has begun or must not wait."""
         self._reconciled_to: RunId | None = None
         self.turns = JobTurns(host.engine.duties)
         self._seen_changes = 0
         self._scan_seconds = 0.0
         self._saw_old_release = False  # since the last reconciliation began
+        self._reported_services: set[str] = set()
 
     async def run(self) -> None:
         """Scan periodically until cancelled."""
@@ -275,6 +281,8 @@ class SagaScanner:
         self, saga_run: SagaRun, alive: Mapping[MemberId, Heartbeat]
     ) -> None:
         """Warn about a saga whose function is unknown here, if no other service continues it."""
+        if self._listing.is_of_other_named_service(saga_run):
+            return
         if not await self._should_take_over(saga_run, alive, member_died=False):
             return
         inactivity = self._observe(saga_run)
@@ -292,13 +300,16 @@ class SagaScanner:
             )
 
     def _warn_if_foreign(self, service: ServiceIdentity, saga_run: SagaRun, reason: str) -> None:
-        """Warn once if another service does not continue its saga. Later scans check it again."""
+        """Warn if another service does not continue its saga: once per name, or else per saga."""
         run = saga_run.start.run
         inactivity = self._observe(saga_run)
         inactive_seconds = asyncio.get_running_loop().time() - inactivity.since
         is_parked = saga_run.entries and not inactivity.owner
         if inactive_seconds > FOREIGN_WARNING_DELAY and not is_parked and not inactivity.has_warned:
             inactivity.has_warned = True
+            if service.name and service.name in self._reported_services:
+                return
+            self._reported_services.add(service.name)
             message = "it waits for its own service, %s, and this process is of another one: %s"
             fields = {"service": service.display_name, "why": reason}
             log_saga(logging.WARNING, "foreign", saga_run.start.saga, run, message, **fields)
@@ -341,6 +352,8 @@ class SagaScanner:
             return  # its workers reconcile the whole log
         is_due = self._saw_old_release or asyncio.get_running_loop().time() >= self._reconcile_at
         if is_due and (self._reconciling is None or self._reconciling.done()):
+            if self._saw_old_release:
+                self._reconciled_at = -inf
             self._saw_old_release = is_mixed
             self._reconcile_at = 0.0
             self._reconciling = self._host.spawn(self._reconcile())
@@ -351,14 +364,27 @@ class SagaScanner:
         began = clock()
         after = None if self._host.is_elected("sagas") else self._reconciled_to
         with suppress(LogUnavailable):  # the next scan retries
+            if (due_at := await self._find_next_pass_time()) > began:
+                self._reconcile_at = due_at
+                return
+            self._reconciled_at = -inf
             while after := await self._host.journal.reconcile_marks(after, PAGE_SIZE):
                 if not self._host.is_elected("sagas"):
                     self._reconciled_to = after
                     return
             self._reconciled_to = None
+            self._reconciled_at = clock()
             delay = min((clock() - began) * RECONCILE_DELAY_FACTOR, MAX_RECONCILE_DELAY)
             least = MIN_RECONCILE_SCANS * self._engine.settings.sweep_interval
             self._reconcile_at = clock() + max(delay, least)
+
+    async def _find_next_pass_time(self) -> float:
+        """Space out the passes that only an old command line needs, which is not a member."""
+        if self._reconciled_at == -inf:
+            return -inf
+        scans = await self._host.journal.count_waiting(0) / RECONCILED_MARKS_PER_SCAN
+        delay = min(scans * self._engine.settings.sweep_interval, MAX_RECONCILE_DELAY)
+        return self._reconciled_at + delay
 
 
 async def read_owner(

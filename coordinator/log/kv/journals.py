@@ -428,8 +428,9 @@ async def runnable(
     if after is not None:
         start = due_key(successor(pack_id(after.start.run)), after.due_ms, layout)
     size = limit if names is None else max(limit, PAGE_SIZE)
+    hint = tuple(names or ())
     while start < end and len(runs) < limit:
-        listing = await store.read_range(Get(start, end, size))
+        listing = await store.read_range(Get(start, end, size, containing=hint, values=hint))
         keys = [pair.key for pair in listing.pairs if names is None or pair.value in names]
         while keys and (room := limit - len(runs)):
             runs += await _read_indexed(store, keys[:room])
@@ -462,17 +463,25 @@ async def count_waiting(store: LogStore, now_ms: int) -> int:
     return (await store.read_range(later)).count
 
 
-async def reconcile_marks(store: LogStore, after: RunId | None, limit: int) -> RunId | None:
+async def reconcile_marks(
+    store: LogStore, after: RunId | None, limit: int, *, is_first_pass: bool
+) -> RunId | None:
     layout = store.layout
     active = store.layout.active_runs
     start = active.start if after is None else active.key(successor(pack_id(after)))
     listing = await store.read_range(Get(start, active.end, limit))
     going = {id: pair for pair in listing.pairs if is_id(id := active.name(pair.key))}
     marks = {id: decode_mark(pair.value) for id, pair in going.items()}
-    index = {id: due_key(id, due_ms, layout) for id, (due_ms, _) in marks.items()}
+    # A marked run lacks its key only in a copy of the log that an older release has made.
+    index = {
+        id: due_key(id, due_ms, layout)
+        for id, (due_ms, _) in marks.items()
+        if is_first_pass or not due_ms
+    }
     following = {id: entry_key(id, n, layout) for id, (due_ms, n) in marks.items() if due_ms}
     present = await _find_present(store, [*index.values(), *following.values()])
-    wrong = [id for id in going if index[id] not in present or following.get(id) in present]
+    unindexed = {id for id, key in index.items() if key not in present}
+    wrong = [id for id in going if id in unindexed or following.get(id) in present]
     for first in range(0, len(wrong), _LAST_ENTRIES_PER_READ):
         batch = wrong[first : first + _LAST_ENTRIES_PER_READ]
         records = zip(batch, await store.read_keys(*map(layout.runs.key, batch)), strict=True)

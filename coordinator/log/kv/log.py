@@ -94,6 +94,7 @@ class KeyValueLog(ABC):
     full = ""
     """Always empty: heartbeats use the same store and report when it is full."""
     _journal_writes: JournalQueue
+    _is_reconciled: bool
     _ended_runs: PurgeBacklog
     _tombstone_purger: tombstones.TombstonePurger
 
@@ -200,6 +201,7 @@ class KeyValueLog(ABC):
         self._proposals = ProposalQueue(store)
         self._write_tasks = set()
         self._journal_writes = JournalQueue(store)
+        self._is_reconciled = False
         self._ended_runs = PurgeBacklog(store, store.layout.runs_by_end_time)
         self._tombstone_purger = tombstones.TombstonePurger(store)
         self._identity = store.identity
@@ -463,7 +465,11 @@ class KeyValueLog(ABC):
         return await journals.count_waiting(self._require_open(), now_ms)
 
     async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
-        return await journals.reconcile_marks(self._require_open(), after, limit)
+        after = await journals.reconcile_marks(
+            self._require_open(), after, limit, is_first_pass=not self._is_reconciled
+        )
+        self._is_reconciled |= after is None
+        return after
 
     async def oldest_run(self, after: RunId | None = None) -> RunId | None:
         return await journals.oldest(self._require_open(), after)

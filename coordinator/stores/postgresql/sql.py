@@ -597,6 +597,9 @@ def _select_range(table: str, number: int, get: Get) -> str:
     within = (
         f"FROM {table} WHERE key >= {LITERALS.bytea(get.key)} AND key < {LITERALS.bytea(get.end)}"
     )
+    if get.values:
+        # With "= ANY", the planner would expect few matches, and sort the range to return a page.
+        within += f" AND array_position({LITERALS.bytea_array(get.values)}, value) IS NOT NULL"
     if get.count_only:
         return f"{number}, NULL, NULL, count(*), 0 {within}"
     value = "''" if get.keys_only else "encode(value, 'hex')"

@@ -7,9 +7,10 @@ import random
 import pytest
 
 from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.codec import pack_transaction
-from syncpoint.coordinator.log.kv import tombstones
-from syncpoint.coordinator.model import id_floor
+from syncpoint.coordinator.log.kv import journals, tombstones
+from syncpoint.coordinator.model import SagaStart, id_floor
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from syncpoint.coordinator.stores.paxos import sql
 from tests.integration.conformance.journal_suite import create_finished_saga
@@ -46,6 +47,44 @@ async def test_job_cost_is_independent_of_log_size(store, request):
         assert large.requests <= small.requests * 1.5 + 8, job
         if (store, job) != ("zookeeper", LOCK_SEARCH):
             assert large.bytes <= small.bytes * 1.2 + 3000, job
+
+
+@pytest.mark.parametrize("store", ["postgresql", "paxos"])
+async def test_queue_read_returns_no_keys_of_other_functions(harness, monkeypatch):
+    log = await harness.open()
+    times = range(1, 2 * PAGE_SIZE)
+    keys = (journals.due_key(pack_transaction(id_floor(at)), at, log.layout) for at in times)
+    await write_in_bulk(log, (Put(key, b"order_export") for key in keys))
+    await log.start_saga(SagaStart("own", id_floor(times.stop), "order", b"", times.stop))
+    read = log._store.read_range
+    sizes = []
+
+    async def count_pairs(get):
+        result = await read(get)
+        sizes.append(len(result.pairs))
+        return result
+
+    monkeypatch.setattr(log._store, "read_range", count_pairs)
+    runs = await log.runnable_sagas(times.stop, None, 10, definitions=["order", "refund"])
+    assert ([run.start.saga for run in runs], sizes) == (["own"], [1])
+
+
+async def test_only_the_first_reconciliation_reads_the_index_keys_of_marked_runs(monkeypatch):
+    harness = LogHarness(lambda: OptimisticLog(MemoryStoreState()))
+    log = await harness.open()
+    start = SagaStart("copied", id_floor(1), "order", b"", 1000)
+    await log.start_saga(start)
+    key = journals.due_key(pack_transaction(start.run), 1000, log.layout)
+    await log._client.perform(KVTransaction(then=(Delete(key),)))  # as a copy by 0.3.0 lacks it
+    await log.reconcile_marks(None, 10)
+    assert len(await log.runnable_sagas(1000, None, 10)) == 1
+    await log.mark_waiting(start.run, 0, 1000)
+    read = log._store.read
+    gets = []
+    monkeypatch.setattr(log._store, "read", lambda *batch: gets.extend(batch) or read(*batch))
+    await log.reconcile_marks(None, 10)
+    assert gets and key not in {get.key for get in gets}
+    await harness.close()
 
 
 @pytest.mark.long

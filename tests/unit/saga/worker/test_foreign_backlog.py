@@ -17,15 +17,23 @@ from syncpoint.saga.core.service import ServiceIdentity
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.scan import ScanListing
 from syncpoint.saga.journal.store import BACKLOG_MARKS
+from syncpoint.saga.worker import scanner
 from syncpoint.saga.worker.queue import MAX_REWIND_DELAY
 from syncpoint.saga.worker.scanner import ORPHAN_WARNING_DELAY
 from syncpoint.saga.worker.stats import SagaCensus
+from tests.support.saga import ordering
 from tests.support.saga.ordering import Shop
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
 
 EXPORTS = ServiceIdentity("exports", "exports")
+
+
+@pytest.fixture(autouse=True)
+def default_sweep_interval(monkeypatch):
+    """Keep the number of scans small, since these tests let minutes pass."""
+    monkeypatch.setattr(ordering, "QUICK", replace(ordering.QUICK, sweep_interval=1.0))
 
 
 def build_queued(number, function="export", service=EXPORTS):
@@ -57,6 +65,69 @@ async def test_scan_reads_only_the_head_of_a_foreign_backlog_and_is_silent(monke
         await asyncio.sleep(2 * ORPHAN_WARNING_DELAY)
     assert listed == {"job-0"}
     assert "job-" not in caplog.text
+
+
+@pytest.mark.parametrize("function", ["export", "place_order"])
+async def test_idle_worker_rereads_a_backlog_only_at_the_longest_delay(function, monkeypatch):
+    shop = Shop("memory:", "shop")
+    async with shop.coordinator:
+        log = shop.coordinator.engine().log
+        backlog = [build_queued(number, function) for number in range(5)]
+        for start in backlog:
+            await log.start_saga(start)
+        list_runs = log.runnable_sagas
+        passes = []
+
+        async def list_slowly(last_ms, after, limit, **options):
+            if limit > 1 and (after.due_ms if after else 0) <= backlog[-1].due_ms <= last_ms:
+                passes.append(last_ms)
+                await asyncio.sleep(0.003)
+            return await list_runs(last_ms, after, limit, **options)
+
+        monkeypatch.setattr(log, "runnable_sagas", list_slowly)
+        await asyncio.sleep(MAX_REWIND_DELAY)
+        passes.clear()
+        await asyncio.sleep(4 * MAX_REWIND_DELAY)
+    assert 3 <= len(passes) <= 4
+
+
+@pytest.mark.parametrize("is_queued", [True, False])
+@pytest.mark.parametrize(("function", "events"), [("export", []), ("place_order", ["foreign"])])
+async def test_dead_service_causes_at_most_one_warning(
+    function, events, is_queued, records, monkeypatch
+):
+    monkeypatch.setattr(scanner, "ORPHAN_WARNING_DELAY", 1)
+    monkeypatch.setattr(scanner, "FOREIGN_WARNING_DELAY", 1)
+    shop = Shop("memory:", "shop")
+    async with shop.coordinator:
+        engine = shop.sagas.engine()
+        calls = []
+        monkeypatch.setattr(engine, "ask_for_help", lambda: calls.append("help"))
+        for number in range(3):
+            start = build_queued(number, function)
+            await engine.journal.start_saga(start if is_queued else replace(start, due_ms=0))
+        await asyncio.sleep(8)
+    assert [record.what for record in records.all if "job-" in record.getMessage()] == events
+    assert not calls
+
+
+@pytest.mark.parametrize(("marks", "scans"), [(0, 5), (32, 8), (100, 12)])
+async def test_reconciliation_gets_rarer_with_the_backlog_up_to_a_bound(marks, scans, monkeypatch):
+    shop = Shop()
+    interval = shop.coordinator.settings.sweep_interval
+    monkeypatch.setattr(scanner, "MAX_RECONCILE_DELAY", 12 * interval)
+    async with shop.coordinator:
+        log = shop.coordinator.engine().log
+        for number in range(marks):
+            await log.start_saga(build_queued(number))
+        times = []
+
+        async def reconcile(after, limit):
+            times.append(asyncio.get_running_loop().time())
+
+        monkeypatch.setattr(log, "reconcile_marks", reconcile)
+        await asyncio.sleep(3 * scans * interval)
+    assert scans <= (times[1] - times[0]) / interval <= scans + 2
 
 
 async def test_scan_reads_only_the_head_of_a_limits_backlog():
