@@ -38,6 +38,7 @@ from ..core.failing import FailingOperation
 from ..core.interventions import InterventionResult
 from ..core.model import (
     CHILD_STEP_PREFIX,
+    REMOTE_STEP_PREFIX,
     CancelRequested,
     CompensationCause,
     EventSent,
@@ -297,7 +298,7 @@ async def append_intervention(
     is_written = await append_events(journal, run.start.run, number, result.events, clock)
     if is_written and isinstance(result.event, SagaFinished):
         with suppress(LogUnavailable, ValueError):  # the parent also has a due time
-            await wake_parent(journal, run.start)
+            await wake_parent(journal, run.start, clock)
     return is_written
 
 
@@ -306,8 +307,16 @@ def is_called_child(saga: str) -> bool:
     return f"/{CHILD_STEP_PREFIX}" in saga
 
 
-async def wake_parent(journal: Journal, child: SagaStart) -> str:
-    """Let scans list the unloaded saga that called a child; return its id, or an empty string.
+def is_remote_child(saga: str) -> bool:
+    """Return whether a saga id is that of a child which another service's saga function calls."""
+    return f"/{REMOTE_STEP_PREFIX}" in saga
+
+
+async def wake_parent(journal: Journal, child: SagaStart, clock: Callable[[], int] = now_ms) -> str:
+    """Make the unloaded saga that called a child runnable; return its id, or an empty string.
+
+    A parent in another service goes into the queue. Without a mark, the scans of all services would
+    list it for as long as its own is down or busy.
 
     Raises:
         LogUnavailable: Calling again is safe.
@@ -320,8 +329,10 @@ async def wake_parent(journal: Journal, child: SagaStart) -> str:
         parent = await find_saga_or_run(journal, child.saga.partition("/")[0])
     if parent is None or parent.ended_ms is not None:
         return ""
-    if parent.due_ms:
-        await journal.mark_waiting(parent.start.run, parent.entries, 0)
+    has_due_time = BACKLOG_MARKS.stop <= parent.due_ms <= DUE_AT_EVENT
+    due_ms = clock() if has_due_time and is_remote_child(child.saga) else 0
+    if parent.due_ms > due_ms:
+        await journal.mark_waiting(parent.start.run, parent.entries, due_ms)
     return parent.start.saga
 
 

@@ -8,8 +8,8 @@ in that it is enqueued, and that its outcome is validated.
 A parent that only waits for children is *unloaded*: it leaves the worker's memory, and is marked in
 the log as waiting, without an owner. A child must wake it, even if the child ends at that very
 moment. Each side writes before it reads, so that one sees the other: the parent is marked and then
-checks its children, and a child ends and then removes the parent's mark. The child also removes the
-mark before it ends, in case its process dies between the two writes. A due time covers the
+checks its children, and a child ends and then wakes the parent. The child also wakes the
+parent before it ends, in case its process dies between the two writes. A due time covers the
 remaining crashes, and children that an older release ends. It is hours away while a remote child
 waits in the log: no process is then between those two writes, and the backlog of a service that is
 down must not be loaded over and over.
@@ -53,7 +53,7 @@ from ..definition.remote import RemoteSaga
 from ..definition.saga import SagaFunction
 from ..definition.step import CompensationFunction, StepFunction
 from ..journal.retention import get_purged_outcome
-from ..journal.store import is_called_child, read_entries, wake_parent
+from ..journal.store import is_called_child, is_remote_child, read_entries, wake_parent
 from ..log_records import log_saga
 from ..serialization.exceptions import DeclaredErrorCodec
 from ..serialization.values import ArgumentsCodec, RecordedValueCodec
@@ -327,8 +327,8 @@ class ChildWaits:
             self._engine.spawn(self._load_parent(start))
 
     async def _load_parent(self, child: SagaStart) -> None:
-        with suppress(LogUnavailable):  # its mark was removed before the child ended
-            if parent := await wake_parent(self._engine.journal, child):
+        with suppress(LogUnavailable):  # it was also woken before the child ended
+            if parent := await wake_parent(self._engine.journal, child, self._engine.clock.now_ms):
                 await self._engine.takeovers.load(parent)
 
     async def mark_unloaded(
@@ -350,7 +350,7 @@ class ChildWaits:
             run = await engine.journal.find_saga(child.start.saga)
             if run is None or run.ended_ms is not None:
                 return 0
-            if not (run.due_ms and f"/{REMOTE_STEP_PREFIX}" in run.start.saga):
+            if not (run.due_ms and is_remote_child(run.start.saga)):
                 # Each check adds entries to the journal, so the interval grows with the wait.
                 age_ms = engine.clock.now_ms() - id_time_ms(TransactionId(run.start.run))
                 seconds = min(seconds, age_ms / 1000)

@@ -690,7 +690,7 @@ class SagaDriver:
             nonlocal proposed
             if self._must_wake_parent(action):
                 # Before the final entry: after it, no process would repeat a lost wake-up.
-                await wake_parent(self._host.journal, self._start)
+                await wake_parent(self._host.journal, self._start, self._host.clock.now_ms)
             proposed = proposed or self._build_entry(action)
             if self._started is not None and self._started.done() and not action.number:
                 return proposed, None  # the caller has stopped waiting for the start
