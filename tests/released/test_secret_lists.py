@@ -1,0 +1,59 @@
+"""A service of release 0.5.0, which has one secret, works between two that list it first."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+
+from tests.released.versions import command, environment
+from tests.support.participants.http.services import SECRET, Payments, Shop, serving
+
+FORWARDER = """
+import sys, threading
+from wsgiref.simple_server import make_server
+import httpx
+from syncpoint import Coordinator, Settings
+from syncpoint.http import Services, WSGITransactionMiddleware
+
+log, url, secret = sys.argv[1:]
+services = Services("services", url, secret=secret)
+settings = Settings(max_timeout=30)
+coordinator = Coordinator(log, cluster="shop", participants=[services], settings=settings)
+client = httpx.Client(transport=services.blocking.transport(), timeout=None)
+
+@coordinator.transactional(propagation="mandatory")
+def forward(environ, start_response):
+    client.post(f"{url}/give?amount=30").raise_for_status()
+    start_response("200 OK", [])
+    return [b""]
+
+app = WSGITransactionMiddleware(forward, coordinator=coordinator, secret=secret)
+with coordinator.blocking, make_server("127.0.0.1", 0, app) as server:
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    print(f"http://127.0.0.1:{server.server_port}", flush=True)
+    sys.stdin.read()
+"""
+
+
+async def test_single_secret_works_with_lists_in_both_directions(
+    fifth, tmp_path, database, second_database
+):
+    log = f"sqlite:///{tmp_path}/log.db"
+    secrets = [SECRET, "the secret after the rotation"]
+    payments = Payments(log, second_database, secret=secrets)
+    async with payments.coordinator, serving(payments.app) as url:
+        with await asyncio.to_thread(
+            subprocess.Popen,
+            command("-c", FORWARDER, log, url, SECRET),
+            cwd=tmp_path,
+            env=environment(fifth),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        ) as old:
+            old_url = (await asyncio.to_thread(old.stdout.readline)).strip()
+            shop = Shop(log, (database, second_database), payments, old_url, secrets)
+            async with shop.coordinator, shop.client, shop.coordinator.transaction():
+                await shop.take()
+                await shop.call()
+            assert shop.balances() == (70, 130)
