@@ -18,6 +18,7 @@ from .engine import status
 from .engine.engine import TransactionEngine, generate_member_id
 from .engine.participants import LogBackedMetadata, ParticipantRegistry, find_by_name, index_by_name
 from .engine.recovery import RECOVERY_WAIT_SECONDS, RecoveryLoop, SweepResult
+from .engine.registration import Registrar
 from .engine.stats import CoordinatorStats
 from .errors import ConfigurationError, CoordinatorClosed, TransactionError
 from .locks.lock import AsyncLock, check_seconds
@@ -349,7 +350,9 @@ class Coordinator:
             identity.id, generate_member_id(), self.cluster, self._member_count, notes
         )
         participants = self._substitutes or self.participants
-        self._registry = registry = ParticipantRegistry(participants, binding, log)
+        service = self._given_service or self._saga_service
+        registrar = Registrar(log, members, binding.member, service)
+        self._registry = registry = ParticipantRegistry(participants, binding, registrar)
         opened = await registry.open(tolerate_unreachable=tolerate_unreachable, seconds=seconds)
         engine = TransactionEngine(
             log,
@@ -362,11 +365,15 @@ class Coordinator:
             self.payloads,
         )
         engine.names.service = self.service
+        engine.locator.identities = registry.identities
+        engine.locator.keys = registry.keys
         await engine.start()
+        engine.run_until_closed(registry.confirm_keys())
         self._engine = engine
-        self._recovery = RecoveryLoop(engine, registry.unreachable, registry.identities)
+        self._recovery = RecoveryLoop(engine, registry.unreachable)
         sweep = partial(self._recovery.sweep, seconds=RECOVERY_WAIT_SECONDS)
         self._snapshotter = Snapshotter(log, sweep, self.measures)
+        self._snapshotter.locator = engine.locator
         message = "open: cluster {cluster}, log {log}, member {member}"
         emit(
             logger,

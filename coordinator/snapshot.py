@@ -22,6 +22,7 @@ from enum import StrEnum
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from .engine.locator import BranchLocator
 from .engine.stats import CoordinatorStats
 from .errors import (
     ConfigurationError,
@@ -31,7 +32,8 @@ from .errors import (
 )
 from .log import base
 from .log.base import DecisionRecord, FreezableLog, LogFreeze, ReadResult
-from .model import Branch, Verdict, Xid
+from .log.directory import find_shared_names
+from .model import Branch, MemberId, Verdict, Xid
 from .participant import LastResource, SnapshotReader, SnapshotSource
 from .passwords import redacted_repr
 from .runtime.loop_thread import run_on_loop, run_or_undo
@@ -142,6 +144,8 @@ class Snapshotter:
         recover: Callable[[], Coroutine[Any, Any, object]] | None = None,
         stats: CoordinatorStats | None = None,
     ) -> None:
+        self.locator: BranchLocator | None = None
+        self._unlocated: set[tuple[str, MemberId]] = set()
         self._log = log
         self._recover = recover
         self._stats = stats or CoordinatorStats()
@@ -269,6 +273,8 @@ class Snapshotter:
         pairs = [pair for request in pause.members for pair in request.readers.items()]
         by_name = dict(pairs)
         pause.progress = "the log could not be frozen in time"
+        if self.locator is not None:
+            await self.locator.load_members(self._unlocated)
         async with self._freeze() as freeze:
             started = self._loop.time()
             deadline = started + COMMIT_WAIT_SECONDS
@@ -334,15 +340,31 @@ class Snapshotter:
             if branch.id not in record.ended
         ]
         # Another service may have its own name for the same database.
-        known = {each.name: each.identity for each in await freeze.resources()} if branches else {}
+        registered = await freeze.resources() if branches else ()
+        known = {each.name: each.identity for each in registered}
+        shared = find_shared_names(registered)
+        located = self._locate([branch for branch in branches if branch.participant in shared])
+        if self.locator is not None:
+            known |= self.locator.identities
         return {
             name: [
                 branch
                 for branch in branches
-                if known.get(branch.participant, branch.participant) == known.get(name, name)
+                if (located.get(branch) or known.get(branch.participant, branch.participant))
+                == known.get(name, name)
             ]
             for name in names
         }
+
+    def _locate(self, branches: Sequence[Branch]) -> dict[Branch, str]:
+        """Return the identities of the branches' resources, without reading the frozen log."""
+        if self.locator is None:
+            return {}
+        self._unlocated = {(branch.participant, branch.xid.member) for branch in branches}
+        if not self.locator.has_loaded(self._unlocated):
+            raise _Retry("new processes kept committing in databases that share a name")
+        resources = {branch: self.locator.find_resource(branch) for branch in branches}
+        return {branch: resource.identity for branch, resource in resources.items() if resource}
 
     async def _start(
         self, name: str, reader: SnapshotReader, commits: Sequence[Branch], deadline: float

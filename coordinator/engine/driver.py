@@ -167,6 +167,8 @@ class TransactionDriver:
     debug_logger: DebugTransactionLogger | None = None
     entry: CarriedEntry | None = None
     known_decision: Recorded | None = None  # set if the record was already read from the log
+    route_branches: Callable[[Sequence[Branch]], Awaitable[None]] | None = None
+    """In recovery, fills `remote_branches` for a decision's branches before it is followed."""
 
     def __init__(
         self,
@@ -184,7 +186,7 @@ class TransactionDriver:
         self.log_error = ""
         """The log's last error, formatted as a suffix for messages."""
         self.remote_branches: dict[BranchId, Participant] = {}
-        """For each branch prepared by a called service, the participant that finishes it."""
+        """For each branch prepared by another service, the participant that finishes it."""
         self.context = context
         self._colocated_log: ColocatedLog = context.log  # type: ignore[assignment]
         """The log, for use only if a branch is in `context.logging_resources`."""
@@ -482,9 +484,11 @@ class TransactionDriver:
         return Vote(VoteKind.ABORTED, reason=reason, retryable=True)
 
     async def _decide(self, action: Decide) -> Event:
-        return self._event_for_proposal_result(
-            self.known_decision or await self._propose_with_retry(action)
-        )
+        result = self.known_decision or await self._propose_with_retry(action)
+        if self.route_branches is not None and isinstance(result, Recorded):
+            named = result.record.decision.named
+            await self._retry(LOG_TARGET, partial(self.route_branches, named))
+        return self._event_for_proposal_result(result)
 
     async def _propose_with_retry(
         self, action: Decide, failure: Exception | None = None

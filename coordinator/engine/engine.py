@@ -54,6 +54,7 @@ from ..members.base import (
 )
 from ..members.duties import Duties, find_unmonitored
 from ..model import (
+    Branch,
     Claim,
     MemberId,
     Outcome,
@@ -83,6 +84,7 @@ from .deadlocks import DeadlockDetector
 from .drain import DrainState
 from .driver import TransactionDriver
 from .limiter import ConcurrencyLimiter
+from .locator import BranchLocator
 from .names import RegisteredName, TransactionNames, generate_branch_prefixes
 from .prepare_support import PrepareSupport
 from .recovery_rules import RecoveryCase
@@ -133,6 +135,7 @@ class TransactionEngine:
         self.settings = settings
         self.stats = stats or CoordinatorStats()
         self.names = TransactionNames(log, member, self.payloads, self.run_until_closed)
+        self.locator = BranchLocator(log, member)
         self.aborts = AbortRecorder(log)
         self.retention = RetentionRegistry(log, settings)
         self.initial_backoff = settings.initial_backoff
@@ -382,6 +385,7 @@ class TransactionEngine:
         core = TransactionStateMachine.in_doubt(case.transaction, case.branches)
         context = CircuitBreakerContext(self, unlisted) if unlisted else self
         driver = TransactionDriver(context, core, retry_policy=RetryMode.ONCE)
+        driver.route_branches = partial(self._route_branches, driver, case)
         driver.payloads = self.payloads
         description = description or self.names.recall(case.transaction, case.xids, case.record)
         driver.description = description.with_abort(self._explain_recovery(case))
@@ -398,6 +402,18 @@ class TransactionEngine:
             raise
         await driver.wait_done(self.settings.max_timeout if seconds is None else seconds)
         return driver
+
+    async def _route_branches(
+        self, driver: TransactionDriver, case: RecoveryCase, named: Collection[Branch]
+    ) -> None:
+        """Keep a driver from judging a branch by another resource of the same name."""
+        listed = {branch.id for branch in case.branches}
+        unlisted = [branch for branch in named if branch.id not in listed]
+        await self.locator.load(unlisted)
+        for branch in unlisted:
+            participant = driver.context.participants.get(branch.participant)
+            if guard := self.locator.guard(branch, participant):
+                driver.remote_branches[branch.id] = guard
 
     def _explain_recovery(self, case: RecoveryCase) -> AbortReason:
         is_alive = any(xid.member in self.known_members for xid in case.xids)

@@ -264,5 +264,13 @@ class TransactionNames:
                 self.update_catalog(await self._log.read_metadata())
 
 
+def find_service(metadata: Mapping[str, str], xid: Xid) -> str:
+    """Return the service that prepared a branch, or "" if the catalog in `metadata` lacks it."""
+    for key, stored in metadata.items():
+        if key.startswith(CATALOG_PREFIX) and (entry := _parse_catalog(stored).get(_get_tag(xid))):
+            return entry.service
+    return ""
+
+
 def _get_tag(xid: Xid) -> int:
     return int(xid.branch[8:], 16) ^ int(xid.member[:8], 16)

@@ -10,20 +10,24 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Protocol, runtime_checkable
 
-from ..errors import ConfigurationError, one_line
+from ..errors import ConfigurationError, LogUnavailable, one_line
 from ..log.base import CLOSE_SECONDS, DecisionRecord, Log, Proposal, Recorded, scan_all_records
 from ..members.base import Membership
 from ..model import ABORT, BranchId, MemberId, TransactionId, Verdict, Xid, id_floor
 from ..participant import CloneDetector, OptionalPrepare, Participant, ParticipantBinding
 from ..passwords import redacted_repr
 from ..runtime.log_setup import emit, log_event
-from ..runtime.scheduling import now_ms, run_concurrently
+from ..runtime.scheduling import run_concurrently
 from .prepare_support import ModeAdvisor
+from .registration import Registrar
 
 logger = logging.getLogger("syncpoint.coordinator")
 
 REOPEN_INTERVAL_SECONDS = 1.0
+CONFIRM_AFTER_SECONDS = 2.0
 MAX_NAME_LENGTH = 100
 MAX_POOL_SIZE = 1000
 
@@ -143,15 +147,17 @@ class ParticipantRegistry:
     """Opens, registers and closes the participants for one opening of a coordinator."""
 
     def __init__(
-        self, participants: Sequence[Participant], binding: ParticipantBinding, log: Log
+        self, participants: Sequence[Participant], binding: ParticipantBinding, registrar: Registrar
     ) -> None:
         self.unreachable: dict[str, str] = {}
         """The participants that could not be opened, as a map from name to reason."""
         self.identities: dict[str, str] = {}
         """The resource of each open participant, by name."""
+        self.keys: dict[str, str] = {}
+        """The key of each of those resources in the log, by name."""
         self._participants = [each for each in participants if not _is_left_out_of_tests(each)]
         self._binding = binding
-        self._log = log
+        self._registrar = registrar
         self._open: list[Participant] = []
         self._by_identity: dict[str, list[Participant]] = {}
 
@@ -236,9 +242,24 @@ class ParticipantRegistry:
     async def _register(self, participant: Participant, identity: str) -> None:
         others = self._by_identity.setdefault(identity, [])
         await ensure_distinct_resource(participant, others, identity)
-        await self._log.register(participant.name, identity, now_ms())
+        await self._obtain_key(participant, identity)
         others.append(participant)
         self.identities[participant.name] = identity
+
+    async def _obtain_key(self, participant: Participant, identity: str) -> None:
+        key = await self._registrar.register(participant, identity)
+        if isinstance(participant, MetadataOwner):
+            participant._set_metadata_prefix(key)
+        self.keys[participant.name] = key
+
+    async def confirm_keys(self) -> None:
+        """Register again if a service that started at the same time took a resource for unused."""
+        await asyncio.sleep(CONFIRM_AFTER_SECONDS)
+        for participant in list(self._open):
+            identity = self.identities.get(participant.name)
+            with suppress(ConfigurationError, LogUnavailable):  # the next start does it instead
+                if identity and await self._registrar.was_displaced(participant.name, identity):
+                    await self._obtain_key(participant, identity)
 
     async def close(self) -> None:
         """Close the open participants in reverse order. Failures are logged."""
@@ -258,6 +279,14 @@ class ParticipantRegistry:
                     participant=name,
                     exc_info=error,
                 )
+
+
+@runtime_checkable
+class MetadataOwner(Protocol):
+    """A participant whose shared metadata is valid only for its own resource."""
+
+    def _set_metadata_prefix(self, key: str) -> None:
+        """Start the names of entries with the resource's key, instead of the participant's name."""
 
 
 class LogBackedMetadata:

@@ -98,16 +98,10 @@ class RecoveryLoop:
     """Sweeps the participants of one open coordinator.
 
     `unreachable` maps the participants that could not be opened to the reasons. Every sweep reports
-    them. `identities` maps the open ones to their resources, each of which needs its own sweepers.
+    them.
     """
 
-    def __init__(
-        self,
-        engine: TransactionEngine,
-        unreachable: Mapping[str, str],
-        identities: Mapping[str, str] = {},
-    ) -> None:
-        self._identities = identities
+    def __init__(self, engine: TransactionEngine, unreachable: Mapping[str, str]) -> None:
         self._offered: set[str] = set()
         self._shares = RecoveryAssignment(engine.member)
         self._turns = JobTurns(engine.duties)
@@ -240,6 +234,7 @@ class RecoveryLoop:
             record
             for record in (await self._read_records((), report)).values()
             if is_overdue_commit(record, engine.participants, now_ms())
+            and any(map(self._is_local, list_pending(record)))
             and record.transaction not in engine.drivers
         ]
         if not overdue:
@@ -286,7 +281,7 @@ class RecoveryLoop:
         offered = {kind}
         swept = []
         for name in engine.participants:
-            duty = f"{kind}/{name}/{self._identities.get(name, '')}"
+            duty = f"{kind}/{name}/{engine.locator.identities.get(name, '')}"
             offered.add(duty)
             duties.offer(duty)
             if duties.holds(duty):
@@ -403,7 +398,7 @@ class RecoveryLoop:
         )
         cases = self._drop_foreign(cases, alive, kind)
         if kind is SweepKind.ELECTED:
-            cases = self._shares.select_own(cases, alive)
+            cases = self._shares.select_own(cases, await self._find_peers(alive) if cases else {})
         unfinished = {transaction for transaction, record in records.items() if not record.finished}
         report.in_doubt = (unfinished - parked) | prepared_ids
         report.cases = cases
@@ -455,7 +450,23 @@ class RecoveryLoop:
 
     def _is_local(self, branch: Branch) -> bool:
         name = branch.participant
-        return name in self._engine.participants or name in self.unreachable
+        is_configured = name in self._engine.participants or name in self.unreachable
+        return is_configured and not self._engine.locator.is_foreign(branch)
+
+    async def _find_peers(self, alive: Mapping[MemberId, Heartbeat]) -> dict[MemberId, Heartbeat]:
+        """Return the heartbeats with only their sweeps of this process's resources."""
+        engine = self._engine
+        await engine.locator.load_members(
+            (name, member)
+            for member, heartbeat in alive.items()
+            for name in engine.locator.identities.keys() & heartbeat.sweeps
+        )
+        peers = {}
+        for member, heartbeat in alive.items():
+            names = engine.participants.keys() & heartbeat.sweeps
+            same = tuple(name for name in names if not engine.locator.means_another(name, member))
+            peers[member] = msgspec.structs.replace(heartbeat, sweeps=same)
+        return peers
 
     # Observing.
 
@@ -495,6 +506,7 @@ class RecoveryLoop:
         ):
             if stored is not None:
                 self._collect_record(stored, records, report)
+        await self._engine.locator.load(b for each in records.values() for b in list_pending(each))
         return records
 
     def _collect_record(
@@ -691,7 +703,7 @@ class RecoveryLoop:
                 seen=branches,
                 records=records,
             )
-            await log.swept(name, watermark, started_ms)
+            await log.swept(engine.locator.get_key(name), watermark, started_ms)
         # Before purging, because lost commits are identified by their finished records.
         self._promotions = await detect_restores(engine, prepared)
         newest = max([engine.newest_id, *records, *(beat.newest_id for beat in alive.values())])

@@ -46,7 +46,8 @@ async def check_timeline(
     Raises:
         LogUnavailable: The log did not respond. The next call finds the timeline again.
     """
-    key = timeline_key(name)
+    server = engine.locator.get_key(name)
+    key = timeline_key(server)
     timeline = participant.timeline()
     stored = metadata.get(key)
     previous = decode_timeline(stored).number
@@ -65,7 +66,7 @@ async def check_timeline(
         for branch in lost[:MAX_INCIDENTS]:
             kind = BranchOutcomeKind.HEURISTIC_HAZARD
             await engine.log.report(Incident(str(branch.xid), name, kind, evidence, now_ms()))
-        promotion = promotion_incident(name, f"{change}. {_describe_loss(list(lost))}", now_ms())
+        promotion = promotion_incident(server, f"{change}. {_describe_loss(list(lost))}", now_ms())
     # Stored after the incidents, so that a crash in between repeats them instead of losing them.
     updated = advance_timeline(stored, timeline, promotion)
     metadata[key] = await engine.log.exchange(key, updated, stored)
@@ -83,7 +84,7 @@ async def check_timeline(
 
 async def _committed_branches(engine: TransactionEngine, name: str) -> list[Branch]:
     """Return the participant's branches that the log records as committed and finished."""
-    return [
+    branches = [
         branch
         async for record in scan_all_records(engine.log, unfinished_only=False)
         if not isinstance(record, UndecodableRecord)
@@ -91,6 +92,7 @@ async def _committed_branches(engine: TransactionEngine, name: str) -> list[Bran
         for branch in record.decision.branches
         if branch.participant == name and branch.id in record.ended
     ]
+    return await engine.locator.drop_foreign(branches)
 
 
 def _describe_loss(lost: list[Branch]) -> str:
@@ -125,12 +127,13 @@ async def detect_restores(engine: TransactionEngine, names: Iterable[str]) -> li
         return []
     metadata = dict(await engine.log.read_metadata())
     for name, detector in detectors.items():
-        history, is_behind = detector.recall(metadata.get(name, ""))
+        key = engine.locator.get_key(name)
+        history, is_behind = detector.recall(metadata.get(key, ""))
         # Report first: the stored history is the only evidence of the restore.
         if is_behind:
             await _report_lost_commits(engine, name, detector)
-        if history != metadata.get(name, ""):
-            await engine.log.set_metadata(name, history)
+        if history != metadata.get(key, ""):
+            await engine.log.set_metadata(key, history)
         if isinstance(detector, Promotable):
             await check_timeline(engine, name, detector, metadata)
     return pending_promotions(metadata)
@@ -147,7 +150,7 @@ async def _report_lost_commits(
         for branch in record.decision.branches:
             if branch.id not in record.ended or branch.participant != name:
                 continue
-            if participant.has_lost(branch):
+            if await engine.locator.drop_foreign([branch]) and participant.has_lost(branch):
                 count += 1
                 if count <= MAX_INCIDENTS:
                     await engine.log.report(_lost_branch_incident(branch))

@@ -541,6 +541,7 @@ def identity_conflict_error(name: str, known: str, actual: str) -> Configuration
     return ConfigurationError(
         f"participant {name!r} is {actual} here, but unfinished commits in this log name it as "
         f"{known}: point it at that resource until `syncpoint recover` has finished them, or give "
-        "the new one another name. If this log is a copy from a backup, run `syncpoint log "
-        "restored --manifest FILE` instead"
+        "the new one another name. If it belongs to another service, give each coordinator its own "
+        "`service`. If this log is a copy from a backup, run `syncpoint log restored --manifest "
+        "FILE` instead"
     )

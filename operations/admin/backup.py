@@ -20,7 +20,7 @@ import secrets
 import shutil
 import subprocess
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -36,6 +36,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import LogFreeze, RegisteredResource
+from syncpoint.coordinator.log.directory import find_shared_names, get_participant_name
 from syncpoint.coordinator.log.postgresql import PostgreSQLLog
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -378,12 +379,22 @@ class Backup:
         """Return the first database of each server."""
         return list({each.server: each for each in reversed(self._databases)}.values())
 
-    def _match(self, resources: Iterable[RegisteredResource]) -> list[str]:
+    def _match(self, resources: Sequence[RegisteredResource]) -> list[str]:
         """Assign each registered database to a part, or raise. Returns notes for the operator."""
         notes = []
+        included = {each.info.identity for each in self._databases}
+        covered = {get_participant_name(r.name) for r in resources if r.identity in included}
+        shared = find_shared_names(resources) & covered.union(self.retired)
         for resource in resources:
             name = resource.name
             identity = resource.identity
+            if get_participant_name(name) in shared:  # a restore finds these by their identities
+                if identity not in included:
+                    notes.append(
+                        f"{identity}, which is also named {get_participant_name(name)}, is not in "
+                        "this backup: if a service uses it, configure it under any other name"
+                    )
+                continue
             if name in self.retired or not identity.startswith(("postgresql:", "mysql:")):
                 notes.append(f"{name} is not in this backup, and a restore does not rewind it")
                 continue

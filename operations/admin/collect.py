@@ -24,7 +24,7 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.base import Log, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.log.incidents import is_restore, pending_promotions
 from syncpoint.coordinator.log.journal import Journal, SagaRun
-from syncpoint.coordinator.model import TransactionId, Xid
+from syncpoint.coordinator.model import Branch, TransactionId, Xid
 from syncpoint.coordinator.participant import BranchStateReporter
 from syncpoint.saga.core.model import AttemptRetried, CompensationStarted, StepStarted
 from syncpoint.saga.journal import store
@@ -95,6 +95,7 @@ async def take_snapshot(
     else:
         changed = {only}
         await _read_records(engine.log, snapshot, changed)
+    snapshot.foreign = await _find_foreign(engine, snapshot)
     snapshot.views = [item for item in previous.views if item.transaction not in changed]
     known = list(filter(snapshot.knows, changed))
     descriptions = await describe_transactions(coordinator, snapshot, previous, known)
@@ -141,6 +142,28 @@ async def _scan_branches(
     for branch in snapshot.scanned - previous.scanned:
         combined = (*held.get(branch.xid.transaction, ()), branch)
         held[branch.xid.transaction] = tuple(sorted(combined, key=attrgetter("participant", "id")))
+
+
+async def _find_foreign(engine: TransactionEngine, snapshot: ClusterSnapshot) -> set[str]:
+    locator = engine.locator
+    recorded = [branch for record in snapshot.records.values() for branch in record.decision.named]
+    reported = [
+        Branch(xid, incident.participant)
+        for incidents in snapshot.incidents.values()
+        for incident in incidents
+        if (xid := Xid.parse(incident.gid))
+    ]
+    running = [
+        Branch(Xid(engine.identity.id, member, flight.transaction, each.branch), each.participant)
+        for member, heartbeat in snapshot.members.items()
+        for flight in heartbeat.in_flight
+        for each in flight.sessions
+    ]
+    await locator.load([*recorded, *reported, *running])
+    # No service has a replaced resource any more, so its successor answers for its incidents.
+    reported = [b for b in reported if (resource := locator.find_resource(b)) and resource.key]
+    foreign: set[str] = {b.id for b in (*recorded, *reported, *running) if locator.is_foreign(b)}
+    return foreign and foreign - {branch.id for branch in snapshot.scanned}
 
 
 async def _read_incidents(engine: TransactionEngine, snapshot: ClusterSnapshot) -> None:

@@ -106,12 +106,23 @@ async def find_waiters(
     members, is_current = await _read_heartbeats(engine, view.transaction, snapshot.members)
     flights = list(_list_flights(view.transaction, members).values())
     everyone = [flight for heartbeat in members.values() for flight in heartbeat.in_flight]
-    owners = {(s.participant, s.session): f.transaction for f in everyone for s in f.sessions}
+    owners = {
+        (s.participant, s.session): f.transaction
+        for f in everyone
+        for s in f.sessions
+        if s.branch not in snapshot.foreign
+    }
     held = snapshot.held.get(view.transaction, ())
     held_ids = {branch.id for branch in held}
     sessions = [s for flight in flights for s in flight.sessions if s.branch not in held_ids]
     located = [*(item.participant for item in held), *(item.participant for item in sessions)]
     report = WaiterReport()
+    unfinished = [b for b in view.branches if b.state not in COMPLETED_BRANCH_STATES]
+    foreign = {b.participant for b in unfinished if b.branch in snapshot.foreign}
+    foreign |= {s.participant for s in sessions if s.branch in snapshot.foreign}
+    report.unknown |= dict.fromkeys(sorted(foreign), "that name means another resource here")
+    report.blockers_unknown |= report.unknown if flights else {}
+    sessions = [session for session in sessions if session.branch not in snapshot.foreign]
     for name in sorted(set(located)):
         prepared = [branch for branch in held if branch.participant == name]
         running = [session for session in sessions if session.participant == name]
@@ -343,7 +354,9 @@ async def describe_transaction(
     record = snapshot.records.get(transaction)
     named = () if record is None else record.decision.named
     # Prefer the record's branches, which carry their tokens.
-    branches = {branch.id: branch for branch in (*held, *named)}
+    branches = {
+        branch.id: branch for branch in (*held, *named) if branch.id not in snapshot.foreign
+    }
     engine = coordinator.engine()
     waiting = await find_waiters(engine, view, snapshot)
     holdings = await _query_branch_states(engine, branches.values())
@@ -474,7 +487,7 @@ def _resource_state(
         return "open" if branch.participant in reports.branch_states.unknown else "prepared"
     if branch.participant in snapshot.unreachable:
         return "unknown: unreachable"
-    if branch.participant not in snapshot.configured:
+    if not snapshot.is_configured(branch.participant, branch.branch):
         return "unknown: not configured"
     if branch.state in (BranchViewState.WORKING, BranchViewState.UNDECIDED):
         return f"unknown: {branch.state}"

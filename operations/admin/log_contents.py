@@ -78,7 +78,7 @@ async def read_log_contents(coordinator: Coordinator) -> LogContents:
     resources = await log.resources()
     timeout = coordinator.settings.scan_timeout
     identities = set(await asyncio.gather(*(_read_identity(db, timeout) for db in databases)))
-    configured = {participant.name for participant in coordinator.participants}
+    configured = {engine.locator.get_key(each.name) for each in coordinator.participants}
     contents.schema = databases[0].schema
     contents.in_participant = None in identities or any(r.identity in identities for r in resources)
     contents.idempotency_keys = await log.count_claims(KEY_SPACE)

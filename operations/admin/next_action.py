@@ -154,7 +154,7 @@ def _next_for_incidents(view: TransactionView, snapshot: ClusterSnapshot) -> Nex
     parts: list[str] = []
     choices: list[IncidentChoice] = []
     for incident in incidents:
-        gone = incident.gid not in held and snapshot.was_scanned(incident.participant)
+        gone = incident.gid not in held and snapshot.was_scanned(incident)
         where = f"branch {incident.gid.rpartition(':')[2]} of {incident.participant}"
         if incident.kind is not None:
             parts.append(

@@ -27,6 +27,7 @@ from syncpoint.coordinator.log.base import (
     Log,
     scan_all_records,
 )
+from syncpoint.coordinator.log.directory import read_entry
 from syncpoint.coordinator.log.incidents import leftovers_incident
 from syncpoint.coordinator.model import FINISHED, Branch, LogId, Verdict, Xid, id_time_ms
 from syncpoint.coordinator.participant import Participant, ParticipantBinding
@@ -146,9 +147,14 @@ class OriginalBranches:
         self, participant: Participant, branches: Collection[Branch], registered: str | None
     ) -> None:
         async with _opened(participant, self._binding) as identity:
+            entry = await read_entry(self._log, participant.name)
             for branch in branches:
+                resource = entry.find(branch.xid.member) if entry.is_shared else None
+                if resource and resource.identity != identity:
+                    continue  # it is left to the service that has that resource
+                is_same = resource is not None or identity == registered
                 # Another resource under the same name never had the branch.
-                outcome = await participant.commit(branch) if identity == registered else FINISHED
+                outcome = await participant.commit(branch) if is_same else FINISHED
                 if outcome != FINISHED:
                     evidence = (
                         "this commit was in progress during the backup, and the original may have "

@@ -569,7 +569,7 @@ def _blocking_reason(incident: Incident, snapshot: ClusterSnapshot) -> str:
     xid = Xid.parse(incident.gid)
     if incident.kind is not None or xid is None:
         return ""
-    if not snapshot.was_scanned(incident.participant):
+    if not snapshot.was_scanned(incident):
         problem = snapshot.unreachable.get(incident.participant, "it is not configured here")
         return (
             f"{format_incident(incident)} may still be prepared: {incident.participant}: {problem}"

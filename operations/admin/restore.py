@@ -33,6 +33,7 @@ from syncpoint.coordinator.engine.participants import LogBackedMetadata
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import CompletionMark, Log
+from syncpoint.coordinator.log.directory import read_directory
 from syncpoint.coordinator.log.incidents import ServerTimeline, decode_timeline, timeline_key
 from syncpoint.coordinator.log.postgresql import PostgreSQLLog
 from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -269,7 +270,19 @@ async def _finish_transactions(log: Log, parts: Mapping[PostgreSQL, BackupPart])
                 await log.acknowledge(str(branch.xid))
                 rolled_back += 1
     settled = {name for part in parts.values() for name in part.participants}
-    finished = (branch for branch in unfinished if branch.participant in settled)
+    identities = {part.identity for part in parts.values()}
+    directory = await read_directory(log)
+
+    def is_restored(branch: Branch) -> bool:
+        entry = directory.get(branch.participant)
+        if entry is None or not entry.is_shared:
+            return branch.participant in settled
+        resource = entry.find(branch.xid.member)
+        return all(
+            each.identity in identities for each in ([resource] if resource else entry.current)
+        )
+
+    finished = filter(is_restored, unfinished)
     marks = [CompletionMark(branch.xid.transaction, branch.id) for branch in finished]
     await log.finish(marks)
     return f"Marked {len(marks)} committed branches finished, and rolled back {rolled_back} others."
@@ -279,14 +292,30 @@ async def _reset_servers(log: Log, parts: Mapping[PostgreSQL, BackupPart], backu
     """Store the new identities and histories, and drop the incidents that the copy has caused."""
     metadata = await log.read_metadata()
     registered = {resource.name for resource in await log.resources()}
+    directory = await read_directory(log)
+    shared = {name for name, entry in directory.items() if entry.is_shared}
     for database, part in parts.items():
-        for name in registered.intersection(part.participants):
-            await log.register(name, database.identity, now_ms())
+        keys = set(part.participants) - shared
+        for name in (keys & directory.keys()) | shared:
+            entry = directory[name]
+            entry.change_identity(part.identity, database.identity)
+            keys.update(each.key for each in entry.current if each.identity == database.identity)
+        for name in registered & keys:
+            try:
+                await log.register(name, database.identity, now_ms())
+            except ConfigurationError:
+                if name not in shared:  # or else the unfinished commits are another resource's
+                    raise
             await log.set_metadata(name, database.recall("")[0])
             promotions = decode_timeline(metadata.get(timeline_key(name))).promotions
             earlier = tuple(each for each in promotions if each.noticed_ms <= backup_ms)
             timeline = msgspec.json.encode(ServerTimeline(database.timeline(), earlier))
             await log.set_metadata(timeline_key(name), timeline.decode())
+    for entry in directory.values():
+        if not await entry.store(log):
+            raise ConfigurationError(
+                "a process has opened the decision log: stop it, and try again"
+            )
     for incident in await log.incidents():  # any command that opens the copy may have stored one
         xid = Xid.parse(incident.gid)
         began_ms = 0 if xid is None else id_time_ms(xid.transaction)

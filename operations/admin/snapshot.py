@@ -188,6 +188,7 @@ class ClusterSnapshot(msgspec.Struct):
         incidents: Incidents by transaction.
         server_incidents: Unacknowledged restores and promotions.
         decisions: Operator decisions by transaction.
+        foreign: The ids of branches in other services' resources that have a configured name.
     """
 
     configured: Collection[str] = frozenset()
@@ -208,10 +209,17 @@ class ClusterSnapshot(msgspec.Struct):
         default_factory=dict
     )
     views: list[TransactionView] = msgspec.field(default_factory=list)
+    foreign: Set[str] = frozenset()
 
-    def was_scanned(self, participant: str) -> bool:
-        """Return whether a participant reported its branches."""
-        return participant in self.configured and participant not in self.unreachable
+    def is_configured(self, participant: str, branch: str) -> bool:
+        """Return whether the resource of the branch with this id is in the configuration."""
+        return participant in self.configured and branch not in self.foreign
+
+    def was_scanned(self, incident: Incident) -> bool:
+        """Return whether the resource of an incident reported its branches."""
+        name = incident.participant
+        branch = incident.gid.rpartition(":")[2]
+        return self.is_configured(name, branch) and name not in self.unreachable
 
     @property
     def sources(self) -> tuple[Mapping[TransactionId, object], ...]:
@@ -407,7 +415,7 @@ def _recorded_branch_state(
         return BranchViewState.ENDED
     if branch == record.decision.last_resource:
         return BranchViewState.ENDED if record.answer else BranchViewState.UNDECIDED
-    if branch.participant not in snapshot.configured:
+    if not snapshot.is_configured(branch.participant, branch.id):
         return BranchViewState.NOT_CONFIGURED
     if branch.participant in snapshot.unreachable:
         return BranchViewState.UNREACHABLE

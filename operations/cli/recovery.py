@@ -253,7 +253,10 @@ async def _describe_case(
     named = record.decision.named if record else case.branches
     ended = record.ended if record else frozenset()
     waits_for = {branch.participant for branch in named if branch.id not in ended}
-    missing = sorted(waits_for - {participant.name for participant in coordinator.participants})
+    is_foreign = coordinator.engine().locator.is_foreign
+    foreign = {b.participant for b in named if b.id not in ended and is_foreign(b)}
+    configured = {participant.name for participant in coordinator.participants}
+    missing = sorted((waits_for - configured) | foreign)
     in_doubt = case.transaction in report.last.in_doubt
     if report.dry_run:
         result = _DRY_RUN_RESULTS[await coordinator.status(case.transaction)]

@@ -246,6 +246,9 @@ class CallHandler:
                 errors.append(f"this service has no participant {branch.participant!r}")
                 return
             try:
+                if participant is local:  # it may be a branch of a service that this one called
+                    await engine.locator.load([branch])
+                    participant = engine.locator.guard(branch, local) or local
                 call = participant.commit if is_commit else participant.rollback
                 endings[branch.id] = await call(branch)
             except Exception as error:

@@ -316,6 +316,10 @@ class Kafka:
         self._manager = manager
         return manager.cluster.identity
 
+    def _set_metadata_prefix(self, key: str) -> None:
+        if self._manager is not None:
+            self._manager.id_pool.key_prefix = key
+
     async def close(self) -> None:
         """Close all connections. Open branches are rolled back; prepared ones stay prepared."""
         manager, self._manager = self._manager, None

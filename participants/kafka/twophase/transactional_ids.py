@@ -74,7 +74,8 @@ class TransactionalIdPool:
         self._log: LogId = binding.log
         self._member: MemberId = binding.member
         self._notes: SharedMetadata | None = binding.notes
-        self._participant = participant
+        self.key_prefix = participant
+        """Starts the keys of assignments. It differs between two clusters of one name."""
         self._loop = asyncio.get_running_loop()
         self._check_lock = asyncio.Lock()
         self._next_check_at = 0.0
@@ -178,9 +179,7 @@ class TransactionalIdPool:
         return [_decode_assignment(note) for note in entries.values()]
 
     def _own_entries(self, notes: Mapping[str, str]) -> list[tuple[str, str]]:
-        return [
-            entry for entry in notes.items() if entry[0].rpartition("/")[0] == self._participant
-        ]
+        return [entry for entry in notes.items() if entry[0].rpartition("/")[0] == self.key_prefix]
 
     async def _is_pooling_available(self) -> bool:
         """Return whether ids can be pooled.
@@ -249,7 +248,7 @@ class TransactionalIdPool:
         digits = secrets.token_hex(8)
         transactional_id = f"{Xid.prefix(self._log)}{digits}"
         producer = await self._cluster.init_producer_id(transactional_id, timeout_ms, seconds)
-        name = f"{self._participant}/{digits}"
+        name = f"{self.key_prefix}/{digits}"
         self._owned_keys.add(name)
         return PooledTransactionalId(name, None, transactional_id, timeout_ms, producer)
 

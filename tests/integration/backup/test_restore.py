@@ -300,3 +300,27 @@ async def test_restored_refuses_while_a_service_runs(postgres_server, deploy, la
             await source.run("log", "restored", "--manifest", manifest)
     await source.run("log", "restored", "--manifest", manifest)
     await check_copy(source, requests)
+
+
+async def test_restore_keeps_two_databases_of_one_name_apart(postgres_server, deploy):
+    source, copy = (deploy("sqlite", postgres_server) for _ in range(2))
+
+    async def open_services(deployment):
+        keys = []
+        for service, url in deployment.databases.items():
+            participants = [PostgreSQL("accounts", url)]
+            async with Coordinator(
+                deployment.log, cluster="crash", participants=participants, service=service
+            ) as coordinator:
+                keys.append(coordinator.engine().locator.get_key("accounts"))
+        return keys
+
+    keys = await open_services(source)
+    manifest = await source.back_up("dump", postgres_server)
+    restore_dumps(postgres_server, manifest, copy)
+    await copy.run("log", "restored", "--manifest", manifest)
+    async with open_existing_log(copy.log) as log:
+        registered = {each.name: each.identity.rpartition(":")[2] for each in await log.resources()}
+    for key, url in zip(keys, copy.databases.values(), strict=True):
+        assert registered[key] in url
+    assert await open_services(copy) == keys == ["accounts", "accounts~2"]

@@ -1,0 +1,192 @@
+"""Register a participant's resource in the log, and reject one that a wrong URL may have led to.
+
+A resource that is new under its name is one of three things:
+
+- A mistake, if unfinished commits that may be this service's need another resource. It is rejected.
+- A replacement, if the same named service used the previous resource. Without service names, it is
+  one if the name had a single resource, which no live member uses.
+- Otherwise the resource of another service, which gets its own key; see `log.directory`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+
+from ..errors import ConfigurationError, LogFull
+from ..log.base import Log, UndecodableRecord, scan_all_records
+from ..log.directory import RECENT_MEMBERS, DirectoryEntry, Resource, read_entry
+from ..log.state import identity_conflict_error
+from ..members.base import Heartbeat, Membership
+from ..model import FINISHED, Branch, MemberId
+from ..participant import Participant
+from ..runtime.retry import Backoff
+from ..runtime.scheduling import now_ms
+from .names import find_service
+
+EVIDENCE_SECONDS = 10.0
+"""How long a resource may take to show that unfinished commits are its own."""
+
+
+class Registrar:
+    """Registers the resources of one member. `service` is empty unless the application named it."""
+
+    def __init__(self, log: Log, members: Membership, member: MemberId, service: str) -> None:
+        self._log = log
+        self._members = members
+        self._member = member
+        self._service = service
+
+    async def register(self, participant: Participant, identity: str) -> str:
+        """Add this member to an open participant's resource, and return the resource's key.
+
+        Raises:
+            ConfigurationError: The participant may be connected to the wrong resource.
+            LogUnavailable: The log did not respond.
+        """
+        backoff = Backoff(0.01, 1.0)
+        while True:
+            entry = await read_entry(self._log, participant.name)
+            own = entry.get_or_add(identity)
+            is_new_service = bool(self._service) and self._service not in own.services
+            if not own.key or is_new_service:
+                await self._admit(participant, entry, own)
+            elif len(own.members) % RECENT_MEMBERS == 0:
+                unfinished = await _read_unfinished(self._log, entry.name)
+                entry.prune({*await self._members.peek(), *unfinished.members})
+            if is_new_service:
+                own.services.append(self._service)
+            own.members.append(self._member)
+            try:
+                await self._log.register(own.key, identity, now_ms())
+            except ConfigurationError:  # an earlier release has given the key to its own resource
+                await self._admit(participant, entry, own)
+            try:
+                if await entry.store(self._log):
+                    return own.key
+            except LogFull:  # a full log must still open, so that it can be purged
+                return own.key
+            await backoff.sleep()
+
+    async def was_displaced(self, name: str, identity: str) -> bool:
+        """Return whether a process that is not of this named service has replaced the resource."""
+        current = (await read_entry(self._log, name)).current
+        return not any(r.identity == identity or self._service in r.services for r in current)
+
+    async def _admit(self, participant: Participant, entry: DirectoryEntry, own: Resource) -> None:
+        """Give `own` a key, or raise if it appears to be the wrong resource."""
+        registered = {each.name: each.identity for each in await self._log.resources()}
+        holder = entry.get_or_add(registered.get(entry.name, own.identity))
+        if holder is not own:
+            entry.assign_key(holder)  # an earlier release has registered it
+        others = [resource for resource in entry.current if resource is not own]
+        if others:
+            alive = await self._members.alive()
+            _add_sweepers(entry, alive)
+            unfinished = await _read_unfinished(self._log, entry.name)
+            if holder is not own or own.key:
+                await self._reject_if_wrong(participant, entry, own, unfinished)
+            previous = None if own.key else self._find_replaced(others, alive)
+            if previous and all(entry.find(m) not in (previous, None) for m in unfinished.members):
+                own.key, previous.key = previous.key, ""
+            entry.prune({*alive, *unfinished.members})
+        entry.assign_key(own)
+
+    def _find_replaced(
+        self, others: list[Resource], alive: Mapping[MemberId, Heartbeat]
+    ) -> Resource | None:
+        for resource in others:
+            if self._service in resource.services:
+                return resource
+        previous, *more = others
+        is_of_other_service = bool(self._service and previous.services)
+        if more or is_of_other_service or alive.keys() & previous.members:
+            return None
+        return previous
+
+    async def _reject_if_wrong(
+        self,
+        participant: Participant,
+        entry: DirectoryEntry,
+        own: Resource,
+        unfinished: UnfinishedBranches,
+    ) -> None:
+        metadata = await self._log.read_metadata()
+        other = next(resource for resource in entry.current if resource is not own)
+        needed = other if unfinished.has_unreadable and not own.key else None
+        for branch in unfinished.branches:
+            resource = entry.find(branch.xid.member)
+            services = {
+                find_service(metadata, branch.xid),
+                *(resource.services if resource else ()),
+            }
+            services.discard("")
+            if self._service and services and self._service not in services:
+                continue
+            if resource is own:
+                return
+            # A resource that is in use under this name is wrong only for a service known elsewhere.
+            if not own.key or (resource and self._service in resource.services):
+                needed = resource or other
+        if needed and not await _has_branch(participant, entry, own, unfinished):
+            raise identity_conflict_error(entry.name, needed.identity, own.identity)
+
+
+class UnfinishedBranches:
+    """The branches under one participant name that the log's records still wait for."""
+
+    def __init__(self) -> None:
+        self.branches: list[Branch] = []
+        self.committed: list[Branch] = []
+        self.has_unreadable = False
+
+    @property
+    def members(self) -> set[MemberId]:
+        """The members that prepared them."""
+        return {branch.xid.member for branch in self.branches}
+
+
+async def _read_unfinished(log: Log, name: str) -> UnfinishedBranches:
+    found = UnfinishedBranches()
+    async for record in scan_all_records(log):
+        if isinstance(record, UndecodableRecord):
+            found.has_unreadable = True
+        elif not record.finished:
+            named = record.decision.named if record.unresolved else record.decision.branches
+            branches = [b for b in named if b.participant == name and b.id not in record.ended]
+            found.branches += branches
+            if not record.unresolved:
+                found.committed += branches
+    return found
+
+
+def _add_sweepers(entry: DirectoryEntry, alive: Mapping[MemberId, Heartbeat]) -> None:
+    """Add the live members of earlier releases, whose sweep duties name their resources."""
+    for resource in entry.resources:
+        suffix = f"/{entry.name}/{resource.identity}"
+        for member, heartbeat in alive.items():
+            if any(duty.endswith(suffix) for duty in heartbeat.offers) and not entry.find(member):
+                resource.members.append(member)
+
+
+async def _has_branch(
+    participant: Participant, entry: DirectoryEntry, own: Resource, unfinished: UnfinishedBranches
+) -> bool:
+    """Return whether the resource shows that it has a branch which was left under this name."""
+    unknown = [branch for branch in unfinished.branches if not entry.find(branch.xid.member)]
+    # Any error means that there is no evidence, and another resource's token may cause any error.
+    with suppress(Exception):
+        async with asyncio.timeout(EVIDENCE_SECONDS):
+            prepared = {branch.xid for branch in await participant.recover()}
+            own.members.extend({branch.xid.member for branch in unknown if branch.xid in prepared})
+            if any(xid.member in own.members for xid in prepared):
+                return True
+            # A crash may have come between the commits and their completion records.
+            for branch in unknown:
+                if branch not in unfinished.committed:
+                    return False
+                if await participant.commit(branch) != FINISHED:
+                    return False
+            return bool(unknown)
+    return False

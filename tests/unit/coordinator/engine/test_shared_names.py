@@ -1,0 +1,194 @@
+"""Services that give different resources the same name recover only their own branches."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+
+import pytest
+
+from syncpoint import ConfigurationError, Coordinator
+from syncpoint._operations.admin.collect import take_snapshot
+from syncpoint._operations.admin.snapshot import BranchViewState
+from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
+from syncpoint.coordinator.log.base import Proposal
+from syncpoint.coordinator.log.directory import RECENT_MEMBERS, read_entry
+from syncpoint.coordinator.model import Branch, Decision, Verdict, Xid
+from syncpoint.participants.memory import Memory, MemoryStore
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+from .prepared_branches import DEAD
+
+pytestmark = virtual_clock
+
+
+class Database(Memory):
+    def recall(self, known):
+        return self.store.identity, known not in ("", self.store.identity)
+
+    def has_lost(self, branch):
+        return branch.id not in self.store.ended
+
+    async def ask(self, branch, *, commit):
+        return self.store.ended.get(branch.id, Verdict.ABORT)
+
+
+@pytest.fixture(params=["named", "unnamed"])
+def service(request):
+    """Create a process of a service, by default with the service's own database."""
+    log = f"memory:{secrets.token_hex(8)}"
+    stores = {}
+
+    def create(name, database=None):
+        store = stores.setdefault(database or name, MemoryStore())
+        given = name if request.param == "named" else None
+        return Coordinator(log, cluster="shop", participants=[Database("db", store)], service=given)
+
+    return create
+
+
+def get_store(coordinator):
+    return coordinator.participants[0].store
+
+
+def prepare(coordinator, transaction=None, member=None):
+    engine = coordinator.engine()
+    transaction = transaction or engine.generate_id()
+    xid = Xid(engine.identity.id, member or engine.member, transaction, secrets.token_hex(8))
+    get_store(coordinator).prepared[xid.branch] = xid, {"sold": 1}
+    return Branch(xid, "db", b"\x01")
+
+
+async def decide_and_stop(coordinator, *branches, last=None):
+    decision = Decision(Verdict.DELEGATED if last else Verdict.COMMIT, branches, last)
+    await coordinator.engine().log.propose(Proposal(decision.named[0].xid.transaction, decision))
+    await coordinator.close()
+
+
+async def read_keys(coordinator):
+    return {each.name: each.identity for each in await coordinator.engine().log.resources()}
+
+
+@pytest.mark.parametrize("member", [None, DEAD], ids=["this release", "earlier release"])
+@pytest.mark.parametrize("state", ["prepared", "committed", "last resource"])
+@pytest.mark.parametrize("order", [1, -1])
+async def test_commit_waits_for_its_own_service(service, order, state, member):
+    stock, payments = service("stock"), service("payments")
+    for each in (stock, payments)[::order]:
+        await each.open(sweep=False)
+    branch = prepare(stock, member=member)
+    if state != "prepared":
+        await stock.participants[0].commit(branch)
+    if state == "last resource":
+        await decide_and_stop(stock, last=branch)
+    else:
+        await decide_and_stop(stock, branch)
+    await payments.close()
+    async with payments:
+        report = await payments.recover()
+        assert (report.in_doubt, report.incidents) == ({branch.xid.transaction}, [])
+        async with stock:
+            await asyncio.sleep(3)
+            assert (await stock.recover()).clean
+            assert await stock.status(branch.xid.transaction) == "committed"
+    assert get_store(stock).committed == {"sold": 1}
+
+
+async def test_commit_with_a_branch_in_each_is_finished_by_both(service):
+    async with service("stock") as stock, service("payments") as payments:
+        first = prepare(stock)
+        second = prepare(payments, first.xid.transaction)
+        await decide_and_stop(stock, first, second)
+        # As if the commit was recorded after the sweep had read the log.
+        await payments.engine().recover(RecoveryCase(first.xid.transaction, (second,), None))
+        await payments.engine().flush_completions()
+        (view,) = (await take_snapshot(payments)).views
+        assert {each.branch: each.state for each in view.branches} == {
+            first.id: BranchViewState.NOT_CONFIGURED,
+            second.id: BranchViewState.ENDED,
+        }
+        await stock.open(sweep=False)
+        assert (await stock.recover()).clean
+        assert get_store(stock).committed == get_store(payments).committed == {"sold": 1}
+
+
+async def test_lost_branch_is_reported_by_its_own_service(service):
+    async with service("payments"), service("stock") as stock:
+        await decide_and_stop(stock, prepare(stock))
+        get_store(stock).prepared.clear()
+        await stock.open(sweep=False)
+        assert [each.kind for each in (await stock.recover()).incidents] == ["heuristic rollback"]
+
+
+@pytest.mark.parametrize("member", [None, DEAD], ids=["this release", "earlier release"])
+async def test_wrong_url_is_rejected_while_a_commit_is_unfinished(service, member):
+    async with service("stock") as stock:
+        await decide_and_stop(stock, prepare(stock, member=member))
+    with pytest.raises(ConfigurationError, match=get_store(stock).identity):
+        await service("stock", "staging").open()
+
+
+@pytest.mark.parametrize("service", ["named"], indirect=True)
+async def test_service_name_tells_a_new_service_from_a_wrong_url(service):
+    async with service("stock") as stock:
+        await decide_and_stop(stock, prepare(stock))
+    async with service("payments"):
+        with pytest.raises(ConfigurationError, match="unfinished commits"):
+            await service("stock", "payments").open()
+
+
+async def test_moved_database_takes_over_the_key(service):
+    async with service("stock"):
+        pass
+    async with service("stock", "new") as moved:
+        assert await read_keys(moved) == {"db": get_store(moved).identity}
+        await decide_and_stop(moved, prepare(moved))
+    with pytest.raises(ConfigurationError, match="unfinished commits"):
+        await service("stock").open()
+
+
+async def test_services_that_start_together_get_their_own_keys(service):
+    stock, payments = service("stock"), service("payments")
+    join = TransactionEngine.start
+
+    async def join_late(engine):
+        await asyncio.sleep(0.5)
+        await join(engine)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TransactionEngine, "start", join_late)
+        await asyncio.gather(stock.open(), payments.open())
+    await until(lambda: stock.engine().locator.keys != payments.engine().locator.keys)
+    await asyncio.gather(stock.close(), payments.close())
+
+
+async def test_each_resource_has_its_own_watermark_and_history(service, caplog):
+    async with service("stock") as stock, service("payments") as payments:
+        await asyncio.sleep(12)
+        await stock.close()
+        log = payments.engine().log
+        before = await log.resources()
+        await asyncio.sleep(12)
+        after = await log.resources()
+        assert after[0] == before[0] and after[1].swept_ms > before[1].swept_ms
+        assert (await read_keys(payments)).items() <= (await log.read_metadata()).items()
+    assert "older copy" not in caplog.text
+
+
+@pytest.mark.parametrize("service", ["named"], indirect=True)
+async def test_directory_drops_only_old_members_that_nothing_needs(service):
+    stock, crashed, script = (service("stock") for _ in range(3))
+    await stock.open(sweep=False)
+    await crashed.open(sweep=False)
+    await decide_and_stop(crashed, prepare(crashed))
+    log = stock.engine().log
+    entry = await read_entry(log, "db")
+    members = entry.resources[0].members
+    members += [f"{number:016x}" for number in range(2 * RECENT_MEMBERS - 2)]
+    await entry.store(log)
+    async with script:
+        kept = (await read_entry(log, "db")).resources[0].members
+        assert kept == [*members[:2], *members[-RECENT_MEMBERS:], script.engine().member]
+    await stock.close()
