@@ -410,7 +410,7 @@ class Sagas:
                 '@sagas.remote needs the name of the service, as in @sagas.remote("stock")'
             )
 
-        def decorate(target: Any) -> SagaFunction[..., Any, Any]:
+        def decorate(target: Any) -> Any:
             saga = RemoteSaga(target, self._instances, self, service, name, errors)
             saga._child_call = self._add(self.steps, RemoteCall(saga, target, self, pivot=pivot))
             self._has_remote_sagas = True

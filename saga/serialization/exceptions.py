@@ -348,7 +348,8 @@ class DeclaredErrorCodec:
 
 def _fill_defaults(error: Exception) -> None:
     """Set the attributes for the optional parameters that the recorded class did not have."""
-    for field in dataclasses.fields(error) if dataclasses.is_dataclass(error) else ():
+    cls: Any = type(error)
+    for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
         if callable(field.default_factory) and not hasattr(error, field.name):
             object.__setattr__(error, field.name, field.default_factory())
     initializer = type(error).__init__

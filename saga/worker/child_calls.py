@@ -178,7 +178,6 @@ class RemoteCall(ChildCall):
     """The step that enqueues another service's saga as a child. It can be its parent's pivot."""
 
     _handle_class = RemoteHandle
-    _saga: RemoteSaga
 
     def __init__(self, saga: RemoteSaga, function: Any, sagas: Sagas, *, pivot: bool) -> None:
         StepOptions(pivot=pivot).validate(saga.display_name)
@@ -202,6 +201,7 @@ class RemoteCall(ChildCall):
         super().check()
 
     def _get_result(self, child: str, done: SagaFinished) -> bytes:
+        assert isinstance(self._saga, RemoteSaga)
         return self._saga.import_result(child, super()._get_result(child, done))
 
 
