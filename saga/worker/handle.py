@@ -67,6 +67,12 @@ def _is_in_step() -> bool:
     return step is not None and not step.has_returned
 
 
+def _can_share_poll() -> bool:
+    """Return False in a step with a timeout, which must notice an outage of the log itself."""
+    step = current_step()
+    return step is not None and not step.has_returned and step.timeout.seconds is None
+
+
 async def _read_when_available(sagas: Sagas, read: Callable[[], Awaitable[_T]]) -> _T:
     """Repeat a read until the log responds or the coordinator closes."""
     backoff = Backoff(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL)
@@ -172,7 +178,7 @@ class RunHandle:
                     f"it is parked, {state.parked}" if state.parked else reason
                 )
             is_long = driver is None and backoff.delay >= SHARED_POLL_AFTER
-            if is_long and self._runs_elsewhere and _is_in_step():
+            if is_long and self._runs_elsewhere and _can_share_poll():
                 # Such steps take no slot, so thousands can wait for a service that is down.
                 await engine.child_waits.wait_for_entry(self._run, state.entries)
             else:
@@ -312,19 +318,22 @@ class RunHandle:
 class RemoteHandle(RunHandle):
     """A `Handle` that reads the outcome of another service's saga through its declaration."""
 
-    _saga: RemoteSaga
+    @property
+    def _remote(self) -> RemoteSaga:
+        assert isinstance(self._saga, RemoteSaga)
+        return self._saga
 
     @property
     def _runs_elsewhere(self) -> bool:
         return True
 
     def _return_or_raise(self, done: SagaFinished) -> Any:
-        if (refusal := self._saga.find_refusal(done)) is not None:
+        if (refusal := self._remote.find_refusal(done)) is not None:
             raise refusal
         return super()._return_or_raise(done)
 
     def _decode_result(self, result: bytes) -> Any:
-        return super()._decode_result(self._saga.import_result(self._id, result))
+        return super()._decode_result(self._remote.import_result(self._id, result))
 
     def _rebuild_exception(self, cause: CompensationCause | None) -> Exception | None:
         """Return the cause as text, since the step that it names is not one of this service."""
