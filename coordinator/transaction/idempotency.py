@@ -49,6 +49,7 @@ from ..runtime.retry import Backoff
 from ..values.codec import ValueCodec
 from ..values.errors import CodecError
 from .fingerprint_codec import function_marker, split_attachment
+from .key_origin import warn_if_foreign
 from .transaction import GRACE_SECONDS
 
 logger = logging.getLogger("syncpoint.keys")
@@ -249,6 +250,10 @@ async def _acquire_key_and_begin(
             attachment, fingerprint = split_attachment(
                 engine.payloads.decode(state.attachment, subject)
             )
+            if state.attempt is not None:
+                function = named[1].name if named else ""
+                origin = fingerprint.origin if fingerprint else None
+                await warn_if_foreign(engine, key, function, state.attempt, origin, deadline)
             raise AlreadyDecided(
                 key,
                 transaction_id=state.holder,

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from tests.released.versions import run
+from tests.support.marks import long_except
 
 PROGRAM = """
 import sys
@@ -141,3 +142,40 @@ def test_old_release_compares_arguments_beside_required_secrets(third, present, 
     secrets = "5 other canary", "5 canary other"
     assert call(present, same, same, *changed, *secrets) == ["5"] * 2 + ["conflict"] * 4
     assert call(third, same, *changed, *secrets) == ["5", "conflict", "conflict", "5", "5"]
+
+
+ORIGIN_PROGRAM = """
+import logging, sys
+from syncpoint import Coordinator
+from syncpoint.participants.memory import Memory
+
+logging.basicConfig(stream=sys.stdout, format="%(what)s")
+service, *keys = sys.argv[1:]
+store = Memory(service)
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", participants=[store])
+
+@coordinator.transactional(idempotency_key=lambda key: key, record_result=True)
+def handle(key: str) -> str:
+    store.blocking.put(key, True)
+    return service
+
+with coordinator.blocking:
+    for key in keys:
+        print(handle(key))
+"""
+
+
+@pytest.mark.parametrize(
+    "release", long_except(("second", "third", "fourth", "fifth"), "fifth"), indirect=True
+)
+def test_keys_with_and_without_origin_are_shared_in_both_directions(release, present, tmp_path):
+    def call(version, *arguments):
+        return run(version, "-c", ORIGIN_PROGRAM, *arguments, cwd=tmp_path).split()
+
+    assert call(release, "billing", "old") == ["billing"]
+    assert call(present, "shipping", "old", "new") == [
+        "key-of-other-service",
+        "billing",
+        "shipping",
+    ]
+    assert call(release, "billing", "new") == ["shipping"]

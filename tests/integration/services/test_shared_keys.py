@@ -1,0 +1,56 @@
+"""The warning about another service's idempotency key, on real databases and over HTTP."""
+
+from __future__ import annotations
+
+import pytest
+
+from syncpoint import AlreadyDecided, Coordinator
+from syncpoint.postgres import PostgreSQL
+from tests.support.participants.http.services import SETTINGS
+from tests.support.servers.postgres import new_log
+
+
+async def call_function(coordinator, work):
+    await coordinator.transactional(idempotency_key=lambda: "event-1")(work)()
+
+
+async def run_block(coordinator, work):
+    async with coordinator.transaction(key="event-1"):
+        await work()
+
+
+def count_warnings(caplog):
+    return [getattr(record, "what", "") for record in caplog.records].count("key-of-other-service")
+
+
+@pytest.mark.parametrize("handle", [call_function, run_block])
+async def test_key_committed_through_called_service_does_not_warn(shop, caplog, handle):
+    await handle(shop.coordinator, shop.call)
+    log = shop.coordinator.log_url
+    async with Coordinator(log, cluster="shop", service="worker", settings=SETTINGS) as worker:
+        with pytest.raises(AlreadyDecided):
+            await handle(worker, shop.call)
+    assert shop.balances() == (100, 130)
+    assert count_warnings(caplog) == 0
+
+
+@pytest.mark.parametrize("handle", [call_function, run_block])
+async def test_key_committed_in_other_database_of_same_name_warns(
+    postgres_server, database, second_database, caplog, handle
+):
+    log = new_log(postgres_server)
+
+    async def run_service(url):
+        db = PostgreSQL("db", url)
+
+        async def work():
+            await (await db.connection()).execute("UPDATE account SET balance = 0")
+
+        async with Coordinator(log, cluster="shop", participants=[db]) as coordinator:
+            await handle(coordinator, work)
+
+    await run_service(database)
+    for url, warnings in (database, 0), (second_database, 1):
+        with pytest.raises(AlreadyDecided):
+            await run_service(url)
+        assert count_warnings(caplog) == warnings
