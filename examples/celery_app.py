@@ -28,7 +28,7 @@ def transfer(self: Task, source: str, target: str, amount: int) -> int:
 
 
 @coordinator.transactional(
-    timeout=5, attempts=3, idempotency_key=lambda request, *_: request, record_result=True
+    timeout=5, attempts=3, idempotency_key=lambda request, *_: f"bank:{request}", record_result=True
 )
 def move(request: str, source: str, target: str, amount: int) -> int:
     conn = accounts.blocking.connection()

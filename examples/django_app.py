@@ -84,7 +84,7 @@ def post_transfer(request: HttpRequest) -> JsonResponse:
 
 
 @coordinator.transactional(
-    timeout=5, attempts=3, idempotency_key=lambda key, **_: key, record_result=True
+    timeout=5, attempts=3, idempotency_key=lambda key, **_: f"bank:{key}", record_result=True
 )
 def transfer(key: str, source: str, target: str, amount: int) -> int:
     account = Account.objects.select_for_update().filter(id=source).first()
@@ -103,7 +103,7 @@ async def post_deposit(request: HttpRequest) -> JsonResponse:
     return JsonResponse({})
 
 
-@coordinator.transactional(timeout=5, attempts=3, idempotency_key=lambda key, **_: key)
+@coordinator.transactional(timeout=5, attempts=3, idempotency_key=lambda key, **_: f"bank:{key}")
 async def deposit(key: str, source: str, target: str, amount: int) -> None:
     conn = await accounts.connection()
     await conn.execute("UPDATE account SET balance = balance + %s WHERE id = %s", (amount, target))

@@ -56,12 +56,12 @@ class Order:
 
 app = FastAPI(lifespan=lifespan)
 Session = Annotated[AsyncSession, Depends(get_session)]
-Key = Annotated[str, Header(alias="Idempotency-Key")]
+Key = Annotated[str, Header(alias="Idempotency-Key", min_length=1)]
 
 
 @app.post("/transfers")
 @coordinator.transactional(
-    timeout=5, attempts=3, idempotency_key=lambda key, **_: key, record_result=True
+    timeout=5, attempts=3, idempotency_key=lambda key, **_: f"bank:{key}", record_result=True
 )
 async def transfer(order: Order, session: Session, key: Key) -> dict[str, int]:
     update = text("UPDATE account SET balance = balance - :amount WHERE id = :id RETURNING balance")
@@ -75,7 +75,7 @@ async def transfer(order: Order, session: Session, key: Key) -> dict[str, int]:
 
 
 @app.post("/deposits")
-@coordinator.transactional(timeout=5, attempts=3, idempotency_key=lambda key, **_: key)
+@coordinator.transactional(timeout=5, attempts=3, idempotency_key=lambda key, **_: f"bank:{key}")
 def deposit(order: Order, key: Key) -> None:  # synchronous: FastAPI calls it in a thread
     conn = accounts.blocking.connection()
     conn.execute(

@@ -36,7 +36,7 @@ def post_transfer() -> ResponseReturnValue:
 
 
 @coordinator.transactional(
-    timeout=5, attempts=3, idempotency_key=lambda key, **_: key, record_result=True
+    timeout=5, attempts=3, idempotency_key=lambda key, **_: f"bank:{key}", record_result=True
 )
 def transfer(key: str, source: str, target: str, amount: int) -> int:
     update = text("UPDATE account SET balance = balance - :amount WHERE id = :id RETURNING balance")

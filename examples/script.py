@@ -17,7 +17,7 @@ coordinator = Coordinator(
 )
 
 
-@coordinator.transactional(timeout=5, attempts=3, idempotency_key=lambda *order: order[3])
+@coordinator.transactional(timeout=5, attempts=3, idempotency_key=lambda *order: f"bank:{order[3]}")
 def transfer(source: str, target: str, amount: int, request: str) -> None:
     conn = accounts.blocking.connection()  # a psycopg.Connection
     conn.execute("UPDATE account SET balance = balance - %s WHERE id = %s", (amount, source))

@@ -60,7 +60,7 @@ app = FastAPI(lifespan=lifespan)
 @coordinator.transactional(
     timeout=10,
     attempts=3,
-    idempotency_key=lambda customer, key, **_: f"order:{customer.id}:{key}",
+    idempotency_key=lambda customer, key, **_: f"orders:place:{customer.id}:{key}",
     record_result=True,
 )
 async def place_order(
