@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 import msgspec
 import pytest
+from opentelemetry import baggage, context
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -17,11 +18,13 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from syncpoint import (
     ConfigurationError,
     Coordinator,
+    LogUnavailable,
     SagaCompensated,
     Sagas,
     SagaState,
     TransactionError,
 )
+from syncpoint._operations.admin.interventions import Intervention, apply_intervention
 from syncpoint.coordinator import tracing
 from syncpoint.saga.worker import child_calls
 from syncpoint.testing import QUICK
@@ -51,10 +54,10 @@ class OutOfStock(Exception):
 
 
 class Service:
-    def __init__(self, log, name):
+    def __init__(self, log, name, **options):
         settings = msgspec.structs.replace(QUICK, sweep_interval=1.0)
         self.coordinator = Coordinator(log, cluster="shop", settings=settings)
-        self.sagas = Sagas(self.coordinator, service=name)
+        self.sagas = Sagas(self.coordinator, service=name, **options)
         self.tenant = ContextVar("tenant", default=None)
 
     async def find(self, saga):
@@ -216,6 +219,58 @@ async def test_refused_pivot_undoes_an_earlier_call_once_despite_a_retry(deploy)
     assert stock.calls == ["reserve cannot ship", "release 3"]
 
 
+async def test_retried_compensation_replaces_a_remote_saga_that_failed(deploy):
+    orders, stock = await deploy(Orders), await deploy(Stock)
+    sagas = []
+
+    @stock.sagas.step(harmless=True)
+    async def unlock() -> None:
+        sagas.append(stock.sagas.saga_id())
+        if len(sagas) <= 3:
+            raise KeyError
+
+    @stock.sagas.saga
+    async def release(number: int) -> None:
+        await unlock()
+
+    with pytest.raises(SagaCompensated):
+        await asyncio.wait_for(orders.order("cannot ship"), 60)
+    assert [saga.rpartition(":")[2] for saga in sagas] == ["0", "1", "2", "3"]
+
+
+async def test_retried_step_gets_the_same_refusal(deploy):
+    orders, _ = await deploy(Orders), await deploy(Stock)
+
+    @orders.sagas.step(harmless=True, attempts=2)
+    async def ask() -> None:
+        await orders.reserve("cannot reserve")
+
+    @orders.sagas.saga
+    async def insist() -> None:
+        await ask()
+
+    with pytest.raises(SagaCompensated, match="OutOfStock"):
+        await insist()
+    assert len(await orders.sagas.list(service="stock")) == 1
+
+
+@pytest.mark.parametrize("options", [{"name": None}, {"name": "web", "run": False}])
+async def test_method_calls_from_an_unnamed_service_or_a_client(deploy, options):
+    caller, stock = await deploy(Service, **options), await deploy(Stock)
+
+    class StockClient:
+        @caller.sagas.remote("stock", name="reserve")
+        async def reserve(self, sku: str) -> Reservation: ...
+
+    @caller.sagas.saga
+    async def reserve(sku: str) -> None:
+        raise AssertionError("the other service's saga ran here")
+
+    caller.sagas.register(client := StockClient())
+    assert await client.reserve("chair") == Reservation(1)
+    assert stock.calls == ["reserve chair"]
+
+
 async def test_pivot_outlasts_the_parents_deadline(deploy):
     orders = await deploy(Orders)
 
@@ -242,6 +297,21 @@ async def test_parent_stays_unloaded_until_the_service_returns(deploy, monkeypat
     await deploy(Stock)
     async with asyncio.timeout(10):
         await handle.result()
+
+
+async def test_parent_waits_in_the_queue_if_its_child_ends_while_its_service_is_down(deploy):
+    orders = await deploy(Orders)
+    await orders.order.enqueue("chair")
+    await orders.until_unloaded()
+    await orders.kill()
+    stock = await deploy(Stock)
+    engine = stock.sagas.engine()
+    await until(lambda: stock.calls and not engine.drivers)
+    await asyncio.sleep(1)
+    assert 0 < (await stock.find("order")).due_ms <= engine.clock.now_ms()
+    await deploy(Orders)
+    async with asyncio.timeout(5):
+        await until(lambda: stock.calls == ["reserve chair", "ship chair"])
 
 
 async def test_child_starts_once_across_a_takeover(deploy):
@@ -271,6 +341,31 @@ async def test_deadline_cancels_a_queued_child_without_its_service(deploy):
     with pytest.raises(SagaCompensated, match="longer than 5 s"):
         await orders.order("chair")
     assert len(await orders.sagas.list(service="stock", state=SagaState.COMPENSATED)) == 1
+
+
+@pytest.mark.parametrize("action", ["cancel", "terminate"])
+async def test_operator_who_ends_a_queued_child_wakes_its_parent(deploy, action):
+    orders = await deploy(Orders)
+    handle = await orders.order.enqueue("chair")
+    await orders.until_unloaded()
+    [child] = await orders.sagas.list(service="stock")
+    log = orders.coordinator.engine().log
+    await apply_intervention(log, child.id, Intervention(action, "ada", "stuck"))
+    with pytest.raises(TransactionError, match="stuck"):
+        await asyncio.wait_for(handle.result(), 10)
+    assert await handle.status() is SagaState.COMPENSATED  # the child has left no work
+
+
+async def test_operator_supplies_the_result_of_a_call_whose_child_still_runs(deploy):
+    orders = await deploy(Orders)
+    handle = await orders.order.enqueue("chair")
+    await orders.until_unloaded()
+    mark = Intervention("succeed", "ada", "by hand", result={"number": 9})
+    await apply_intervention(orders.coordinator.engine().log, "order", mark)
+    await until(lambda: orders.sagas.list(function="ship"))
+    stock = await deploy(Stock)
+    assert await handle.result() == "Reservation(number=9, shelf='unknown')"
+    await until(lambda: "reserve chair" in stock.calls)
 
 
 async def test_invalid_result_parks_the_parent_until_a_deploy(deploy):
@@ -341,6 +436,15 @@ async def test_trace_continues_in_both_services_after_the_parent_was_unloaded(de
     assert len({span.context.trace_id for span in spans}) == 1
 
 
+def test_trace_headers_of_a_saga_omit_the_baggage(request):
+    tracing.install(TracerProvider())
+    request.addfinalizer(tracing.uninstall)
+    token = context.attach(baggage.set_baggage("email", "ada@example.com"))
+    headers = tracing.get_saga_headers("order")
+    context.detach(token)
+    assert list(headers) == ["traceparent"]
+
+
 async def test_steps_that_await_another_service_share_one_poll(deploy, monkeypatch):
     orders = await deploy(Orders)
     sagas = orders.sagas
@@ -368,7 +472,37 @@ async def test_steps_that_await_another_service_share_one_poll(deploy, monkeypat
         await asyncio.gather(*(handle.result() for handle in handles))
 
 
+async def test_log_outage_does_not_use_up_the_timeout_of_a_waiting_step(deploy, monkeypatch):
+    sagas = (await deploy(Orders)).sagas
+
+    @sagas.step(harmless=True, timeout=5, attempts=1)
+    async def call() -> None:
+        child = await sagas.enqueue("pack", {"sku": "chair"}, id="child", service="stock")
+        await child.result()
+
+    @sagas.saga
+    async def by_hand() -> None:
+        await call()
+
+    async def fail(*args):
+        raise LogUnavailable("the log is down")
+
+    handle = await by_hand.start()
+    await asyncio.sleep(2)
+    with monkeypatch.context() as outage:
+        for read in ("find_saga", "runs_with_entry"):
+            outage.setattr(sagas.engine().journal, read, fail)
+        await asyncio.sleep(5)
+    await deploy(Stock)
+    await handle.result()
+    assert await handle.status() is SagaState.COMPLETED
+
+
 async def stub(sku: str) -> None: ...
+
+
+class Client:
+    async def stub(self, sku: str) -> None: ...
 
 
 @pytest.mark.parametrize(
@@ -380,6 +514,8 @@ async def stub(sku: str) -> None: ...
         (lambda remote: remote("stock", errors=(Exception,))(stub), "after Exception"),
         (lambda remote: remote("stock", pivot="no")(stub), "give True or False"),
         (lambda remote: remote("stock", pivot=True)(stub).compensation(stub), "is the pivot"),
+        (lambda remote: remote("stock")(Client.stub), "as in name='stub'"),
+        (lambda remote: [*map(remote("stock", name="stub"), (stub, Client.stub))], "keep one"),
     ],
 )
 def test_invalid_declaration_is_rejected(declare, message):
