@@ -18,8 +18,10 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.log import base, open_log
 from syncpoint.coordinator.log.base import KEY_SPACE, PAGE_SIZE, DecisionRecord, Log
+from syncpoint.coordinator.log.directory import read_directory
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.log.registers import open_existing_log
+from syncpoint.coordinator.log.state import pins_identity
 from syncpoint.coordinator.model import Claim, SagaStart
 from syncpoint.coordinator.runtime.payloads import PREFIX, Payloads, is_encoded
 from syncpoint.coordinator.values.stored import EXACT, is_exact, parse
@@ -41,6 +43,7 @@ _RECOVER = "run `syncpoint recover` until it exits with 0"
 _EXPIRE = "stop recording such results, and wait for `key_retention`, or repeated calls will raise"
 _RULES: dict[str, dict[str, tuple[str, str]]] = {
     "0.5.0": {
+        "shared-name": ("Unfinished transactions under a name of several resources", _RECOVER),
         "remote-call": ("Sagas that have called a remote saga", _FINISH),
         "remote-arguments": ("Queued remote sagas with a secret or optional argument", _START),
     },
@@ -130,6 +133,10 @@ async def _iter_features(
     for name, schedule in (await list_schedules(log)).items():
         if not schedule.paused:
             yield "schedule", name
+    if shared := {name for name, entry in (await read_directory(log)).items() if entry.is_shared}:
+        async for record in base.scan_all_records(log):
+            if isinstance(record, DecisionRecord) and any(pins_identity(record, n) for n in shared):
+                yield "shared-name", record.transaction
     if release not in ("0.2.0", "0.1.0"):  # later ones support the rest, which takes a read per key
         return
     after = ""

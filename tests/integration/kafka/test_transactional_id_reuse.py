@@ -25,6 +25,7 @@ from syncpoint.participants.kafka.client.requests import TRANSACTION_VERSION
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import is_pooled_id
 from syncpoint.participants.kafka.twophase.transactional_ids import MAX_EPOCH
+from syncpoint.testing import Memory
 from tests.integration.kafka.transaction_states import connected, new_log, wait_until_settled
 from tests.support.participants.kafka import id_simulation
 from tests.support.participants.kafka.admin_messages import UPDATE_FEATURES
@@ -230,3 +231,13 @@ def get_log_id(names: set[str]) -> LogId:
     """Return the log id that all the transactional ids share."""
     (log,) = {name.split(":")[1] for name in names}
     return LogId(log)
+
+
+async def test_ids_are_stored_apart_from_another_resource_of_the_same_name(
+    broker: Brokers, topic: str, tmp_path: Path
+) -> None:
+    log = f"sqlite:///{tmp_path}/log.db"
+    async with Coordinator(log, cluster="shop", participants=[Memory("events")]) as other:
+        await sell(broker.bootstrap_servers, topic, log, range(0, 4))
+        keys = await other.engine().log.read_metadata()
+    assert {key.partition("/")[0] for key in keys if "/" in key} == {"events~2"}

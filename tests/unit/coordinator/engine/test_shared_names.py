@@ -9,6 +9,7 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint._operations.admin.collect import take_snapshot
+from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint._operations.admin.snapshot import BranchViewState
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
@@ -109,6 +110,7 @@ async def test_commit_with_a_branch_in_each_is_finished_by_both(service):
             first.id: BranchViewState.NOT_CONFIGURED,
             second.id: BranchViewState.ENDED,
         }
+        assert [each.kind for each in await find_blockers(payments, "0.5.0")] == ["shared-name"]
         await stock.open(sweep=False)
         assert (await stock.recover()).clean
         assert get_store(stock).committed == get_store(payments).committed == {"sold": 1}
