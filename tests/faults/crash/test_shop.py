@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from pathlib import Path
 
 import httpx
 import pytest
@@ -39,12 +38,10 @@ async def order_with_approval(programs: ServiceProcesses) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("kills", [3, long(6)])
 def test_shop_stays_consistent_under_kills(
-    tmp_path: Path, postgres_servers: tuple[EmbeddedServer, EmbeddedServer], kills: int
+    postgres_servers: tuple[EmbeddedServer, EmbeddedServer], kills: int
 ) -> None:
     servers = [server.start() for server in postgres_servers]
-    with open_shop_environment(
-        tmp_path, servers, modules=("approvals", "payments", "stock")
-    ) as town:
+    with open_shop_environment(servers, modules=("approvals", "payments", "stock")) as town:
         trial = Trial(town, kills, seed=3, clients=4)
         asyncio.run(trial.run())
         result = trial.judge(0.0)

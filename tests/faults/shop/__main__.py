@@ -10,9 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
-import tempfile
 import time
-from pathlib import Path
 
 from syncpoint._console import stdout_console
 from syncpoint._demo.environment import run_two_servers
@@ -24,9 +22,8 @@ from tests.faults.shop.trial import Result, Trial
 def trial(kills: int, seed: int, clients: int, *, kafka: bool, etcd: bool) -> Result:
     """Run one trial on dedicated servers."""
     with (
-        tempfile.TemporaryDirectory(prefix="syncpoint-shop-") as directory,
         run_two_servers() as servers,
-        open_shop_environment(Path(directory), servers, kafka=kafka, etcd=etcd) as town,
+        open_shop_environment(servers, kafka=kafka, etcd=etcd) as town,
     ):
         started = time.monotonic()
         kill_trial = Trial(town, kills, seed, clients)
@@ -40,7 +37,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--clients", type=int, default=8)
     parser.add_argument("--kafka", action="store_true", help="make stock also send to a topic")
-    parser.add_argument("--etcd", action="store_true", help="the log in etcd instead of a file")
+    parser.add_argument("--etcd", action="store_true", help="the log in etcd instead of PostgreSQL")
     options = parser.parse_args()
     seed = random.randrange(1_000_000) if options.seed is None else options.seed
     reporter = DemoReporter(stdout_console())

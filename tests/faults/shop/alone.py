@@ -9,15 +9,16 @@ from __future__ import annotations
 from dataclasses import asdict
 
 import httpx
-from orders import PAYMENTS, STOCK, Entry, Order, app, coordinator, orders
+from orders import PAYMENTS, STOCK, Order, app, coordinator, insert_order
 
 http = httpx.AsyncClient(timeout=10)
 
 
-@coordinator.transactional(timeout=5)
+@coordinator.transactional(
+    timeout=5, idempotency_key=lambda order: f"orders:enter:{order.id}", record_result=True
+)
 async def enter(order: Order) -> None:
-    session = await orders.session()
-    session.add(Entry(**asdict(order)))
+    await insert_order(order)
 
 
 @app.post("/alone")

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from stock import app, coordinator, reserve
+from stock import app, coordinator, post_reservation
 
-app.post("/reservations/alone")(coordinator.transactional(timeout=5)(reserve))
+app.post("/reservations/alone")(coordinator.transactional(timeout=5)(post_reservation))

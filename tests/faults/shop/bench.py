@@ -10,9 +10,7 @@ import argparse
 import asyncio
 import statistics
 import sys
-import tempfile
 import time
-from pathlib import Path
 
 import httpx
 
@@ -85,9 +83,8 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=4.0, help="of each of the turns")
     seconds = parser.parse_args().seconds
     with (
-        tempfile.TemporaryDirectory(prefix="syncpoint-shop-") as directory,
         run_two_servers() as servers,
-        open_shop_environment(Path(directory), servers, modules=ALONE) as town,
+        open_shop_environment(servers, modules=ALONE) as town,
     ):
         rows = asyncio.run(measure(town, seconds))
     columns = ["a second", "p50 ms", "p99 ms", f"share, bar {TARGET_RATIO}"]

@@ -15,8 +15,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
-import psycopg
-
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.errors import ConfigurationError
@@ -31,25 +29,27 @@ ROOT = Path(__file__).parents[3]
 SERVICES = ("orders", "payments", "stock")
 TOPIC = "reservations"
 MANY, MONEY, PIECES = 40, 1_000_000, 1_000_000
-TABLES = (ROOT / "examples/shop/tables.sql").read_text("utf-8")
-FILL = f"""
-INSERT INTO wallet SELECT 'c' || n, {MONEY} FROM generate_series(1, {MANY}) AS n;
-INSERT INTO item SELECT 'i' || n, {PIECES} FROM generate_series(1, {MANY}) AS n;
-"""
+EXAMPLE = ROOT / "examples/shop"
+FILL = {
+    "payments": f"INSERT INTO wallet SELECT 'c' || n, {MONEY} FROM generate_series(1, {MANY}) AS n",
+    "stock": f"INSERT INTO item SELECT 'i' || n, {PIECES} FROM generate_series(1, {MANY}) AS n",
+}
 WAIT_TIMEOUT = 90.0
 
 
 class ServiceProcesses(EmbeddedCluster[ClusterNode]):
-    """The three services, each a process that is replaced at once when it dies."""
+    """The three services, each a process that is replaced at once when it dies.
 
-    def __init__(self, environment: Mapping[str, str], modules: Sequence[str]) -> None:
+    A service gets only its own directory and database.
+    """
+
+    def __init__(
+        self, environment: Mapping[str, str], databases: Mapping[str, str], modules: Sequence[str]
+    ) -> None:
         super().__init__("shop", [ClusterNode(self, number) for number in range(1, 4)])
         self._modules = modules
-        self._environment = {
-            **environment,
-            "PYTHONPATH": os.pathsep.join((str(ROOT), str(ROOT / "examples/shop"))),
-            "SHOP_SECRET": secrets.token_hex(),
-        }
+        self._databases = databases
+        self._environment = {**environment, "SHOP_SECRET": secrets.token_hex()}
 
     @property
     def orders(self) -> str:
@@ -69,7 +69,13 @@ class ServiceProcesses(EmbeddedCluster[ClusterNode]):
             self._environment[name.upper()] = f"http://{server.address}"
 
     def _command(self, server: ClusterNode) -> Sequence[str]:
-        environment = [f"{name}={value}" for name, value in self._environment.items()]
+        service = SERVICES[server.number - 1]
+        variables = {
+            **self._environment,
+            "DATABASE_URL": self._databases[service],
+            "PYTHONPATH": os.pathsep.join((str(ROOT), str(EXAMPLE / service))),
+        }
+        environment = [f"{name}={value}" for name, value in variables.items()]
         program = [
             sys.executable,
             "-m",
@@ -103,7 +109,7 @@ class ShopSnapshot:
         self.everywhere = {"orders": placed, "payments": paid, "stock": reserved}
         if town.brokers is not None:
             records = asyncio.run(read_committed(town.brokers.bootstrap_servers, TOPIC))
-            self.everywhere["records"] = Counter(str(item.value, "ascii") for item in records)
+            self.everywhere["records"] = Counter(str(item.key, "ascii") for item in records)
         self.money = _number(town, "payments", "SELECT sum(money) FROM wallet")
         self.money += _number(town, "payments", "SELECT coalesce(sum(price), 0) FROM payment")
         self.pieces = _number(town, "stock", "SELECT sum(pieces) FROM item") + reserved.total()
@@ -157,7 +163,6 @@ class ShopEnvironment:
 
 @contextmanager
 def open_shop_environment(
-    folder: Path,
     servers: Sequence[EmbeddedServer],
     *,
     kafka: bool = False,
@@ -167,27 +172,27 @@ def open_shop_environment(
     """Start the services in `modules` on two running servers, optionally with Kafka and etcd."""
     with ExitStack() as stack:
         brokers = stack.enter_context(Brokers()) if kafka else None
-        log = f"sqlite:///{folder / 'syncpoint.db'}"
         if etcd:
             log = stack.enter_context(EmbeddedEtcd(1)).url()
+        else:
+            log = stack.enter_context(_database(servers[1], "shop_log"))
         environment = {"SYNCPOINT_LOG": log}
         databases = {}
         for name, server in zip(SERVICES, (servers[0], servers[1], servers[0]), strict=True):
             databases[name] = stack.enter_context(_database(server, f"shop_{name}"))
-            environment[f"{name.upper()}_URL"] = databases[name]
+            tables = (EXAMPLE / name / "tables.sql").read_text("utf-8")
+            query(databases[name], tables + FILL.get(name, ""))
         if brokers is not None:
             brokers.create_topic(TOPIC)
             environment["KAFKA_SERVERS"] = brokers.bootstrap_servers
-        programs = stack.enter_context(ServiceProcesses(environment, modules))
+        programs = stack.enter_context(ServiceProcesses(environment, databases, modules))
         yield ShopEnvironment(servers, databases, programs, brokers)
 
 
 @contextmanager
 def _database(server: EmbeddedServer, name: str) -> Iterator[str]:
-    """Yield a new database with the shop's tables, and drop it afterwards."""
+    """Yield a new database, and drop it afterwards."""
     url = server.create_database(name)
-    with psycopg.connect(url, autocommit=True) as connection:
-        connection.execute((TABLES + FILL).encode())
     yield url
     for gid in gids(url):  # left by a failed trial
         query(url, f"ROLLBACK PREPARED '{gid}'")

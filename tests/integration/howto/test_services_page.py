@@ -54,7 +54,7 @@ async def test_retry_example_charges_once_after_lost_response(shop: Shop) -> Non
 
 
 async def test_example_sessions_carry_the_transaction(shop: Shop) -> None:
-    clients = runpy.run_path(str(EXAMPLE / "clients.py"))
+    clients = runpy.run_path(str(EXAMPLE / "orders/clients.py"))
     mandatory = shop.payments.coordinator.transactional(propagation="mandatory")
     shop.payments.app.post("/joined")(mandatory(shop.payments.give))
     url = f"{shop.url}/joined?amount=1"

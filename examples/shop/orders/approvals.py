@@ -8,15 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from fastapi import Request
-from fastapi.responses import JSONResponse
-from orders import Order, app, coordinator, place
-
-from syncpoint import IdempotencyKeyConflict, NoSuchSaga, SagaEnded, Sagas
+from orders import Order, app, place, sagas
 
 WEEK = 7 * 24 * 3600
-
-sagas = Sagas(coordinator, service="orders")
 
 
 @dataclass
@@ -51,7 +45,7 @@ async def request(order: Order) -> dict[str, str]:
 
 @app.get("/requests/{order}")
 async def show(order: str) -> dict[str, Any]:
-    saga = sagas.handle(order)  # works in any process, even without the saga function
+    saga = sagas.handle(f"{order}@orders")  # works in any process, even without the saga function
     state = await saga.status()
     result = await saga.result() if state == "COMPLETED" else None
     return {"state": state, "progress": await saga.progress(), "result": result}
@@ -59,12 +53,6 @@ async def show(order: str) -> dict[str, Any]:
 
 @app.post("/requests/{order}/approval")
 async def approve(order: str, approval: Approval) -> dict[str, str]:
-    await sagas.send(order, "approved", approval, key="decision")  # the first decision wins
+    # With a constant key, the first decision wins.
+    await sagas.send(f"{order}@orders", "approved", approval, key="decision")
     return {"request": order}
-
-
-@app.exception_handler(NoSuchSaga)
-@app.exception_handler(SagaEnded)
-@app.exception_handler(IdempotencyKeyConflict)
-async def handle_error(request: Request, error: Exception) -> JSONResponse:
-    return JSONResponse({"error": str(error)}, 404 if isinstance(error, NoSuchSaga) else 409)
