@@ -319,21 +319,18 @@ class RemoteHandle(RunHandle):
     """A `Handle` that reads the outcome of another service's saga through its declaration."""
 
     @property
-    def _remote(self) -> RemoteSaga:
-        assert isinstance(self._saga, RemoteSaga)
-        return self._saga
-
-    @property
     def _runs_elsewhere(self) -> bool:
         return True
 
     def _return_or_raise(self, done: SagaFinished) -> Any:
-        if (refusal := self._remote.find_refusal(done)) is not None:
+        assert isinstance(self._saga, RemoteSaga)
+        if (refusal := self._saga.find_refusal(done)) is not None:
             raise refusal
         return super()._return_or_raise(done)
 
     def _decode_result(self, result: bytes) -> Any:
-        return super()._decode_result(self._remote.import_result(self._id, result))
+        assert isinstance(self._saga, RemoteSaga)
+        return super()._decode_result(self._saga.import_result(self._id, result))
 
     def _rebuild_exception(self, cause: CompensationCause | None) -> Exception | None:
         """Return the cause as text, since the step that it names is not one of this service."""
