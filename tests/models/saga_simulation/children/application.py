@@ -1,4 +1,4 @@
-"""The simulated service: one process of it, with saga functions that interpret the plans."""
+"""A simulated service: one process of it, with saga functions that interpret the plans."""
 
 from __future__ import annotations
 
@@ -24,19 +24,24 @@ class Release(Enum):
     """Adds an unguarded step, which parks the children that are running."""
 
 
-class Declined(Exception):
-    """The declared error of the step `decline`."""
+SERVICES = ("shop", "stock")
+"""Orders start in the first. The second exists if calls are remote, and each calls the other."""
 
 
 class Process:
     """A coordinator with one `Sagas` object, or with separate ones for orders and children."""
 
-    def __init__(self, world: World, name: str, release: Release) -> None:
+    def __init__(self, world: World, name: str, service: str, release: Release) -> None:
+        class Declined(Exception):
+            """The declared error of the step `decline`. Processes share only its name."""
+
         self.world, self.name, self.release = world, name, release
+        self.service = service
+        self.refusal = Declined
         settings = Settings(drain_timeout=world.drain_timeout, saga_retention=world.retention)
         self.coordinator = Coordinator(f"memory:{name}", cluster="shop", settings=settings)
         # A coordinator closes these in order, so either may outlive the other.
-        self.sagas = [Sagas(self.coordinator, service="shop") for _ in range(world.sagas_objects)]
+        self.sagas = [Sagas(self.coordinator, service=service) for _ in range(world.sagas_objects)]
         for_orders, for_children = world.draw.sample(self.sagas * (3 - len(self.sagas)), 2)
         order_steps = Steps(self, for_orders)
         child_steps = order_steps if for_children is for_orders else Steps(self, for_children)
@@ -52,7 +57,10 @@ class Process:
             await child_steps.run(saga, world.plans.by_saga[saga])
 
         self.order, self.child = order, child
-        if world.has_calls:
+        if world.mode == "remote":
+            self._define_called(for_children)
+            self._declare_remote(for_children)
+        elif world.mode == "calls":
 
             @for_children.saga
             async def called(name: str) -> None:
@@ -64,6 +72,54 @@ class Process:
                 world.checker.take_back(name)
 
             self.called = called
+
+    def _define_called(self, sagas: Sagas) -> None:
+        """Define the sagas that the other service calls."""
+        world = self.world
+
+        @sagas.saga
+        async def called(name: str) -> None:
+            await self.child.function(name)
+
+        @sagas.saga
+        async def committed(name: str) -> None:
+            await self.child.function(name)
+
+        @sagas.step(harmless=True)
+        async def inspect() -> None:
+            if world.is_active("compensation") and world.draw.random() < 0.5:
+                world.count("a remote compensation failed")
+                raise RuntimeError("the inspection failed")
+
+        @sagas.step(pivot=True)
+        async def restock(name: str) -> None:
+            self.begin_call(f"restock of {name}")
+            world.checker.take_back(name, by=sagas.saga_id())
+
+        @sagas.saga
+        async def give_back(name: str) -> None:
+            await inspect()
+            await restock(name)
+
+    def _declare_remote(self, sagas: Sagas) -> None:
+        [other] = {*SERVICES} - {self.service}
+
+        @sagas.remote(other, errors=(self.refusal,))
+        async def called(name: str) -> None: ...
+
+        @sagas.remote(other, errors=(self.refusal,), pivot=True)
+        async def committed(name: str) -> None: ...
+
+        @sagas.remote(other)
+        async def give_back(name: str) -> None: ...
+
+        @called.compensation
+        async def take_back(_: None, name: str) -> None:
+            self.begin_call(f"the compensation of {name}")
+            await give_back(name)
+
+        self.called = called
+        self.committed = committed
 
     def begin_call(self, text: str, is_late: bool = False) -> None:
         """Note the start of a step or a compensation. A killed process has no further effects."""
@@ -124,11 +180,11 @@ class Steps:
             process.begin_call(name, is_late)
             await asyncio.sleep(seconds)
 
-        @sagas.step(harmless=True, errors=(Declined,))
+        @sagas.step(harmless=True, errors=(process.refusal,))
         async def decline(saga: str) -> None:
             process.begin_call(f"decline of {saga}")
             process.world.checker.declined.add(saga)
-            raise Declined
+            raise process.refusal
 
         @sagas.step(pivot=True)
         async def pivot(saga: str, name: str, seconds: float) -> None:
@@ -183,12 +239,22 @@ class Steps:
                             await self.run(saga, action.body, inner)
                 case "gather":
                     await asyncio.gather(*(self.run(saga, (each,)) for each in action.body))
-                case "await" if self._process.world.has_calls:
-                    with suppress(*[SagaCompensated, StepFailed] * action.is_optional):
-                        await self._process.called(action.name)
+                case "await" | "commit" if self._process.world.mode != "steps":
+                    errors = [SagaCompensated, StepFailed, self._process.refusal]
+                    with suppress(*errors * action.is_optional):
+                        await self._call_child(action)
                 case _:
                     with suppress(*[SagaCompensated, StepFailed] * action.is_optional):
                         await self.delegate(saga, action.name, action.kind, is_late)
+
+    async def _call_child(self, action: Action) -> None:
+        process = self._process
+        try:
+            await (process.committed if action.kind == "commit" else process.called)(action.name)
+        except (SagaCompensated, process.refusal) as error:
+            if process.world.mode == "remote":
+                process.world.checker.check_refusal(action.name, isinstance(error, process.refusal))
+            raise
 
     async def _run_work(self, saga: str, action: Action, is_late: bool) -> None:
         arguments = saga, action.name, action.seconds, is_late

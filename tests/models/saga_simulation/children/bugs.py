@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Any
 
 from syncpoint import Sagas, TransactionError
@@ -10,10 +11,13 @@ from syncpoint.saga.core import protocol
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.core.protocol import SagaStateMachine
 from syncpoint.saga.core.state import ChildSagaState
+from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
 from syncpoint.saga.worker import child_calls, children, handle
+from syncpoint.saga.worker.step_context import StepContext
 from tests.models.saga_simulation.planting import Bug
 
 _abandon, _apply, _link = SagaStateMachine._abandon, ChildSagaState.apply, sagas.link_to_parent
+_remote = Sagas.remote
 
 
 def _abandon_without_deferring(self: Any, *args: Any) -> Any:
@@ -42,6 +46,48 @@ async def _find_no_result(self: Any, child: str) -> None:
     return None
 
 
+def _declare_without_pivot(self: Any, service: str, **options: Any) -> Any:
+    return _remote(self, service, **{**options, "pivot": False})
+
+
+async def _keep_first_id(journal: Any, remote: Any, call: str) -> str:
+    return f"{call}:0"
+
+
+REMOTE_BUGS = {
+    Bug(
+        "refusal-is-a-failure",
+        "a declared error of another service reaches the caller as its own class",
+        ((DeclaredErrorCodec, "find_refusal", lambda self, data: None),),
+        first_seed=2,
+    ): "refusal",
+    Bug(
+        "remote-pivot-is-undone",
+        "a parent cannot be cancelled after it has called a remote pivot",
+        ((Sagas, "remote", _declare_without_pivot),),
+        first_seed=9,
+    ): "pivot",
+    Bug(
+        "remote-compensation-runs-twice",
+        "a repeated compensation finds the remote saga that it has started",
+        ((StepContext, "number_child", lambda self, call: secrets.randbits(32)),),
+        first_seed=119,
+    ): "effects",
+    Bug(
+        "remote-failure-is-final",
+        "a repeated compensation replaces a remote saga that has failed",
+        ((sagas, "choose_remote_id", _keep_first_id),),
+        first_seed=26,
+    ): "termination",
+    Bug(
+        "parent-is-not-woken",
+        "a remote child wakes the parent that was unloaded while the child was queued",
+        ((child_calls, "is_called_child", lambda saga: False),),
+        first_seed=11,
+    ): "termination",
+}
+"""The bugs that need a world with two services."""
+
 CALL_BUGS = {
     Bug(
         "late-completion-is-kept",
@@ -52,6 +98,7 @@ CALL_BUGS = {
 """The bugs that need a world in which saga functions call their children."""
 
 BUGS = {
+    **REMOTE_BUGS,
     **CALL_BUGS,
     Bug(
         "cancellation-is-lost",

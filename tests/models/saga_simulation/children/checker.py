@@ -17,6 +17,8 @@ INVARIANTS = {
     "disclosure": "a saga fails to compensate exactly if it, or a child that it undid, left work",
     "order": "children end before their parent compensates",
     "effects": "the remaining effects match the saga's final state",
+    "refusal": "a remote call raises the caller's own class exactly if its child was declined",
+    "pivot": "a remote pivot is not cancelled, and its parent is not undone after it completes",
     "termination": "every saga ends once the faults stop",
     "error": "Syncpoint raises no unexpected exception",
 }
@@ -52,7 +54,7 @@ class Checker:
         self.stopped: set[str] = set()
         self.overruled: set[str] = set()
         self.purged: set[str] = set()
-        self._taken_back: set[str] = set()
+        self._taken_back: dict[str, str] = {}
         self.timeouts: dict[str, list[asyncio.Timeout]] = defaultdict(list)
         self._detached = detached
         self._parents: dict[str, tuple[str, ChildLinked]] = {}
@@ -81,13 +83,37 @@ class Checker:
     def undo_effect(self, saga: str, name: str) -> None:
         self.effects[saga].discard(name)
 
-    def take_back(self, child: str) -> None:
-        """Check the compensation of a called child."""
-        self._taken_back.add(child)
+    def take_back(self, child: str, by: str = "") -> None:
+        """Check the compensation of a called child. `by` is the remote saga that does the work."""
+        if self._taken_back.setdefault(child, by) != by:
+            self.report("effects", f"{child} is taken back by two sagas")
         self.seen["a completed child was taken back"] += 1
         self.check_compensation_order(self._parents[child][0], child)
         if self.states[child].state is not SagaState.COMPLETED:
             self.report("effects", f"{child} is taken back, but is {self.states[child].state}")
+
+    def check_refusal(self, child: str, is_refusal: bool) -> None:
+        """Check the exception that the call of a compensated remote child has raised."""
+        done = self.states[child].done
+        was_declined = bool(done and done.cause and b'"error":"Declined"' in done.cause.value)
+        is_direct = was_declined and done.cause.step == "decline" and child not in self.purged
+        if (is_refusal and not was_declined) or (is_direct and not is_refusal):
+            self.report("refusal", f"{child} has ended with {done}; refusal: {is_refusal}")
+        if is_refusal:
+            is_pivot = self._parents[child][1].function == "committed"
+            self.seen[f"a remote {'pivot' if is_pivot else 'call'} was refused"] += 1
+
+    def _check_remote_pivot(self, saga: str) -> None:
+        """Check a saga that begins to compensate."""
+        state = self.states[saga]
+        for link in self._list_attached(saga):
+            child = self.states[link.saga].state
+            is_marked = state.steps[link.step].forward.mark or (
+                state.done and state.done.terminated
+            )
+            is_healthy = child in (SagaState.RUNNING, SagaState.COMPLETED)
+            if link.function == "committed" and is_healthy and not is_marked:
+                self.report("pivot", f"{saga} is compensated while {link.saga} is {child}")
 
     def check_compensation_order(self, saga: str, name: str) -> None:
         """Check that the compensation of the action `name` may start."""
@@ -117,6 +143,8 @@ class Checker:
         if state.parked and not was_parked and saga in self.list_awaited_children():
             self.seen["an awaited child was parked"] += 1
         cause = state.cause or (state.done and state.done.cause)
+        if cause and not had_cause:
+            self._check_remote_pivot(saga)
         if cause and not had_cause and not self._has_reason_to_compensate(saga):
             self.report("health", f"{saga} is compensated because of {cause}")
         for step in state.steps.values():
@@ -190,6 +218,8 @@ class Checker:
         state = self.states[saga]
         for child in self._list_undone(saga):
             done = self.states[child].done
+            if done is not None and not self.states[child].steps:
+                continue  # even if it was terminated in the queue, it has left no work
             if done is None and saga not in self.overruled:
                 self.report("order", f"{saga} is {outcome} while {child} runs")
             elif done is not None and done.state is SagaState.FAILED_TO_COMPENSATE:
@@ -214,6 +244,8 @@ class Checker:
     def _count_end(self, saga: str, outcome: SagaState) -> None:
         state, seen = self.states[saga], self.seen
         seen[f"{'a child' if saga in self._parents else 'an order'} was {outcome}"] += 1
+        if saga in self._parents and self._parents[saga][1].function == "committed":
+            seen[f"a remote pivot was {outcome}"] += 1
         for child in self._list_undone(saga):
             ended = self.states[child].state
             is_purged = child in self.purged

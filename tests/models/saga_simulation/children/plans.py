@@ -9,15 +9,17 @@ from typing import Literal, NamedTuple
 MAX_DEPTH = 2
 
 Kind = Literal[
-    "work", "lookup", "sleep", "decline", "pivot", "await", "start", "detach", "timeout", "gather"
-]
+    "work", "lookup", "sleep", "decline", "pivot", "timeout", "gather",
+    "await", "start", "detach", "commit",
+]  # fmt: skip
 
 
 class Action(NamedTuple):
     """One statement of a saga function.
 
     Attributes:
-        name: Unique in its world. For `await`, `start` and `detach` it is the child's saga id.
+        name: Unique in its world. For `await`, `start` and `detach` it is the child's saga id,
+            as for `commit`, whose child is the pivot.
         seconds: The duration of a step, a sleep or a timeout.
         body: The statements within a `timeout` or a `gather`.
         is_optional: The function continues if the awaited child does not complete.
@@ -37,7 +39,8 @@ class Action(NamedTuple):
 class Plans:
     """The statements of each saga of a world, by saga id."""
 
-    def __init__(self, draw: Random) -> None:
+    def __init__(self, draw: Random, *, has_remote_pivots: bool) -> None:
+        self._has_remote_pivots = has_remote_pivots
         self._draw = draw
         self._numbers = itertools.count()
         self.by_saga: dict[str, tuple[Action, ...]] = {}
@@ -60,7 +63,8 @@ class Plans:
             # Nothing is undone after the pivot, so only steps that cannot fail follow it.
             polls = self._choose(["lookup", "lookup", "sleep"], depth, [])
             timeout = self._create("sleep", depth, [])._replace(kind="timeout", body=polls)
-            actions += [self._create("pivot", depth, []), timeout]
+            is_remote = self._has_remote_pivots and children and draw.random() < 0.7
+            actions += [self._create("commit" if is_remote else "pivot", depth, []), timeout]
         self.by_saga[saga] = tuple(actions)
         return saga
 
@@ -70,7 +74,7 @@ class Plans:
 
     def _create(self, kind: Kind, depth: int, children: list[Kind]) -> Action:
         draw = self._draw
-        if kind in ("await", "start", "detach"):
+        if kind in ("await", "start", "detach", "commit"):
             is_optional = kind == "await" and draw.random() < 0.5
             child = self._add_saga(depth + 1)
             if kind == "detach":

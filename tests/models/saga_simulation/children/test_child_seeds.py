@@ -11,8 +11,8 @@ import sys
 
 import pytest
 
-from tests.models.saga_simulation.children.__main__ import COMMAND
-from tests.models.saga_simulation.children.bugs import BUGS, BY_NAME, CALL_BUGS
+from tests.models.saga_simulation.children.__main__ import COMMAND, choose_mode
+from tests.models.saga_simulation.children.bugs import BUGS, BY_NAME, CALL_BUGS, REMOTE_BUGS
 from tests.models.saga_simulation.children.world import World
 from tests.models.saga_simulation.planting import planted
 from tests.support.marks import long, long_except
@@ -40,30 +40,46 @@ SCENARIOS = {
     "a retriable step outlasted its timeout",
     "the log lost a response",
 }
+CALL_SCENARIOS = {
+    "a completed child was taken back",
+    "a parent was unloaded while it waited",
+    "a process was killed while a parent waited",
+}
+REMOTE_SCENARIOS = {
+    *CALL_SCENARIOS,
+    "a remote call was refused",
+    "a remote pivot was refused",
+    "a remote pivot was COMPLETED",
+    "a remote compensation failed",
+    "shop was down while a parent waited",
+    "stock was down while a parent waited",
+}
 
 
 @pytest.mark.parametrize("min_seeds", [20, long(250)])
 def test_child_invariants_hold_and_every_scenario_is_reached(min_seeds: int) -> None:
-    missing = set(SCENARIOS)
-    for seed in range(MAX_SEEDS):
-        checker = World(seed).run()
-        assert checker.violation is None, f"{checker.violation}; replay: {COMMAND} --seed {seed}"
-        missing -= checker.seen.keys()
-        if seed >= min_seeds and not missing:
-            break
-    assert not missing
+    check_worlds("steps", SCENARIOS, min_seeds)
 
 
 @pytest.mark.parametrize("min_seeds", [5, long(250)])
 def test_call_invariants_hold_and_every_scenario_is_reached(min_seeds: int) -> None:
-    missing = {
-        "a completed child was taken back",
-        "a parent was unloaded while it waited",
-        "a process was killed while a parent waited",
-    }
+    check_worlds("calls", CALL_SCENARIOS, min_seeds)
+
+
+@pytest.mark.parametrize(
+    ("scenarios", "min_seeds"), [(CALL_SCENARIOS, 5), long(REMOTE_SCENARIOS, 250)]
+)
+def test_remote_invariants_hold_and_every_scenario_is_reached(
+    scenarios: set[str], min_seeds: int
+) -> None:
+    check_worlds("remote", scenarios, min_seeds)
+
+
+def check_worlds(mode: str, scenarios: set[str], min_seeds: int) -> None:
+    missing = set(scenarios)
     for seed in range(MAX_SEEDS):
-        checker = World(seed, has_calls=True).run()
-        replay = f"{COMMAND} --calls --seed {seed}"
+        checker = World(seed, mode=mode).run()
+        replay = f"{COMMAND} --mode {mode} --seed {seed}"
         assert checker.violation is None, f"{checker.violation}; replay: {replay}"
         missing -= checker.seen.keys()
         if seed >= min_seeds and not missing:
@@ -77,9 +93,10 @@ def test_call_invariants_hold_and_every_scenario_is_reached(min_seeds: int) -> N
 )
 def test_planted_child_bug_is_detected(name: str) -> None:
     bug = BY_NAME[name]
+    mode = "remote" if bug in REMOTE_BUGS else "calls" if bug in CALL_BUGS else "steps"
     with planted(bug):
         seeds = range(bug.first_seed, bug.first_seed + MAX_SEEDS)
-        violations = (World(seed, has_calls=bug in CALL_BUGS).run().violation for seed in seeds)
+        violations = (World(seed, mode=mode).run().violation for seed in seeds)
         is_detected = any(found and found.name == BUGS[bug] for found in violations)
     assert is_detected, f"{name} is not found in {MAX_SEEDS} seeds: {bug.rule}"
 
@@ -88,7 +105,7 @@ def test_planted_child_bug_is_detected(name: str) -> None:
 def test_child_history_is_the_same_in_another_process(seed: int) -> None:
     World(seed + 1).run()  # an earlier world must leave nothing behind
     trace: list[str] = []
-    World(seed, trace).run()
+    World(seed, trace, mode=choose_mode(seed)).run()
     replay = subprocess.run(
         [sys.executable, *COMMAND.split()[1:], "--seed", str(seed)],
         env={**os.environ, "PYTHONHASHSEED": "1"},

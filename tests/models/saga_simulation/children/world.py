@@ -16,15 +16,17 @@ from msgspec.structs import replace
 from syncpoint import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
-from syncpoint.saga.core.model import ChildRecord, SagaState
+from syncpoint.saga.core.model import ChildRecord, OperationKind, SagaState
+from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import is_called_child
-from tests.models.saga_simulation.children.application import Process, Release
+from tests.models.saga_simulation.children.application import SERVICES, Process, Release
 from tests.models.saga_simulation.children.checker import Checker, get_action_name
 from tests.models.saga_simulation.children.on_call import OnCall
 from tests.models.saga_simulation.children.plans import Plans
 from tests.support.virtual_time import VirtualClockLoop
 
+MODES = ("steps", "calls", "remote")
 FAULTS = ("restart", "kill", "deploy", "bad deploy", "operator", "compensation", "log", "purge")
 FAULT_SECONDS = 12.0
 RECOVERY_SECONDS = 300.0
@@ -62,25 +64,30 @@ class SlowLog(MemoryLog):
     async def find_saga(self, saga: str) -> Any:
         return await self._request(lambda: MemoryLog.find_saga(self, saga))
 
+    async def mark_waiting(self, *args: Any) -> Any:
+        if self._world.mode == "steps":  # no child wakes its parent
+            return await super().mark_waiting(*args)
+        return await self._request(lambda: MemoryLog.mark_waiting(self, *args))
+
 
 class World:
     """Runs random sagas under a random subset of `FAULTS`, and then lets them finish.
 
-    With `has_calls`, saga functions call the children that they await, and are soon unloaded.
+    In the mode "steps", a step starts each child. In "calls", saga functions call the children that
+    they await, and are soon unloaded. In "remote", those children belong to another service.
     """
 
-    def __init__(
-        self, seed: int, trace: list[str] | None = None, *, has_calls: bool = False
-    ) -> None:
-        self.has_calls = has_calls
+    def __init__(self, seed: int, trace: list[str] | None = None, *, mode: str = "steps") -> None:
+        self.mode = mode
+        self._services = SERVICES if mode == "remote" else SERVICES[:1]
         self.ids: dict[str, str] = {}
         """The derived id of each called child, by its name in the plans."""
         self.seed, self._trace = seed, trace
         self.draw = draw = Random(seed)
-        self.plans = Plans(draw)
+        self.plans = Plans(draw, has_remote_pivots=mode == "remote")
         self.checker = Checker(self.plans.detached)
         self.faults = [fault for fault in FAULTS if draw.random() < 0.45]
-        self.sagas_objects = 1 if has_calls else draw.randint(1, 2)
+        self.sagas_objects = draw.randint(1, 2) if mode == "steps" else 1
         self.drain_timeout = draw.choice([0.05, 1.0])
         self.retention = 0.5 if "purge" in self.faults else 86_400.0
         self.is_healed = False
@@ -127,6 +134,7 @@ class World:
                 if state is not None:
                     checker.purged.add(saga)
                 continue
+            checker.states.setdefault(saga, SagaJournalState())  # a queued saga has no entry
             run, first = found.start.run, state.entries if state else 0
             for number in range(first, found.entries):
                 [data] = journals.entries(run, number, 1)
@@ -139,6 +147,8 @@ class World:
     def _name_child(self, parent: str, event: Any) -> Any:
         """Replace the derived id in a record about a called child with its name in the plans."""
         if not (isinstance(event, ChildRecord) and is_called_child(event.saga)):
+            return event
+        if not event.saga.endswith(OperationKind.STEP):  # the call's compensation has started it
             return event
         name = get_action_name(self.checker.states[parent].steps[event.step])
         self.ids[name] = event.saga
@@ -158,7 +168,7 @@ class World:
             "syncpoint.saga.worker.engine.PURGE_INTERVAL": 1.0 if "purge" in self.faults else 60.0,
             "syncpoint.saga.worker.scanner.SagaScanner._scan_order": _compute_scan_order,
         }
-        if self.has_calls:
+        if self.mode != "steps":
             replacements["syncpoint.saga.worker.engine.UNLOAD_AFTER"] = 0.5
             replacements["syncpoint.saga.worker.engine.UNLOAD_AFTER_PER_ENTRY"] = 0.0
         with ExitStack() as stack:
@@ -177,8 +187,9 @@ class World:
         self.log_state = new_log_state()
         operator = OnCall(self, SlowLog(self, "operator"))
         await operator.log.open()
-        for _ in range(self.draw.randint(1, 2)):
-            await self._add_process()
+        for service in self._services:
+            for _ in range(self.draw.randint(1, 2)):
+                await self._add_process(service)
         async with asyncio.TaskGroup() as self._tasks:
             acting = self._tasks.create_task(operator.run())
             for saga in self.plans.roots:
@@ -203,7 +214,8 @@ class World:
     async def _place(self, saga: str) -> None:
         while True:
             with suppress(LogUnavailable):
-                await self.draw.choice(self._processes).order.with_id(saga).start(saga)
+                shop = [process for process in self._processes if process.service == SERVICES[0]]
+                await self.draw.choice(shop).order.with_id(saga).start(saga)
                 return
 
     async def _inject_faults(self) -> None:
@@ -218,9 +230,9 @@ class World:
             if not self.is_healed:
                 await actions[self.draw.choice(kinds)]()
 
-    async def _add_process(self) -> None:
+    async def _add_process(self, service: str) -> None:
         self._started += 1
-        process = Process(self, f"process-{self._started}", self._release)
+        process = Process(self, f"{service}-{self._started}", service, self._release)
         self.note(f"{process.name} starts with the {self._release.value} release")
         await process.coordinator.open()
         self._processes.append(process)
@@ -234,9 +246,10 @@ class World:
         await process.coordinator.close()
 
     async def _restart(self) -> None:
-        await self._stop(self.draw.choice(self._processes))
+        process = self.draw.choice(self._processes)
+        await self._stop(process)
         await asyncio.sleep(self.draw.random())
-        await self._add_process()
+        await self._add_process(process.service)
 
     async def _kill(self) -> None:
         process = self._processes.pop(self.draw.randrange(len(self._processes)))
@@ -247,13 +260,18 @@ class World:
         for sagas in process.sagas:
             sagas.died(TransactionError(f"{process.name} was killed"))
         await process.coordinator.close()
-        await self._add_process()
+        if self.mode == "remote":
+            is_down = all(other.service != process.service for other in self._processes)
+            if is_down and self.checker.list_awaited_children():
+                self.count(f"{process.service} was down while a parent waited")
+            await asyncio.sleep(6 * self.draw.random() ** 2)
+        await self._add_process(process.service)
 
     async def _roll_out(self, release: Release) -> None:
         """Replace the processes one at a time, with both releases running in between."""
         self._release = release
         for process in list(self._processes):
-            await self._add_process()
+            await self._add_process(process.service)
             await asyncio.sleep(2 * self.draw.random())
             await self._stop(process)
 
