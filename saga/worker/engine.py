@@ -348,7 +348,8 @@ class SagaEngine:
     async def _unload_idle(self) -> None:
         if self.clock.source is not None:  # a test's clock skips only to timers in memory
             idle = [driver for driver in self.drivers.values() if self._should_unload(driver)]
-            await run_in_batches(self._unload, idle)
+            # As many at a time as the queue claims, or a burst would collect in memory.
+            await run_in_batches(self._unload, idle, MAX_BATCH)
             marks = ((run, driver.find_backlog_mark()) for run, driver in self.drivers.items())
             excess = self.queue.backlogs.iter_excess((run, mark) for run, mark in marks if mark)
             await run_in_batches(self._move_to_backlog, list(excess), MAX_BATCH)
