@@ -128,7 +128,7 @@ BUGS = {
         "purged-failure-is-hidden",
         "a purged child that failed to compensate counts in its parent",
         ((children, "_STATES_WITHOUT_SKIPS", tuple(SagaState)),),
-        first_seed=92,
+        first_seed=30,
     ): "disclosure",
     Bug(
         "detached-child-is-cancelled",
