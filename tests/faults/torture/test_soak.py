@@ -14,6 +14,7 @@ from tests.faults.torture.soak.checker import (
     ALLOWANCES,
     BOUNDS,
     MAX_SAMPLES,
+    MAX_WARNINGS,
     Clone,
     ProviderCall,
     Round,
@@ -31,6 +32,7 @@ from tests.faults.torture.soak.overview import (
     check_overview,
 )
 from tests.faults.torture.soak.run import Options, soak
+from tests.faults.torture.soak.single.workload import SingleWorkload
 
 NOW = 100.0
 SHIPMENT = ProviderCall("saga/1", "key", "worker", 1.0, 2.0)
@@ -50,11 +52,15 @@ def correct_round() -> Round:
         interrupted={"victim"},
         effects=[*effects, ("schedule/0", "booked")],
         counter=1,
+        faulty={"stock"},
+        failed_requests={"http-order/1": "503", "delivery/1": "500"},
+        warnings={"stock": ["lost"] * 1000, "orders": ["slow"] * MAX_WARNINGS},
     )
 
 
 def violated(evidence: Round) -> list[str]:
-    return [violation.name for violation in (*check_fault(evidence, NOW), *check_data(evidence))]
+    during = check_fault(evidence, SingleWorkload.steady_kinds, NOW)
+    return [violation.name for violation in (*during, *check_data(evidence))]
 
 
 def using(resource: str, values: Iterable[float]) -> Round:
@@ -99,6 +105,15 @@ PLANTED: dict[str, Callable[[Round], object]] = {
     "loop: the consumer ends": lambda run: run.ended_loops.append("consumer ended"),
     "lost: a record never arrives": lambda run: run.effects.remove(("click/1", "consumed")),
     "once: a record arrives twice": lambda run: run.effects.append(("click/1", "consumed")),
+    "cancelled: a valid order": lambda run: run.effects.append(("saga-order/1", "cancelled")),
+    "lost: a compensation": lambda run: run.effects.remove(("saga-declined/1", "released")),
+    "lost: a refusal's class": lambda run: run.effects.remove(("saga-sold-out/1", "no piano")),
+    "once: a remote saga runs twice": lambda run: run.effects.append(("saga-order/1", "charged")),
+    "once: half a rollback": lambda run: run.effects.append(("http-declined/1", "reserved")),
+    "prepared: a branch is left": lambda run: run.prepared.append("sp:1 in stock"),
+    "flood: one warning too many": lambda run: run.warnings["orders"].append("not ended yet"),
+    "request: it needs no stock": lambda run: run.failed_requests.update({"payout/1": "500"}),
+    "request: a saga is rejected": lambda run: run.failed_requests.update({"saga-order/1": "503"}),
     "order: a record overtakes another": overtake_click,
     "evidence: the topic is writable": lambda run: setattr(
         run.work["click/1"], "is_affected", True
@@ -239,4 +254,10 @@ def test_checker_allows_only_warnings_in_deploy(shown: Overview, expected: list[
 @pytest.mark.long
 async def test_short_soak_finds_no_violation(tmp_path: Path) -> None:
     options = Options(seed=1, scenarios=("missing-payload-key", "proxy-restart"))
+    assert await soak(options, tmp_path, print) == [], f"logs and evidence are in {tmp_path}"
+
+
+@pytest.mark.long
+async def test_short_soak_of_services_finds_no_violation(tmp_path: Path) -> None:
+    options = Options(seed=1, layout="services", scenarios=("dead-stock", "old-release"))
     assert await soak(options, tmp_path, print) == [], f"logs and evidence are in {tmp_path}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import signal
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
 from statistics import median
 from typing import NamedTuple
@@ -16,6 +16,7 @@ from tests.faults.torture.soak.model import (
     EFFECTS,
     PAYMENT_LIMIT,
     POOL_SIZE,
+    ROUTES,
     Call,
     Response,
     kind_of,
@@ -27,12 +28,15 @@ REQUEST_BOUND = 10.0
 BOUNDS = {
     **dict.fromkeys(EFFECTS, RECOVERY_BOUND),
     **dict.fromkeys(("transfer", "key", "repeat", "lock"), REQUEST_BOUND),
+    **dict.fromkeys(
+        ("http-order", "http-declined", "http-sample", "http-voucher", "payout"), REQUEST_BOUND
+    ),
     **dict.fromkeys(("backlog", "mail"), 60.0),
 }
-STEADY_KINDS = ("transfer", "key", "repeat", "lock", "event", "saga", "limit", "schedule")
-"""The kinds of work that run during every fault."""
 REPEATED_KINDS = ("invoice", "schedule")
 """The kinds of work that both production and its clone must pay for."""
+MAX_WARNINGS = 10
+"""The warnings that a healthy service may log in a scenario."""
 MIN_SAMPLES = 9
 MAX_SAMPLES = 600
 
@@ -164,6 +168,14 @@ class Round(msgspec.Struct):
     deaths: list[str] = []
     ended_loops: list[str] = []
     clone: Clone | None = None
+    faulty: set[str] = set()
+    """The services that had an outage. The others are healthy."""
+    failed_requests: dict[str, str] = {}
+    """The last wrong HTTP response to each piece of work."""
+    warnings: dict[str, list[str]] = {}
+    """The warnings that each service logged."""
+    prepared: list[str] = []
+    """The branches that stayed prepared after all work had ended."""
 
     def note_response(self, response: Response) -> None:
         work = self.work[response.work]
@@ -192,11 +204,11 @@ def check_progress(work: Mapping[str, Work], now: float) -> Iterator[Violation]:
         yield Violation("progress", f"{detail}; {len(names)} late. {item.error}".strip())
 
 
-def check_fault(evidence: Round, now: float) -> Iterator[Violation]:
+def check_fault(evidence: Round, steady_kinds: Collection[str], now: float) -> Iterator[Violation]:
     """Check progress and resources while the fault still lasts."""
     yield from check_progress(evidence.work, now)
     yield from check_usage(evidence.usage)
-    for kind in sorted(set(STEADY_KINDS) - set(map(kind_of, evidence.work))):
+    for kind in sorted(set(steady_kinds) - set(map(kind_of, evidence.work))):
         yield Violation("evidence", f"no work of kind {kind} ran")
     for name, work in evidence.work.items():
         if kind_of(name) == "click" and work.is_affected and work.finished is not None:
@@ -228,6 +240,7 @@ def check_growth(usage: Usage) -> Iterator[Violation]:
 
 def check_data(evidence: Round) -> Iterator[Violation]:
     """Check the rows, the provider's calls and the processes after the fault has ended."""
+    yield from _check_services(evidence)
     yield from _check_effects(evidence)
     yield from _check_order(evidence)
     yield from _check_repeated_steps(evidence)
@@ -240,19 +253,36 @@ def check_data(evidence: Round) -> Iterator[Violation]:
         yield Violation("loop", ending)
 
 
+def _check_services(evidence: Round) -> Iterator[Violation]:
+    for branch in evidence.prepared:
+        yield Violation("prepared", f"{branch} is still prepared")
+    for service, texts in evidence.warnings.items():
+        if service not in evidence.faulty and len(texts) > MAX_WARNINGS:
+            yield Violation("flood", f"{service} logged {len(texts)} warnings, last: {texts[-1]}")
+    for work, error in evidence.failed_requests.items():
+        route = ROUTES[kind_of(work)]
+        # The order service accepts a saga without the others.
+        needed = route.services[:1] if route.path == "/sagas" else route.services
+        if evidence.faulty.isdisjoint(needed):
+            yield Violation("request", f"{work} needs only healthy services, but got {error}")
+
+
 def _check_effects(evidence: Round) -> Iterator[Violation]:
     counts = Counter(evidence.effects)
     applied = {work for work, _ in counts}
     committed = applied & evidence.work.keys()
     committed |= {work for work, item in evidence.work.items() if not item.is_in_doubt}
     expected = {(work, name) for work in committed for name in EFFECTS[kind_of(work)]}
+    cancelled = {work for work, name in counts.keys() - expected if name == "cancelled"}
+    for work in sorted(cancelled):
+        yield Violation("cancelled", f"{work} was accepted, and no service refused it")
     for work, name in sorted(expected - counts.keys()):
         yield Violation("lost", f"{work} has no row {name!r}")
     for (work, name), count in counts.items():
         if count > 1:
             yield Violation("once", f"{work} has the row {name!r} {count} times")
         # The schedule also fires between faults.
-        if (work, name) not in expected and kind_of(work) != "schedule":
+        if (work, name) not in expected and work not in cancelled and kind_of(work) != "schedule":
             yield Violation("once", f"{work} has the row {name!r}, which was not requested")
     increments = sum(name == "increment" for _, name in evidence.effects)
     if evidence.counter != increments:

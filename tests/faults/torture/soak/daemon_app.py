@@ -1,4 +1,4 @@
-"""The coordinator of the soak's daemon, for `syncpoint serve --app`."""
+"""The coordinators of the soak's daemon, for `syncpoint serve --app`."""
 
 from __future__ import annotations
 
@@ -17,4 +17,5 @@ class ObservingCoordinator(Coordinator):
 
 
 ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-coordinator = ObservingCoordinator.from_config("syncpoint.toml")
+sweeping = Coordinator.from_config("syncpoint.toml")
+observing = ObservingCoordinator.from_config("syncpoint.toml")

@@ -1,4 +1,4 @@
-"""The servers and processes of a soak. Each process has its own faulty network to each database."""
+"""The servers and processes of any layout. Each process has a faulty network to each server."""
 
 from __future__ import annotations
 
@@ -6,58 +6,35 @@ import asyncio
 import os
 import re
 import signal
-import subprocess
-import time
+import sys
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from functools import cache
 from pathlib import Path
 from typing import Any
 
 import httpx
-import msgspec
 import psycopg
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.faults.torture.brokers import BROKERS, create_unreplicated_topic
 from tests.faults.torture.databases import PostgreSQLDatabase
 from tests.faults.torture.model import Exit
 from tests.faults.torture.network import Network
 from tests.faults.torture.slots import ROOT, Slot
-from tests.faults.torture.soak.checker import ProviderCall, Round
+from tests.faults.torture.soak.checker import Round
 from tests.faults.torture.soak.model import (
-    ACCOUNTS,
-    DATABASES,
-    KEY_RETENTION,
-    LEDGER,
-    MINOR_TOPIC,
     TABLES,
-    TOPIC,
-    Call,
-    LoopEnded,
     Message,
-    Plan,
     Ready,
-    Response,
     decode_message,
     encode_message,
-    kind_of,
 )
 from tests.released import versions
 from tests.support.waiting import until
 
 LOGS = ("postgresql", "etcd")
 LOG = "log"
-REPORTS = "reports"
-OLDEST = 5
-PARTITIONS = 3
-OLDEST_ROLE = "oldest"
-"""The role as which the oldest processes log in to a PostgreSQL log."""
-CALL_SECONDS = {"limit": 0.3, "mail": 0.9, "slow-saga": 8.0}
-DEFAULT_CALL_SECONDS = 0.02
-UNSHARE = ("unshare", "--map-current-user", "--pid", "--kill-child")
-"""Gives a process a pid namespace, so that others judge it as one on another machine."""
 
 # Every read of a key visits all its versions, which an old snapshot keeps from vacuum.
 MEMBERSHIP_VERSIONS = """
@@ -69,38 +46,42 @@ GROUP BY t_attrs[1] ORDER BY 1 DESC LIMIT 1
 """
 
 
-@cache
-def has_pid_namespaces() -> bool:
-    with suppress(FileNotFoundError):
-        return subprocess.run([*UNSHARE, "true"], capture_output=True).returncode == 0
-    return False
-
-
-class ServiceSlot(Slot):
-    """One process of the service, with its networks and its connection to the run."""
+class SoakSlot(Slot):
+    """One process of a service, with its networks and its connection to the run."""
 
     has_history = False
+    launcher: Sequence[str] = ()
+    """The command that runs the interpreter, if any."""
     _stage: SoakEnvironment
 
-    def __init__(self, stage: SoakEnvironment, kind: str, number: int = 0) -> None:
+    def __init__(
+        self, stage: SoakEnvironment, kind: str, number: int, databases: Sequence[str]
+    ) -> None:
         super().__init__(stage, number)
         self.kind = kind
-        self.key_retention = KEY_RETENTION
-        self.extra_participant = ""
+        self.release = stage.release
+        """The installed release on which the next process runs, or None for the source."""
         self.is_serving = False
         """Whether the clients send it requests."""
         self.ready: Ready | None = None
-        self.networks = {name: Network(port) for name, port in stage.ports().items()}
-        if stage.release is not None:
-            self.interpreter = versions.command("-P")
-            self.variables = versions.environment(stage.release)
-            self.variables["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
-        if kind == "oldest" and has_pid_namespaces():
-            self.interpreter = (*UNSHARE, *self.interpreter)
+        self.networks = {name: Network(stage.ports()[name]) for name in (*databases, LOG)}
+
+    @property
+    def interpreter(self) -> Sequence[str]:
+        python = versions.command("-P") if self.release else [sys.executable]
+        return (*self.launcher, *python)
+
+    @property
+    def variables(self) -> dict[str, str]:
+        if self.release is None:
+            return dict(os.environ)
+        variables = versions.environment(self.release)
+        variables["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
+        return variables
 
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
-        """Open the networks and the provider's port. Kill the process at the end."""
+        """Open the networks and the run's port. Kill the process at the end."""
         listener = await asyncio.start_server(self._serve, "127.0.0.1", 0)
         self._port = listener.sockets[0].getsockname()[1]
         try:
@@ -118,7 +99,7 @@ class ServiceSlot(Slot):
         self.start()
         await until(lambda: self.ready or self._stage.deaths())
         assert self.ready, f"{self._stage.deaths()}: see {self.output.parent}"
-        assert Path(self.ready.package).is_relative_to(self._stage.release or ROOT), self.ready
+        assert Path(self.ready.package).is_relative_to(self.release or ROOT), self.ready
 
     async def stop(self, how: signal.Signals) -> None:
         self.is_serving = False
@@ -152,36 +133,13 @@ class ServiceSlot(Slot):
         with suppress(FileNotFoundError, ProcessLookupError):
             pages = int((directory / "statm").read_text().split()[1])
             return {
-                "log connections": connections[LOG],
-                "database connections": max(connections[name] for name in DATABASES),
+                "log connections": connections.pop(LOG),
+                "database connections": max(connections.values()),
                 "descriptors": len(list((directory / "fd").iterdir())),
                 "threads": len(list((directory / "task").iterdir())),
                 "memory in MB": pages * os.sysconf("SC_PAGE_SIZE") / 1e6,
             }
         return {}
-
-    def _command(self) -> Sequence[str]:
-        return "tests.faults.torture.soak.service", msgspec.json.encode(self._plan()).decode()
-
-    def _plan(self) -> Plan:
-        stage = self._stage
-        log = stage.log_url
-        if self in stage.oldest:
-            log = log.replace("//postgres:", f"//{OLDEST_ROLE}:")
-        urls = {name: self.networks[name].url(stage.databases[name].url) for name in DATABASES}
-        return Plan(
-            port=self._port,
-            log=self.networks[LOG].url(log),
-            urls={**urls, REPORTS: stage.databases[LEDGER].server.url()},
-            brokers=stage.brokers.bootstrap_servers,
-            key_version=stage.key_version,
-            key_retention=self.key_retention,
-            # A consumer needs mode `prepared`. Two older processes have it too, to be elected.
-            has_outbox=self.kind != "consumer" and self not in stage.oldest[1:3],
-            loop=self.kind if self in stage.healthy else "",
-            creates_tables=self is stage.oldest[0],
-            extra_participant=self.extra_participant,
-        )
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
@@ -192,31 +150,12 @@ class ServiceSlot(Slot):
         writer.close()
 
     def _receive(self, message: Message) -> None:
-        evidence = self._stage.round
-        match message:
-            case Ready():
-                self.ready = message
-            case Response(work=work) if work in evidence.work:
-                evidence.note_response(message)
-            case Call():
-                self._act_as_provider(message, evidence)
-            case LoopEnded(error=error):
-                evidence.ended_loops.append(f"{self.name} ended with {error}")
-
-    def _act_as_provider(self, call: Call, evidence: Round) -> None:
-        now = time.monotonic()
-        kind = kind_of(call.work)
-        seconds = CALL_SECONDS.get(kind, DEFAULT_CALL_SECONDS)
-        evidence.calls.append(ProviderCall(call.work, call.key, self.name, now, now + seconds))
-        if self.name in evidence.slowed and call.work in evidence.work:
-            evidence.work[call.work].is_affected = True
-        if kind == "crashed-saga" and self is self._stage.victim:
-            return  # the step is still running at the crash
-        asyncio.get_running_loop().call_later(seconds, self._writer.write, encode_message(call))
+        if isinstance(message, Ready):
+            self.ready = message
 
 
 @contextmanager
-def disconnected(slots: Sequence[ServiceSlot], target: str) -> Iterator[None]:
+def disconnected(slots: Sequence[SoakSlot], target: str) -> Iterator[None]:
     for slot in slots:
         slot.networks[target].refuses_connections = True
         slot.networks[target].cut()
@@ -225,127 +164,112 @@ def disconnected(slots: Sequence[ServiceSlot], target: str) -> Iterator[None]:
         slot.networks[target].refuses_connections = False
 
 
-class SoakEnvironment:
-    """Two PostgreSQL servers, three brokers, the log and the service.
-
-    A PostgreSQL log is in the database `accounts`, as the manual recommends.
+class SoakEnvironment(ABC):
+    """The log, the databases and the processes of a layout.
 
     Attributes:
-        oldest: The processes that an election by age prefers. Most faults affect them.
-        healthy: Younger processes, which also run the relay and the consumer.
-        victim: A process that runs only in the scenarios that crash it.
-        guest: A process that a scenario may start with other settings.
+        daemon_app: The name of the daemon's coordinator in `daemon_app.py`.
+        databases: The databases to which work writes, each on a server of its own.
+        log_database: The database that holds a PostgreSQL log.
         round: The evidence of the current scenario.
-        is_reordered: Whether a fault made the oldest processes rejoin as the youngest members.
-        minor_broker: The broker with the only replica of the minor topic.
         outage_lock: Held while the log's server is stopped, so that observers wait for it.
     """
+
+    daemon_app: str
+    databases: dict[str, PostgreSQLDatabase]
+    log_database: PostgreSQLDatabase
+    slots: Sequence[SoakSlot]
 
     def __init__(self, log: str, release: Path | None, directory: Path) -> None:
         self.folder = directory
         self.release = release
-        self.databases = {name: PostgreSQLDatabase(name, 250) for name in DATABASES}
-        self.brokers = Brokers(BROKERS)
-        self.minor_broker = self.brokers.each[-1]
         self.outage_lock = asyncio.Lock()
         self.etcd = EmbeddedEtcd() if log == "etcd" else None
-        self.key_version = 1
-        self.is_reordered = False
         self.round = Round()
         self.exits: list[Exit] = []
         self._sessions: dict[str, psycopg.AsyncConnection[Any]] = {}
 
     @property
     def log_url(self) -> str:
-        return self.databases[ACCOUNTS].url if self.etcd is None else self.etcd.url()
+        return self.log_database.url if self.etcd is None else self.etcd.url()
 
     @property
-    def permanent(self) -> list[ServiceSlot]:
-        return [*self.oldest, *self.healthy]
-
-    @property
-    def running(self) -> list[ServiceSlot]:
-        return [slot for slot in (*self.permanent, self.victim, self.guest) if slot.ready]
+    def running(self) -> list[SoakSlot]:
+        return [slot for slot in self.slots if slot.ready]
 
     def ports(self) -> dict[str, int]:
         ports = {name: database.server.port for name, database in self.databases.items()}
-        return {**ports, LOG: ports[ACCOUNTS] if self.etcd is None else self.etcd.each[0].port}
+        log_server = self.log_database.server if self.etcd is None else self.etcd.each[0]
+        return {**ports, LOG: log_server.port}
 
     def deaths(self) -> list[str]:
         return [f"{each.name} {each.how}" for each in self.exits if each.how.startswith("died")]
 
+    @abstractmethod
     async def start(self, stack: AsyncExitStack) -> None:
         """Start all servers and processes. Closing `stack` stops them."""
-        (self.folder / "clients").mkdir(parents=True)
-        await self._start_servers(stack)
-        self.oldest = [ServiceSlot(self, "oldest", number) for number in range(OLDEST)]
-        self.healthy = [ServiceSlot(self, "relay"), ServiceSlot(self, "consumer")]
-        self.victim = ServiceSlot(self, "victim")
-        self.guest = ServiceSlot(self, "guest")
-        for slot in (*self.permanent, self.victim, self.guest):
-            await stack.enter_async_context(slot.listening())
-        for group in (self.oldest[:1], self.oldest[1:], self.healthy):
-            await asyncio.gather(*(slot.launch() for slot in group))
 
-    async def _start_servers(self, stack: AsyncExitStack) -> None:
-        servers = [self.brokers, *(database.server for database in self.databases.values())]
-        if self.etcd is not None:
+    @abstractmethod
+    def daemon_participants(self) -> list[str]:
+        """Return the lines of the daemon's configuration that describe its participants."""
+
+    @abstractmethod
+    async def _measure_servers(self) -> dict[str, dict[str, float]]:
+        """Return the resources that the databases use, by owner."""
+
+    async def _start_servers(self, stack: AsyncExitStack, *others: Brokers) -> None:
+        (self.folder / "clients").mkdir(parents=True)
+        databases = set(self.databases.values())
+        servers: list[Any] = list(others)
+        if self.etcd is None:
+            databases.add(self.log_database)
+        else:
             servers.append(self.etcd)
+        servers += [database.server for database in databases]
         for server in servers:
             stack.push_async_callback(asyncio.to_thread, server.close)
         await asyncio.gather(*(asyncio.to_thread(server.start) for server in servers))
-        await asyncio.to_thread(self.brokers.create_topic, TOPIC, PARTITIONS)
-        await create_unreplicated_topic(self.brokers, MINOR_TOPIC, self.minor_broker)
         stack.push_async_callback(self._close_sessions)
-        for name, database in self.databases.items():
-            await asyncio.to_thread(database.server.create_database, name)
-            self._sessions[name] = await database.session()
-            await self.query(TABLES, name)
-        await self.query("CREATE EXTENSION pageinspect")
-        password = self.databases[ACCOUNTS].server.password
-        await self.query(f"CREATE ROLE {OLDEST_ROLE} SUPERUSER LOGIN PASSWORD '{password}'")
+        for database in databases:
+            await asyncio.to_thread(database.server.create_database, database.name)
+            self._sessions[database.name] = await database.session()
+        await self.query_all(TABLES)
+        if self.etcd is None:
+            await self.query("CREATE EXTENSION pageinspect")
         self._http = await stack.enter_async_context(httpx.AsyncClient(trust_env=False))
 
     async def _close_sessions(self) -> None:
         for session in self._sessions.values():
             await session.close()
 
-    @asynccontextmanager
-    async def log_stopped(self) -> AsyncIterator[None]:
-        """Stop the log's server. A PostgreSQL log takes the database `accounts` with it."""
-        server = self.databases[ACCOUNTS].server if self.etcd is None else self.etcd
-        self.round.has_log_outage = True
-        async with self.outage_lock:
-            await self._sessions[ACCOUNTS].close()
-            await asyncio.to_thread(server.stop)
-            yield
-            await asyncio.to_thread(server.start)
-            self._sessions[ACCOUNTS] = await self.databases[ACCOUNTS].session()
-
-    async def query(self, statement: str, database: str = ACCOUNTS) -> list[tuple[Any, ...]]:
-        """Run a statement as the administrator, past the faulty networks."""
-        cursor = await self._sessions[database].execute(statement)
+    async def query(self, statement: str, database: str = "") -> list[tuple[Any, ...]]:
+        """Run a statement as the administrator, by default in `log_database`."""
+        cursor = await self._sessions[database or self.log_database.name].execute(statement)
         return await cursor.fetchall() if cursor.description else []
 
     async def query_all(self, statement: str) -> list[tuple[Any, ...]]:
-        return [row for name in DATABASES for row in await self.query(statement, name)]
+        return [row for name in self.databases for row in await self.query(statement, name)]
+
+    async def collect_data(self) -> None:
+        """Move the rows into the evidence, so that a long run accumulates nothing."""
+        self.round.effects = await self.query_all(
+            "WITH gone AS (DELETE FROM effect RETURNING *) "
+            "SELECT work, name FROM gone ORDER BY place"
+        )
+        self.round.deaths = self.deaths()
+        self.exits.clear()
 
     async def measure(self) -> dict[tuple[str, str], float]:
         """Return the current use of each resource, by resource and owner."""
-        ages = await self.query_all(
-            "SELECT extract(epoch FROM now() - prepared)::float FROM pg_prepared_xacts"
-        )
-        ((rows,),) = await self.query(
-            "SELECT (SELECT count(*) FROM syncpoint_outbox) + count(*) FROM syncpoint_fence"
-        )
         owners = {slot.name: slot.measure() for slot in self.running}
-        owners["servers"] = {
-            "prepared branches": len(ages),
-            "age of a prepared branch": max((age for (age,) in ages), default=0),
-            "outbox and fence rows": rows,
-            **await self._measure_log(),
-        }
+        owners |= await self._measure_servers()
+        owners[LOG] = await self._measure_log()
         return {(name, owner): used[name] for owner, used in owners.items() for name in used}
+
+    async def _measure_branches(self, *databases: str) -> dict[str, float]:
+        statement = "SELECT extract(epoch FROM now() - prepared)::float FROM pg_prepared_xacts"
+        ages = [age for name in databases for (age,) in await self.query(statement, name)]
+        return {"prepared branches": len(ages), "age of a prepared branch": max(ages, default=0)}
 
     async def _measure_log(self) -> dict[str, float]:
         if self.etcd is not None:

@@ -1,4 +1,4 @@
-"""The configuration of the soak's service, and the messages that it exchanges with the run."""
+"""The configuration of the soak's services, and the messages that they exchange with the run."""
 
 from __future__ import annotations
 
@@ -34,6 +34,54 @@ CREATE TABLE counter AS SELECT 0 AS value;
 CREATE SEQUENCE invoice_number;
 """
 
+ORDERS = "orders"
+STOCK = "stock"
+PAYMENTS = "payments"
+SERVICES = (ORDERS, STOCK, PAYMENTS)
+
+
+class Route(msgspec.Struct, frozen=True):
+    """A kind of work in the layout `services`.
+
+    Attributes:
+        services: The services that it needs. The first receives the request.
+        status: The status of the correct response.
+    """
+
+    services: tuple[str, ...]
+    path: str
+    body: dict[str, str]
+    effects: tuple[str, ...]
+    status: int = 200
+
+
+PAID = {"sku": "chair", "card": "valid"}
+DECLINED = {**PAID, "card": "expired"}
+SOLD_OUT = {**PAID, "sku": "piano"}
+SAMPLE = {"sku": "fabric"}
+VOUCHER = {"card": "valid"}
+ROUTES = {
+    "http-order": Route(SERVICES, "/orders", PAID, ("reserved", "charged", "confirmed")),
+    "http-declined": Route(SERVICES, "/orders", DECLINED, (), status=402),
+    "http-sample": Route((ORDERS, STOCK), "/orders", SAMPLE, ("reserved", "confirmed")),
+    "http-voucher": Route((ORDERS, PAYMENTS), "/orders", VOUCHER, ("charged", "confirmed")),
+    "saga-order": Route(SERVICES, "/sagas", PAID, ("opened", "reserved", "charged", "confirmed")),
+    "saga-declined": Route(
+        SERVICES,
+        "/sagas",
+        DECLINED,
+        ("opened", "reserved", "card expired", "released", "cancelled"),
+    ),
+    "saga-sold-out": Route(
+        (ORDERS, STOCK), "/sagas", SOLD_OUT, ("opened", "no piano", "cancelled")
+    ),
+    "saga-voucher": Route(
+        (ORDERS, PAYMENTS), "/sagas", VOUCHER, ("opened", "charged", "confirmed")
+    ),
+    "delivery": Route((STOCK,), "/deliveries", {}, ("shelved",)),
+    "payout": Route((PAYMENTS,), "/payouts", {}, ("paid out",)),
+}
+
 EFFECTS = {
     "transfer": ("debit", "credit"),
     "key": ("debit", "credit"),
@@ -56,12 +104,13 @@ EFFECTS = {
     "delayed-saga": ("booked",),
     "checkout": ("booked",),
     "broken-checkout": (),
+    **{kind: route.effects for kind, route in ROUTES.items()},
 }
 """The rows that each kind of work writes to the tables `effect`, exactly once."""
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The configuration of one process."""
+    """The configuration of one process in the layout `single`."""
 
     port: int
     log: str
@@ -125,7 +174,13 @@ class LoopEnded(msgspec.Struct, frozen=True, tag=True):
     error: str
 
 
-Message = Request | Configure | Ready | Response | Call | LoopEnded
+class Warned(msgspec.Struct, frozen=True, tag=True):
+    """A process logged a record at WARNING or above."""
+
+    text: str
+
+
+Message = Request | Configure | Ready | Response | Call | LoopEnded | Warned
 decode_message = msgspec.json.Decoder(Message).decode
 
 

@@ -13,12 +13,12 @@ from playwright.sync_api import sync_playwright
 from syncpoint._operations.server.access.tokens import Role
 from tests.faults.timing import holds_within, pace
 from tests.faults.torture.soak.environment import SoakEnvironment
-from tests.faults.torture.soak.model import ACCOUNTS, SETTINGS
+from tests.faults.torture.soak.model import SETTINGS
 from tests.faults.torture.soak.overview import Expectation, Observations, Overview
 from tests.support.browser import chromium, log_in, open_page
 from tests.support.servers.daemon import Daemon, daemon
 
-APP = "tests.faults.torture.soak.daemon_app:coordinator"
+APPS = "tests.faults.torture.soak.daemon_app"
 DAEMON_SETTINGS = {**SETTINGS, "overdue_after": 5}
 READ_INTERVAL = 0.5
 OVERVIEW_BOUND = 40.0
@@ -93,7 +93,8 @@ class Observer:
         await holds_within(lambda: condition(self._phase[-1]), OVERVIEW_BOUND)
 
     def _start_daemon(self) -> Daemon:
-        started = self._cleanup.enter_context(daemon(self._directory, "--app", APP))
+        app = f"{APPS}:{self._stage.daemon_app}"
+        started = self._cleanup.enter_context(daemon(self._directory, "--app", app))
         self._token = self._token or started.token("soak", Role.READER, days=365)
 
         def has_polled() -> bool:
@@ -131,10 +132,6 @@ class Observer:
         stage = self._stage
         lines = ['cluster = "shop"', f'log = "{stage.log_url}"', "[settings]"]
         lines += [f"{name} = {value}" for name, value in DAEMON_SETTINGS.items()]
-        for name, database in stage.databases.items():
-            lines += [f"[participants.{name}]", 'kind = "postgresql"', f'url = "{database.url}"']
-        lines += ["[participants.events]", 'kind = "kafka"', 'mode = "outbox"']
-        lines += [f'outbox = "{ACCOUNTS}"']
-        lines += [f'bootstrap_servers = "{stage.brokers.bootstrap_servers}"']
+        lines += stage.daemon_participants()
         self._directory.mkdir()
         (self._directory / "syncpoint.toml").write_text("\n".join(lines))

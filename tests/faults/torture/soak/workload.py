@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import time
-from collections.abc import Collection, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import asynccontextmanager
 from random import Random
 
 from tests.faults.timing import pace
 from tests.faults.torture.soak.checker import BOUNDS, Series, Usage, Work
-from tests.faults.torture.soak.environment import ServiceSlot, SoakEnvironment
+from tests.faults.torture.soak.environment import SoakEnvironment
 from tests.faults.torture.soak.model import (
     EFFECTS,
-    KEY_RETENTION,
-    PAYMENT_LIMIT,
-    SCHEDULE_INTERVAL,
-    Request,
     kind_of,
 )
 from tests.faults.torture.soak.observer import Observer
@@ -24,12 +23,13 @@ from tests.support.waiting import until
 POLL_INTERVAL = 0.25
 SAMPLE_INTERVAL = 1.0
 CYCLE_SECONDS = 2.0
-BURSTS = {"transfer": 2, "key": 1, "lock": 2, "event": 2, "saga": 2, "limit": PAYMENT_LIMIT + 1}
-"""The simultaneous requests of each kind in a cycle. They contend for the lock and the limit."""
 
 
-class Workload:
+class Workload(ABC):
     """Submits work, and records its progress in the environment's current round."""
+
+    steady_kinds: Collection[str]
+    """The kinds of work that run during every fault."""
 
     def __init__(self, stage: SoakEnvironment, seed: int, observer: Observer | None) -> None:
         self.observer = observer
@@ -46,30 +46,29 @@ class Workload:
         self.stage.round.work[name] = Work(time.monotonic(), self.bounds[kind])
         return name
 
-    def submit(self, kind: str, slot: ServiceSlot | None = None, *, key: str = "") -> str:
-        """Send a request to a process, by default a random serving one. Return the work's id."""
-        slot = slot or self.random.choice([each for each in self.stage.running if each.is_serving])
-        name = self.expect(kind)
-        self.stage.round.work[name].awaits_response = True
-        slot.send(Request(kind, name, key))
-        return name
+    @abstractmethod
+    async def prepare(self) -> None:
+        """Wait until the processes are ready for the next scenario."""
 
+    @abstractmethod
     async def generate(self) -> None:
         """Submit work of every steady kind until cancelled."""
-        key = self.submit("key")
-        due = int(time.time()) // SCHEDULE_INTERVAL * SCHEDULE_INTERVAL + SCHEDULE_INTERVAL
-        work = self.stage.round.work
-        while True:
-            for kind in self.random.sample(list(BURSTS), len(BURSTS)):
-                for _ in range(BURSTS[kind]):
-                    self.submit(kind)
-                while (delay := due - time.time()) < SCHEDULE_INTERVAL / 2:
-                    started = time.monotonic() + delay
-                    work[f"schedule/{due}"] = Work(started, self.bounds["schedule"])
-                    due += SCHEDULE_INTERVAL
-                await pace(CYCLE_SECONDS / len(BURSTS))
-            if time.monotonic() - work[key].started < KEY_RETENTION / 2:
-                self.submit("repeat", key=key)
+
+    @abstractmethod
+    async def resume(self) -> list[str]:
+        """Submit work after a fault. Return the ids of all work that now has to finish."""
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Watch progress and resources."""
+        async with asyncio.TaskGroup() as group:
+            tasks = [
+                group.create_task(self.watch_progress()),
+                group.create_task(self.watch_usage()),
+            ]
+            yield
+            for task in tasks:
+                task.cancel()
 
     async def watch_progress(self) -> None:
         while True:
@@ -100,10 +99,6 @@ class Workload:
         """Wait until the daemon's overview names the fault, if the run has a daemon."""
         if self.observer is not None:
             await self.observer.wait_for_cause()
-
-    async def wait_for_calls(self, names: Collection[str]) -> None:
-        """Wait until each of these sagas is in its plain step."""
-        await until(lambda: {call.work for call in self.stage.round.calls}.issuperset(names))
 
     async def wait_for_responses(self, names: Collection[str]) -> None:
         await until(lambda: not any(self.stage.round.work[name].awaits_response for name in names))

@@ -1,32 +1,31 @@
-"""The scenarios of the soak. To add one, write its fault or event and list it in `SCENARIOS`."""
+"""The scenarios of one service. A new one is an entry of `SCENARIOS`."""
 
 from __future__ import annotations
 
 import asyncio
 import signal
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
-import msgspec
 from aiokafka import AIOKafkaProducer
 
 from tests.faults.timing import holds_within, pace
 from tests.faults.torture.brokers import find_leaders, wait_until_in_sync
 from tests.faults.torture.network import OnRequest, Rule
 from tests.faults.torture.soak.checker import RECOVERY_BOUND
-from tests.faults.torture.soak.clone import restore_and_clone
-from tests.faults.torture.soak.environment import (
-    LOG,
-    LOGS,
-    OLDEST_ROLE,
-    REPORTS,
-    SoakEnvironment,
-    disconnected,
-)
+from tests.faults.torture.soak.environment import LOG, disconnected
+from tests.faults.torture.soak.layout import Scenario
 from tests.faults.torture.soak.model import ACCOUNTS, LEDGER, TOPIC, Configure
 from tests.faults.torture.soak.overview import Expectation
-from tests.faults.torture.soak.workload import CYCLE_SECONDS, Workload
+from tests.faults.torture.soak.single.clone import restore_and_clone
+from tests.faults.torture.soak.single.environment import (
+    OLDEST_ROLE,
+    REPORTS,
+    SingleEnvironment,
+)
+from tests.faults.torture.soak.single.workload import SingleWorkload
+from tests.faults.torture.soak.workload import CYCLE_SECONDS
 from tests.support.waiting import PATIENCE
 
 BACKLOG = 300
@@ -44,29 +43,7 @@ SILENT_HOLDER = {"limit": 30 + RECOVERY_BOUND}
 """The manual lets a silent process keep its share of a limit for 30 seconds."""
 
 
-class Scenario(msgspec.Struct, frozen=True):
-    """A lasting fault, an event or both, under the steady workload.
-
-    Attributes:
-        fault: Begins before the workload, and lasts until progress has been checked.
-        event: Runs beside the workload, which continues until it returns.
-        seconds: The minimum duration of the workload.
-        bounds: The kinds of work whose documented bound differs under this fault.
-        logs: The logs to which the scenario applies.
-        outage: Runs before the workload, for a fault under which work cannot progress.
-        overview: The alerts that the daemon must and may show.
-    """
-
-    fault: Callable[[SoakEnvironment], AbstractAsyncContextManager[object]] = nullcontext
-    event: Callable[[Workload], Awaitable[None]] | None = None
-    seconds: float = 9.0
-    bounds: Mapping[str, float] = {}
-    logs: Sequence[str] = LOGS
-    outage: Callable[[Workload], Awaitable[None]] | None = None
-    overview: Expectation = Expectation()
-
-
-async def isolate_oldest(stage: SoakEnvironment, *, may_lose_sagas: bool) -> None:
+async def isolate_oldest(stage: SingleEnvironment, *, may_lose_sagas: bool) -> None:
     """Send the oldest processes no more requests, and start the process that will crash."""
     await stage.victim.launch()
     for slot in stage.oldest:
@@ -76,7 +53,7 @@ async def isolate_oldest(stage: SoakEnvironment, *, may_lose_sagas: bool) -> Non
 
 
 @asynccontextmanager
-async def outdated_password(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def outdated_password(stage: SingleEnvironment) -> AsyncIterator[None]:
     """Leave the oldest processes only their heartbeat connections, as after an idle period."""
     await isolate_oldest(stage, may_lose_sagas=True)
     sessions = f"FROM pg_stat_activity WHERE usename = '{OLDEST_ROLE}'"
@@ -99,7 +76,7 @@ async def outdated_password(stage: SoakEnvironment) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def unreachable_log(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def unreachable_log(stage: SingleEnvironment) -> AsyncIterator[None]:
     await isolate_oldest(stage, may_lose_sagas=True)
     stage.is_reordered = True
     with disconnected(stage.oldest, LOG):
@@ -107,7 +84,7 @@ async def unreachable_log(stage: SoakEnvironment) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def missing_payload_key(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def missing_payload_key(stage: SingleEnvironment) -> AsyncIterator[None]:
     """Rotate the key, and give the oldest processes the new one only afterwards."""
     stage.key_version += 1
     for slot in stage.healthy:
@@ -119,14 +96,14 @@ async def missing_payload_key(stage: SoakEnvironment) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def unreachable_database(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def unreachable_database(stage: SingleEnvironment) -> AsyncIterator[None]:
     await isolate_oldest(stage, may_lose_sagas=False)
     with disconnected(stage.oldest, LEDGER):
         yield
 
 
 @asynccontextmanager
-async def overload(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def overload(stage: SingleEnvironment) -> AsyncIterator[None]:
     await isolate_oldest(stage, may_lose_sagas=True)
     for slot in stage.oldest:
         stage.round.slowed.add(slot.name)
@@ -137,7 +114,7 @@ async def overload(stage: SoakEnvironment) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def pause(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def pause(stage: SingleEnvironment) -> AsyncIterator[None]:
     await isolate_oldest(stage, may_lose_sagas=True)
     stage.is_reordered = True
     for slot in stage.oldest:
@@ -148,7 +125,7 @@ async def pause(stage: SoakEnvironment) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def slow_login(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def slow_login(stage: SingleEnvironment) -> AsyncIterator[None]:
     """Reset all connections to the log, and delay each new one."""
     for slot in stage.permanent:
         slot.networks[LOG].connect_delay = LOGIN_SECONDS
@@ -159,14 +136,14 @@ async def slow_login(stage: SoakEnvironment) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def old_snapshot(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def old_snapshot(stage: SingleEnvironment) -> AsyncIterator[None]:
     async with await stage.databases[ACCOUNTS].session() as session:
         await session.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT 1")
         yield
 
 
 @asynccontextmanager
-async def short_key_retention(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def short_key_retention(stage: SingleEnvironment) -> AsyncIterator[None]:
     """Add a process that keeps keys for a second. It has its own participant, so it sweeps."""
     stage.guest.key_retention = 1.0
     stage.guest.extra_participant = REPORTS
@@ -176,7 +153,7 @@ async def short_key_retention(stage: SoakEnvironment) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def broker_outage(stage: SoakEnvironment) -> AsyncIterator[None]:
+async def broker_outage(stage: SingleEnvironment) -> AsyncIterator[None]:
     """Bring back the broker that the scenario's event takes away."""
     yield
     stage.brokers.resume()
@@ -184,7 +161,7 @@ async def broker_outage(stage: SoakEnvironment) -> AsyncIterator[None]:
     await wait_until_in_sync(stage.brokers)
 
 
-async def crash(workload: Workload) -> None:
+async def crash(workload: SingleWorkload) -> None:
     """Kill a healthy process in a saga's step, and between a decision and the ledger's commit.
 
     It is not replaced, because a starting process would recover its work.
@@ -205,7 +182,7 @@ async def crash(workload: Workload) -> None:
     await workload.wait_for_work([saga, transfer])
 
 
-async def restart_proxy(workload: Workload) -> None:
+async def restart_proxy(workload: SingleWorkload) -> None:
     """Disconnect some processes from the log in a running step, while the others watch."""
     slots = [*workload.stage.oldest[2:], workload.stage.healthy[0]]
     sagas = [workload.submit("slow-saga", slot) for slot in slots]
@@ -215,17 +192,17 @@ async def restart_proxy(workload: Workload) -> None:
     await workload.wait_for_work(sagas)
 
 
-async def restart_in_turn(workload: Workload) -> None:
+async def restart_in_turn(workload: SingleWorkload) -> None:
     """Replace all processes but the first, in which a slow leak can then accumulate."""
     for slot in workload.stage.permanent[1:]:
         await slot.restart()
 
 
-async def enqueue_backlog(workload: Workload) -> None:
+async def enqueue_backlog(workload: SingleWorkload) -> None:
     await workload.wait_for_work([workload.submit("backlog") for _ in range(BACKLOG)])
 
 
-async def deploy_under_backlog(workload: Workload) -> None:
+async def deploy_under_backlog(workload: SingleWorkload) -> None:
     """Replace processes that have more synchronous steps than they can run in `drain_timeout`."""
     mails = [workload.submit("mail") for _ in range(BACKLOG)]
     await workload.wait_for_responses(mails)
@@ -233,17 +210,17 @@ async def deploy_under_backlog(workload: Workload) -> None:
     await workload.wait_for_work(mails)
 
 
-async def kill_broker(workload: Workload) -> None:
+async def kill_broker(workload: SingleWorkload) -> None:
     leaders = await find_leaders(workload.stage.brokers, TOPIC)
     await asyncio.to_thread(workload.random.choice(leaders).kill)
 
 
-async def silence_broker(workload: Workload) -> None:
+async def silence_broker(workload: SingleWorkload) -> None:
     leaders = await find_leaders(workload.stage.brokers, TOPIC)
     await asyncio.to_thread(workload.random.choice(leaders).pause)
 
 
-async def send_to_leaderless_topic(workload: Workload) -> None:
+async def send_to_leaderless_topic(workload: SingleWorkload) -> None:
     """Stop the minor topic's only broker, and put its records among the others in the outbox."""
     stage = workload.stage
     sender = stage.oldest[0]
@@ -257,7 +234,7 @@ async def send_to_leaderless_topic(workload: Workload) -> None:
         await pace(CYCLE_SECONDS)
 
 
-async def restart_log(workload: Workload) -> None:
+async def restart_log(workload: SingleWorkload) -> None:
     """Restart the log's server while the consumer has a record. Bounds count from its return."""
     stage = workload.stage
     async with (
@@ -269,7 +246,7 @@ async def restart_log(workload: Workload) -> None:
     workload.restart_bounds()
 
 
-async def stop_workers(workload: Workload) -> None:
+async def stop_workers(workload: SingleWorkload) -> None:
     """Leave no process for the schedule and the queue.
 
     The oldest are only suspended, so that a slow leak can still accumulate in them.
@@ -289,7 +266,7 @@ async def stop_workers(workload: Workload) -> None:
     stage.is_reordered = True
 
 
-async def kill_relay(workload: Workload) -> None:
+async def kill_relay(workload: SingleWorkload) -> None:
     relay = workload.stage.healthy[0]
     await relay.stop(signal.SIGKILL)
     await workload.wait_for_responses([workload.submit("event", workload.stage.oldest[0])])
@@ -298,7 +275,7 @@ async def kill_relay(workload: Workload) -> None:
     await relay.restart()
 
 
-async def break_step(workload: Workload) -> None:
+async def break_step(workload: SingleWorkload) -> None:
     """Let a step raise an undeclared error in every saga of one function, and then in none."""
     await workload.wait_for_work([workload.submit("broken-checkout") for _ in range(CHECKOUTS)])
     await workload.wait_for_cause()

@@ -23,12 +23,7 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer, find_binari
 from tests.faults.timing import holds_within, pace
 from tests.faults.torture.network import OnRequest, Rule
 from tests.faults.torture.soak.checker import Clone
-from tests.faults.torture.soak.environment import (
-    REPORTS,
-    ServiceSlot,
-    SoakEnvironment,
-    disconnected,
-)
+from tests.faults.torture.soak.environment import disconnected
 from tests.faults.torture.soak.model import (
     ACCOUNTS,
     DATABASES,
@@ -41,7 +36,12 @@ from tests.faults.torture.soak.model import (
     Response,
     kind_of,
 )
-from tests.faults.torture.soak.workload import Workload
+from tests.faults.torture.soak.single.environment import (
+    REPORTS,
+    ServiceSlot,
+    SingleEnvironment,
+)
+from tests.faults.torture.soak.single.workload import SingleWorkload
 from tests.released import versions
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
@@ -58,7 +58,7 @@ EVENT_LAG = 12
 class CloneSlot(ServiceSlot):
     """A process on the restored databases. Its calls and responses are not production's."""
 
-    def __init__(self, stage: SoakEnvironment, urls: dict[str, str], evidence: Clone) -> None:
+    def __init__(self, stage: SingleEnvironment, urls: dict[str, str], evidence: Clone) -> None:
         super().__init__(stage, "clone")
         self.urls = urls
         self._evidence = evidence
@@ -94,7 +94,7 @@ class CloneSlot(ServiceSlot):
 class Operator:
     """Runs the manual's commands. Its methods block, and raise `CalledProcessError`."""
 
-    def __init__(self, stage: SoakEnvironment) -> None:
+    def __init__(self, stage: SingleEnvironment) -> None:
         self._stage = stage
         self._directory = Path(tempfile.mkdtemp(prefix="clone-", dir=stage.folder))
 
@@ -142,7 +142,7 @@ class Operator:
         )
 
 
-async def restore_and_clone(workload: Workload) -> None:
+async def restore_and_clone(workload: SingleWorkload) -> None:
     """Let a copy repeat production's payments, and then give it production's URL of the ledger."""
     stage = workload.stage
     evidence = Clone()
@@ -176,7 +176,7 @@ async def restore_and_clone(workload: Workload) -> None:
 
 
 async def _back_up_before_payments(
-    workload: Workload, operator: Operator, evidence: Clone
+    workload: SingleWorkload, operator: Operator, evidence: Clone
 ) -> Sequence[str]:
     """Take the backup while two invoices await approval. Pay them, and return their ids."""
     work = workload.stage.round.work
@@ -195,7 +195,7 @@ async def _back_up_before_payments(
     return invoices
 
 
-async def _recover_during_commit(workload: Workload, clone: CloneSlot) -> bool:
+async def _recover_during_commit(workload: SingleWorkload, clone: CloneSlot) -> bool:
     """Run the clone's recovery while a transfer of production has committed only its debit.
 
     Return whether the credit was still prepared afterwards.

@@ -1,0 +1,69 @@
+"""Serve one service's application with uvicorn, and report its start and its warnings to the run.
+
+The arguments are the service's name, its HTTP port and the run's port.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import os
+import signal
+import socket
+import sys
+
+import uvicorn
+
+import syncpoint
+from tests.faults.torture.soak.model import PR_SET_PDEATHSIG, Ready, Warned, encode_message
+
+
+class Reporter(logging.Handler):
+    """The connection to the run."""
+
+    def __init__(self, port: int) -> None:
+        super().__init__(logging.WARNING)
+        self._socket = socket.create_connection(("127.0.0.1", port))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.send(Warned(record.getMessage()))
+
+    def send(self, message: Ready | Warned) -> None:
+        with self.lock:
+            self._socket.sendall(encode_message(message))
+
+
+class ReportingServer(uvicorn.Server):
+    def __init__(self, service: str, reporter: Reporter) -> None:
+        super().__init__(uvicorn.Config(f"{__package__}.{service}:app", log_config=None))
+        self._reporter = reporter
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        await super().startup(sockets)
+        if not self.started:
+            sys.exit(1)
+        self._reporter.send(Ready(os.getpid(), syncpoint.__file__))
+
+
+def bind_shared_port(port: int) -> socket.socket:
+    """Bind a port whose connections the kernel balances among the processes that listen on it."""
+    shared = socket.socket(proto=socket.IPPROTO_TCP)  # for which asyncio sets TCP_NODELAY
+    shared.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    shared.bind(("127.0.0.1", port))
+    return shared
+
+
+def main(service: str, http_port: str, run_port: str) -> None:
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # uvicorn raises it again at its end
+    reporter = Reporter(int(run_port))
+    logging.basicConfig(
+        format="%(asctime)s %(levelname)s %(name)s %(message)s",
+        handlers=[logging.StreamHandler(), reporter],
+    )
+    logging.getLogger("syncpoint").setLevel(logging.INFO)
+    ReportingServer(service, reporter).run([bind_shared_port(int(http_port))])
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,82 @@
+"""The payment service. It shares no code with the others, and also runs on 0.5.0."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from fastapi import FastAPI, Request
+from fastapi.responses import PlainTextResponse
+from pydantic import BaseModel
+
+from syncpoint import Coordinator, Sagas, Settings
+from syncpoint.http import TransactionMiddleware
+from syncpoint.postgres import PostgreSQL
+
+config = json.loads(os.environ["SERVICE_CONFIG"])
+database = PostgreSQL("db", config["database"], pool_size=config["pool_size"])
+coordinator = Coordinator(
+    config["log"], cluster="shop", participants=[database], settings=Settings(**config["settings"])
+)
+sagas = Sagas(coordinator, service="payments")
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    async with coordinator:
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+app.add_middleware(TransactionMiddleware, coordinator=coordinator, secret=config["secret"])
+
+
+class Payment(BaseModel):
+    order: str
+    card: str
+
+
+class Payout(BaseModel):
+    id: str
+
+
+class Declined(Exception):
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+async def write_effect(work: str, name: str) -> None:
+    connection = await database.connection()
+    await connection.execute("INSERT INTO effect VALUES (%s, %s)", (work, name))
+
+
+@app.exception_handler(Declined)
+async def report_refusal(request: Request, error: Declined) -> PlainTextResponse:
+    return PlainTextResponse(error.reason, 402)
+
+
+@app.post("/payments")
+@coordinator.transactional(propagation="mandatory")
+async def create_payment(payment: Payment) -> None:
+    await write_effect(payment.order, "charged")
+    if payment.card == "expired":
+        raise Declined("card expired")
+
+
+@sagas.step(transactional=True, pivot=True, errors=(Declined,))
+async def debit(payment: Payment) -> None:
+    await create_payment(payment)
+
+
+@sagas.saga
+async def charge(order: str, card: str) -> None:
+    await debit(Payment(order=order, card=card))
+
+
+@app.post("/payouts")
+@coordinator.transactional(idempotency_key=lambda payout: payout.id, record_result=True)
+async def pay_out(payout: Payout) -> None:
+    await write_effect(payout.id, "paid out")

@@ -1,0 +1,129 @@
+"""The scenarios of three services. A new one is an entry of `SCENARIOS`."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import signal
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+from tests.faults.timing import pace
+from tests.faults.torture.network import OnRequest, Rule
+from tests.faults.torture.soak.checker import RECOVERY_BOUND
+from tests.faults.torture.soak.environment import disconnected
+from tests.faults.torture.soak.layout import Scenario
+from tests.faults.torture.soak.model import ORDERS, PAYMENTS, SERVICES, STOCK
+from tests.faults.torture.soak.overview import Expectation
+from tests.faults.torture.soak.services.environment import ServicesEnvironment
+from tests.faults.torture.soak.services.workload import ServicesWorkload
+from tests.faults.torture.soak.workload import CYCLE_SECONDS
+from tests.released.versions import FIFTH, install_release
+from tests.support.waiting import until
+
+OUTAGE_SECONDS = RECOVERY_BOUND + 2
+"""Long enough that a branch which waits for the outage in a healthy service exceeds its age."""
+MAX_BACKOFF = 30
+"""The manual's longest delay before a failed step is retried."""
+MAX_LOST_COMMITS = 100
+
+
+async def interrupt_commits(service: str, workload: ServicesWorkload) -> None:
+    """Leave an order of each form prepared in a service. The others commit the HTTP order."""
+    stage = workload.stage
+    stage.note_outage(service)
+    rule = Rule(b"COMMIT PREPARED", OnRequest.LOSE_REQUEST)
+    for slot in stage.replicas(service):
+        slot.networks[service].rules += [rule] * MAX_LOST_COMMITS
+    workload.submit("saga-order")
+    await until(rule.fired.is_set)
+    order = workload.submit("http-order")
+    await until(lambda: stage.query_all(f"SELECT name FROM effect WHERE work = '{order}'"))
+
+
+@asynccontextmanager
+async def lost_database(service: str, stage: ServicesEnvironment) -> AsyncIterator[None]:
+    with disconnected(stage.replicas(service), service):
+        for slot in stage.replicas(service):
+            slot.networks[service].rules.clear()
+        yield
+        assert await stage.databases[service].prepared(), "no commit was interrupted"
+
+
+@asynccontextmanager
+async def dead_service(service: str, stage: ServicesEnvironment) -> AsyncIterator[None]:
+    async with lost_database(service, stage):
+        await asyncio.gather(*(slot.stop(signal.SIGKILL) for slot in stage.replicas(service)))
+        yield
+    await asyncio.gather(*(slot.launch() for slot in stage.replicas(service)))
+
+
+async def deploy(stage: ServicesEnvironment, service: str, **changes: object) -> None:
+    """Replace the processes of a service in turn."""
+    for slot in stage.replicas(service):
+        slot.config.update(changes)
+        await slot.restart()
+
+
+async def add_fields(service: str, workload: ServicesWorkload) -> None:
+    """Deploy an optional field in an argument and in a result."""
+    await deploy(workload.stage, service, has_new_fields=True)
+    await pace(2 * CYCLE_SECONDS)
+
+
+@asynccontextmanager
+async def new_fields(service: str, stage: ServicesEnvironment) -> AsyncIterator[None]:
+    """Remove the fields that the event adds, once the sagas that recorded them have ended."""
+    yield
+    await deploy(stage, service, has_new_fields=False)
+
+
+async def run_old_release(service: str, workload: ServicesWorkload) -> None:
+    """Roll a service back to 0.5.0, and then upgrade it again."""
+    stage = workload.stage
+    for release in (await asyncio.to_thread(install_release, FIFTH), stage.release):
+        for slot in stage.replicas(service):
+            slot.release = release
+        await deploy(stage, service)
+        await pace(2 * CYCLE_SECONDS)
+
+
+async def rotate_secret(workload: ServicesWorkload) -> None:
+    """Accept a new secret, sign with it, and drop the old one, in one service at a time."""
+    stage = workload.stage
+    old = stage.secret
+    stage.secret = secrets.token_hex()
+    for secret in ([old, stage.secret], [stage.secret, old], stage.secret):
+        for service in workload.random.sample(SERVICES, len(SERVICES)):
+            await deploy(stage, service, secret=secret)
+
+
+def build_outage(
+    fault: Callable[..., Any], service: str, overview: Expectation, **options: Any
+) -> Scenario:
+    """Return a scenario in which a fault stops one service in the middle of its commits."""
+    return Scenario(
+        partial(fault, service),
+        outage=partial(interrupt_commits, service),
+        seconds=OUTAGE_SECONDS,
+        overview=overview,
+        **options,
+    )
+
+
+NO_STOCK_WORKER = Expectation(["no worker", "sagas overdue: .*reserve"])
+NO_DATABASE = Expectation(["member failing: .*cannot be reached"])
+
+SCENARIOS = {
+    "dead-stock": build_outage(dead_service, STOCK, NO_STOCK_WORKER),
+    "dead-orders": build_outage(dead_service, ORDERS, Expectation(["no worker"])),
+    "lost-database": build_outage(
+        lost_database, PAYMENTS, NO_DATABASE, recovery_bound=MAX_BACKOFF + RECOVERY_BOUND
+    ),
+    "deploy-stock": Scenario(partial(new_fields, STOCK), partial(add_fields, STOCK)),
+    "deploy-orders": Scenario(partial(new_fields, ORDERS), partial(add_fields, ORDERS)),
+    "old-release": Scenario(event=partial(run_old_release, STOCK)),
+    "secret-rotation": Scenario(event=rotate_secret),
+}
