@@ -94,6 +94,7 @@ class Orders:
         self.sagas = sagas = Sagas(self.coordinator, service="orders")
         self.tenant = sagas.context_variable(ContextVar("tenant"), str)
         self.request = sagas.context_variable(ContextVar("request"), str)
+        self.previous = sagas.context_variable(ContextVar("previous"), dict[str, str])
 
         @sagas.remote("stock", errors=(OutOfStock,))
         async def reserve(item: Item, gift: bool = False) -> Reservation: ...
@@ -195,8 +196,7 @@ async def test_0_5_0_parks_the_arguments_that_the_rollback_check_lists(orders, f
 
 @pytest.mark.long
 async def test_0_5_0_leaves_a_child_whose_context_has_an_unknown_field(orders, fifth, present):
-    previous = orders.sagas.context_variable(ContextVar("previous"), dict[str, str])
-    previous.set({"label": "table", "warehouse": "north", "shelf": "top"})
+    orders.previous.set({"label": "table", "warehouse": "north", "shelf": "top"})
     handle = await orders.order.start("chair")
     with orders.start_stock(fifth) as stock:
         await until(lambda: "cannot continue in this process" in stock.stderr())
