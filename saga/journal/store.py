@@ -295,10 +295,16 @@ async def append_intervention(
     clock: Callable[[], int] = now_ms,
 ) -> bool:
     """Like `append_events`, and wake the parent of a child that the intervention ends."""
+
+    async def wake_if_ending() -> None:
+        if isinstance(result.event, SagaFinished):
+            with suppress(LogUnavailable, ValueError):  # the parent also has a due time
+                await wake_parent(journal, run.start, clock)
+
+    await wake_if_ending()  # also before the write, whose response may be lost
     is_written = await append_events(journal, run.start.run, number, result.events, clock)
-    if is_written and isinstance(result.event, SagaFinished):
-        with suppress(LogUnavailable, ValueError):  # the parent also has a due time
-            await wake_parent(journal, run.start, clock)
+    if is_written:
+        await wake_if_ending()
     return is_written
 
 

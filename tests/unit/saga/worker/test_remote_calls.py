@@ -336,6 +336,25 @@ async def test_cancelled_parent_cancels_the_running_child(deploy):
     assert stock.calls == ["reserve slow", "undo reserve"]
 
 
+async def test_cancelled_child_wakes_its_parent_although_the_response_is_lost(deploy, monkeypatch):
+    orders = await deploy(Orders)
+    handle = await orders.order.start("chair")
+    await orders.until_unloaded()
+    [child] = await orders.sagas.list(service="stock")
+    journal = orders.sagas.engine().journal
+
+    async def lose_response(*args, **options):
+        monkeypatch.undo()
+        await journal.append(*args, **options)
+        raise LogUnavailable("the response was lost")
+
+    monkeypatch.setattr(journal, "append", lose_response)
+    with pytest.raises(LogUnavailable):
+        await orders.sagas.handle(f"{child.id}@stock").cancel("discontinued")
+    with pytest.raises(SagaCompensated, match="discontinued"):
+        await asyncio.wait_for(handle.result(), 10)
+
+
 async def test_deadline_cancels_a_queued_child_without_its_service(deploy):
     orders = await deploy(Orders, deadline=5)
     with pytest.raises(SagaCompensated, match="longer than 5 s"):
