@@ -83,7 +83,8 @@ def explain_step_rejection(
         return ""
     return (
         f"{name} has no compensation, and the saga may still have to be compensated: give it one, "
-        "declare it harmless=True, or call it after the pivot"
+        "declare it harmless=True, or call it after the pivot. The first step that cannot be "
+        "undone needs pivot=True"
     )
 
 
