@@ -2,7 +2,7 @@
 
 A *fingerprint* summarizes a call's function and arguments, so that a key that is reused for a
 different request can be rejected. The *attachment* is the value that the log stores with a commit,
-such as the call's result. `transaction` encodes the fingerprint, and `idempotency` reads it back.
+such as the call's result. `scope` encodes the fingerprint, and `idempotency` reads it back.
 
 The fingerprint is encoded as whitespace, four characters per byte, because older releases parse the
 attachment as a JSON result and ignore trailing whitespace. The last characters encode the
@@ -39,13 +39,6 @@ _SIZE_LENGTH = 8
 """The lengths of the function marker and of the size field that precedes it, in characters."""
 
 
-class KeyOrigin(msgspec.Struct, frozen=True, array_like=True):
-    """The service that committed a key, and digests of the identities of its own resources used."""
-
-    service: str
-    resources: tuple[int, ...]
-
-
 class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The fingerprint of a call: the function's name, and a short text for each compared argument.
 
@@ -56,7 +49,6 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
     arguments with secrets that 0.3.0 does not mask. `required` names the parameters without a
     default, and is not stored. `untimed` has the texts of `unsaved` with a placeholder for each
     column that is the time of the call, which a truncated text would hide; 0.4.0 ignores it.
-    `origin` is added at the commit and is not compared; 0.5.0 ignores it.
     """
 
     function: str
@@ -66,7 +58,6 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
     masked: dict[str, str] = {}
     required: frozenset[str] = frozenset()
     untimed: dict[str, str] = {}
-    origin: KeyOrigin | None = None
 
     def __str__(self) -> str:
         visible = (
@@ -123,7 +114,7 @@ def function_marker(function: str) -> bytes:
     return bits.replace("0", " ").replace("1", "\t").encode()
 
 
-def encode_fingerprint(fingerprint: CallFingerprint, origin: KeyOrigin | None = None) -> bytes:
+def encode_fingerprint(fingerprint: CallFingerprint) -> bytes:
     """Return the suffix to append to an attachment, or nothing if it would be too long."""
     comparable = {name: text for name, text in fingerprint.arguments.items() if text}
     masked = {n: text for n, text in _mask_texts(comparable).items() if text != comparable[n]}
@@ -131,13 +122,7 @@ def encode_fingerprint(fingerprint: CallFingerprint, origin: KeyOrigin | None = 
     unsaved = _mask_texts(fingerprint.unsaved)
     untimed = _mask_texts(fingerprint.untimed)
     stored = CallFingerprint(
-        fingerprint.function,
-        arguments,
-        fingerprint.nulls,
-        unsaved,
-        masked,
-        untimed=untimed,
-        origin=origin,
+        fingerprint.function, arguments, fingerprint.nulls, unsaved, masked, untimed=untimed
     )
     # 0.3.0 takes a missing argument for a new parameter, or for the default if there is one.
     prefix = b"" if masked.keys() <= fingerprint.required else _MASKED

@@ -252,8 +252,7 @@ async def _acquire_key_and_begin(
             )
             if state.attempt is not None:
                 function = named[1].name if named else ""
-                origin = fingerprint.origin if fingerprint else None
-                await warn_if_foreign(engine, key, function, state.attempt, origin, deadline)
+                await warn_if_foreign(engine, key, function, state.attempt, deadline)
             raise AlreadyDecided(
                 key,
                 transaction_id=state.holder,

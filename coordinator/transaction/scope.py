@@ -40,7 +40,7 @@ from .context import (
     suspended_transaction,
     wrong_context_manager,
 )
-from .fingerprint_codec import CallFingerprint
+from .fingerprint_codec import CallFingerprint, encode_fingerprint
 from .hooks import JoinExit, JoinObserver
 from .labels import MAX_LABELS
 from .transaction import GRACE_SECONDS, GlobalTransaction
@@ -372,7 +372,7 @@ async def begin_transaction(
     if options.first_started:
         transaction._started = options.first_started
     if options.fingerprint is not None:
-        transaction.asked = options.fingerprint
+        transaction.asked = encode_fingerprint(options.fingerprint)
     for lock in locks:
         transaction.name_lock(lock)
     return transaction

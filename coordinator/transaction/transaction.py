@@ -64,13 +64,11 @@ from .diagnosis import (
     describe_thread,
     describe_traceback,
 )
-from .fingerprint_codec import CallFingerprint, encode_fingerprint
 from .hooks import (
     AfterCompletionCallback,
     BeforeCommitCallback,
     TransactionHooks,
 )
-from .key_origin import build_origin
 from .labels import check_labels
 
 if TYPE_CHECKING:
@@ -149,8 +147,7 @@ class GlobalTransaction:
         self._abort_cause: TransactionAborted | None = None
         self._admission_mutex: Mutex | None = None
         self._owns_slot = False
-        self._attachment = b""
-        self.asked: CallFingerprint | None = None  # recorded with the attachment
+        self._attachment = self.asked = b""  # recorded together; see `fingerprint_codec`
         self._sagas: dict[str, SagaStart] = {}
         self._locks: dict[LockHandle, set[str]] = {}
         """The locks that the commit depends on, each with the participants that check its token."""
@@ -734,11 +731,8 @@ class GlobalTransaction:
 
     def _encode_attachment(self) -> bytes:
         """Return the bytes to record with the commit. A failing codec dooms the transaction."""
-        attachment = self._attachment
-        if self.asked is not None:
-            attachment += encode_fingerprint(self.asked, build_origin(self._engine, self._driver))
         try:
-            return self._engine.payloads.encode(attachment)
+            return self._engine.payloads.encode(self._attachment + self.asked)
         except PayloadCodecError as error:
             self._abort_cause = self._abort_cause or TransactionAborted(str(error), retryable=True)
             return b""

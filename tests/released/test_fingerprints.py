@@ -146,8 +146,12 @@ def test_old_release_compares_arguments_beside_required_secrets(third, present, 
 
 ORIGIN_PROGRAM = """
 import logging, sys
-from syncpoint import Coordinator
-from syncpoint.participants.memory import Memory
+try:
+    from syncpoint import Coordinator
+    from syncpoint.participants.memory import Memory
+except ModuleNotFoundError:  # 0.1.0
+    from coordinator import Coordinator
+    from coordinator.testing import Memory
 
 logging.basicConfig(stream=sys.stdout, format="%(what)s")
 service, *keys = sys.argv[1:]
@@ -166,9 +170,9 @@ with coordinator.blocking:
 
 
 @pytest.mark.parametrize(
-    "release", long_except(("second", "third", "fourth", "fifth"), "fifth"), indirect=True
+    "release", long_except(("first", "second", "third", "fourth", "fifth"), "fifth"), indirect=True
 )
-def test_keys_with_and_without_origin_are_shared_in_both_directions(release, present, tmp_path):
+def test_keys_of_two_services_are_shared_in_both_directions(release, present, tmp_path):
     def call(version, *arguments):
         return run(version, "-c", ORIGIN_PROGRAM, *arguments, cwd=tmp_path).split()
 
@@ -179,3 +183,18 @@ def test_keys_with_and_without_origin_are_shared_in_both_directions(release, pre
         "shipping",
     ]
     assert call(release, "billing", "new") == ["shipping"]
+
+
+def test_key_is_stored_as_0_5_0_stores_it(fifth, present, tmp_path):
+    program = f"""{ORIGIN_PROGRAM}
+    from syncpoint.coordinator.log.base import KEY_SPACE
+    from syncpoint.coordinator.model import Claim
+
+    async def read_key():
+        return await coordinator.engine().log.read_key(Claim(KEY_SPACE, key))
+
+    print(coordinator.blocking.run(read_key()).attachment)
+"""
+    old = run(fifth, "-c", program, "billing", "old", cwd=tmp_path)
+    assert '"billing"' in old
+    assert run(present, "-c", program, "billing", "new", cwd=tmp_path) == old

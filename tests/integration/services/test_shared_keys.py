@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import secrets
+
 import pytest
 
 from syncpoint import AlreadyDecided, Coordinator
@@ -35,10 +37,11 @@ async def test_key_committed_through_called_service_does_not_warn(shop, caplog, 
 
 
 @pytest.mark.parametrize("handle", [call_function, run_block])
+@pytest.mark.parametrize("has_log", [False, True])
 async def test_key_committed_in_other_database_of_same_name_warns(
-    postgres_server, database, second_database, caplog, handle
+    postgres_server, database, second_database, caplog, handle, has_log
 ):
-    log = new_log(postgres_server)
+    log = f"{database}?schema=log_{secrets.token_hex(6)}" if has_log else new_log(postgres_server)
 
     async def run_service(url):
         db = PostgreSQL("db", url)

@@ -19,15 +19,21 @@ pytestmark = virtual_clock
 
 @pytest.fixture
 async def start():
-    """Open a service from text such as "billing db=a", where `a` is the participant's store."""
+    """Open a service from text such as "billing db=a", where `a` is the participant's store.
+
+    A name that ends in ".py" is a default, which the application has not set.
+    """
     log = f"memory:{uuid4()}"
     stores = {name: MemoryStore() for name in "abk"}
 
     async def open_service(text: str) -> Coordinator:
         service, *pairs = text.split()
         participants = [Memory(pair[:-2], stores[pair[-1]]) for pair in pairs]
-        coordinator = Coordinator(log, cluster="shop", service=service, participants=participants)
-        return await stack.enter_async_context(coordinator)
+        options = {} if service.endswith(".py") else {"service": service}
+        coordinator = Coordinator(log, cluster="shop", participants=participants, **options)
+        await stack.enter_async_context(coordinator)
+        coordinator.engine().names.service = service
+        return coordinator
 
     async with AsyncExitStack() as stack:
         yield open_service
@@ -58,12 +64,15 @@ def get_warnings(caplog) -> list[str]:
     [
         ("billing invoices=a", "shipping parcels=b", True),
         ("billing db=a", "shipping db=b", True),
-        ("main db=a", "main db=b", True),
+        ("main.py db=a", "main.py db=b", True),
         ("billing invoices=a events=k", "shipping parcels=b events=k", True),
         ("billing db=a", "billing db=a", False),
         ("web db=a", "worker db=a events=k", False),
         ("billing db=a", "billing renamed=a", False),
         ("billing db=a events=k", "billing db=a", False),
+        ("worker.py db=a events=k", "web.py db=a", False),
+        ("billing db=a", "billing db=b", False),
+        ("billing db=a", "billing events=k", False),
         ("web", "worker db=a", False),
     ],
 )
@@ -71,12 +80,13 @@ async def test_repeat_warns_only_about_other_service(start, caplog, handle, firs
     committer = await start(first)
     repeater = await start(second)
     await handle(committer)
+    await committer.engine().flush_completions()
     with pytest.raises(AlreadyDecided):
         await handle(repeater)
     assert len(get_warnings(caplog)) == warns
 
 
-async def test_warning_outlives_record_and_is_bounded(start, caplog, monkeypatch):
+async def test_repeat_after_purge_of_record_does_not_warn(start, caplog, monkeypatch):
     billing = await start("billing db=a")
     shipping = await start("shipping db=b")
     await call_function(billing)
@@ -87,6 +97,14 @@ async def test_warning_outlives_record_and_is_bounded(start, caplog, monkeypatch
     monkeypatch.setattr(shipping.engine(), "_check_clock", lambda transaction: None)
     await log.raise_horizon(id_floor(id_time_ms(holder) + 1))
     assert await log.forget(10) == 1
+    with pytest.raises(AlreadyDecided):
+        await call_function(shipping)
+    assert not get_warnings(caplog)
+
+
+async def test_warning_names_the_fix_and_is_bounded(start, caplog):
+    await call_function(await start("billing db=a"))
+    shipping = await start("shipping db=b")
     for _ in range(30):
         with pytest.raises(AlreadyDecided):
             await call_function(shipping)
