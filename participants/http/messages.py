@@ -152,10 +152,7 @@ class MessageSigner:
         if isinstance(secret, str | bytes | bytearray) or not isinstance(secret, Sequence):
             self._keys = [_derive_key(secret, "the secret of the services")]
         elif secret:
-            self._keys = [
-                _derive_key(entry, f"entry {number} of the services' secrets")
-                for number, entry in enumerate(secret, 1)
-            ]
+            self._keys = list(_derive_keys(secret))
         else:
             raise ConfigurationError(
                 "the list of the services' secrets is empty: give at least the one to sign with"
@@ -193,6 +190,18 @@ class MessageSigner:
             return msgspec.json.decode(decoded, type=kind)
         except (ValueError, msgspec.MsgspecError) as error:
             raise InvalidMessage(f"its payload cannot be read: {error}") from error
+
+
+def _derive_keys(secrets: Sequence[str]) -> Iterator[bytes]:
+    """Validate a list of secrets, and yield the accepted keys, beginning with the signing key."""
+    for number, secret in enumerate(secrets, 1):
+        subject = f"entry {number} of the services' secrets"
+        if secret in (None, ""):
+            raise ConfigurationError(f"{subject} is empty: set its variable, or remove the entry")
+        yield _derive_key(secret, subject)
+        # Splitting "new, old" leaves a space. But whitespace may also be part of a secret in use.
+        if MIN_SECRET_LENGTH <= len(secret.strip()) < len(secret):
+            yield _derive_key(secret.strip(), subject)
 
 
 def _derive_key(secret: object, subject: str) -> bytes:

@@ -60,6 +60,22 @@ def test_bytes_secret_reports_type_not_length() -> None:
         MessageSigner(secret)
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ((OLD, NEW), (NEW, OLD)),
+        ([OLD, OLD], OLD),
+        (f"{OLD}, {NEW}".split(","), f"{NEW},{OLD}\n".split(",")),
+        ([f"{OLD}\n", NEW], f"{OLD}\n"),
+    ],
+)
+def test_secret_lists_as_typed_work_in_both_directions(first: Any, second: Any) -> None:
+    votes = VotesMessage("c")
+    for sender, receiver in (first, second), (second, first):
+        signed = MessageSigner(sender).sign(votes)
+        assert MessageSigner(receiver).verify(signed, VotesMessage) == votes
+
+
 def test_string_with_commas_is_one_secret() -> None:
     with pytest.raises(InvalidMessage, match="different secrets"):
         MessageSigner(f"{OLD},{NEW}").verify(
@@ -71,8 +87,9 @@ def test_string_with_commas_is_one_secret() -> None:
     ("secret", "problem"),
     [
         ([], "is empty"),
-        ([OLD, ""], "entry 2 .* has 0 characters"),
-        ((OLD, None), "entry 2 .* of type NoneType"),
+        ([OLD, ""], "entry 2 .* is empty: set its variable, or remove the entry"),
+        ([OLD, "short"], "entry 2 .* has 5 characters"),
+        ((OLD, None), "entry 2 .* is empty: set its variable, or remove the entry"),
         ([[OLD, NEW]], "entry 1 .* of type list"),
         ({OLD, NEW}, "of type set: it must be a str, alone or in a list"),
     ],
