@@ -282,7 +282,7 @@ def _check_effects(evidence: Round) -> Iterator[Violation]:
         if count > 1:
             yield Violation("once", f"{work} has the row {name!r} {count} times")
         # The schedule also fires between faults.
-        if (work, name) not in expected and work not in cancelled and kind_of(work) != "schedule":
+        if (work, name) not in expected and name != "cancelled" and kind_of(work) != "schedule":
             yield Violation("once", f"{work} has the row {name!r}, which was not requested")
     increments = sum(name == "increment" for _, name in evidence.effects)
     if evidence.counter != increments:
