@@ -336,11 +336,12 @@ class ChildWaits:
     ) -> None:
         """Mark an unloaded saga with its due time, unless one of its `children` has ended."""
         journal = self._engine.journal
-        recheck_ms = await self._choose_recheck_ms(children)
-        await journal.mark_waiting(parent, entries, min(due_ms, recheck_ms))
-        # Checked after marking, since a child that ended earlier found no mark to remove.
-        if (earlier_ms := await self._choose_recheck_ms(children)) < min(due_ms, recheck_ms):
-            await journal.mark_waiting(parent, entries, earlier_ms)
+        due_ms = min(due_ms, await self._choose_recheck_ms(children))
+        await journal.mark_waiting(parent, entries, due_ms)
+        # Checked after every mark, which may have overwritten the wake-up by a child.
+        while (earlier_ms := await self._choose_recheck_ms(children)) < due_ms:
+            due_ms = earlier_ms
+            await journal.mark_waiting(parent, entries, due_ms)
 
     async def _choose_recheck_ms(self, children: Sequence[SagaRun]) -> int:
         """Return when to load a parent that no child has woken, or 0 if a child has ended."""

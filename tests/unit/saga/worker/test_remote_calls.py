@@ -314,6 +314,30 @@ async def test_parent_waits_in_the_queue_if_its_child_ends_while_its_service_is_
         await until(lambda: stock.calls == ["reserve chair", "ship chair"])
 
 
+async def test_child_that_runs_while_its_parent_is_being_marked_wakes_it(deploy, monkeypatch):
+    orders = await deploy(Orders)
+    journal = orders.sagas.engine().journal
+    mark_waiting = journal.mark_waiting
+    claimed = []
+
+    async def mark_late(run, entries, due_ms):
+        if not claimed:
+            [child] = await orders.sagas.list(service="stock")
+            claimed.extend(await journal.claim_runs([await orders.find(child.id)]))
+        else:
+            monkeypatch.undo()
+            stock = await deploy(Stock)
+            await until(lambda: stock.sagas.list(state=SagaState.COMPLETED))
+            await asyncio.sleep(0.01)
+        return await mark_waiting(run, entries, due_ms)
+
+    handle = await orders.order.start("chair")
+    monkeypatch.setattr(journal, "mark_waiting", mark_late)
+    await until(lambda: claimed)  # a saga that a caller waits for stays loaded
+    async with asyncio.timeout(child_calls.MIN_RECHECK_SECONDS / 2):
+        await handle.result()
+
+
 async def test_child_starts_once_across_a_takeover(deploy):
     first = await deploy(Orders)
     await first.order.start("chair")
