@@ -862,7 +862,11 @@ class Sagas:
                 optional_arguments=remote.optional_parameters,
             )
         name = (saga or remote).name
-        return await self._submit(name, saga, saga_id, body, detached=detached, remote=remote)
+        handle = await self._submit(name, saga, saga_id, body, detached=detached, remote=remote)
+        if saga is not None and at_ms and not self._runs:  # a client does not poll the queue
+            engine = self.engine()
+            engine.clock.call_at(at_ms, lambda: engine.drive_when_started(handle.id))
+        return handle
 
     async def _submit(
         self,

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas
 from syncpoint.postgres import PostgreSQL
-from syncpoint.testing import RetryLimitExceeded, clean_log, mock_compensation, mock_step
+from syncpoint.testing import (
+    RetryLimitExceeded,
+    clean_log,
+    mock_compensation,
+    mock_step,
+    saga_clock,
+)
 
 
 @dataclass
@@ -108,6 +115,22 @@ async def test_mocked_remote_saga_is_enqueued_with_its_transaction(orders):
             release.assert_not_awaited()
         await handle.result()
     release.assert_awaited_once_with(7)
+
+
+@pytest.mark.parametrize("run", [True, False])
+async def test_mocked_remote_saga_runs_at_its_start_time(run):
+    coordinator = Coordinator("memory:", cluster="shop")
+    sagas = Sagas(coordinator, service="web", run=run)
+
+    @sagas.remote("stock")
+    async def count(sku: str) -> int: ...
+
+    async with coordinator, asyncio.timeout(60):
+        with saga_clock(coordinator) as clock, mock_step(count, return_value=5) as mock:
+            handle = await count.at(datetime.now(UTC) + timedelta(days=2)).enqueue("chair")
+            await clock.advance(timedelta(days=1))
+            mock.assert_not_awaited()
+            assert await handle.result() == 5
 
 
 async def test_synchronous_declaration_is_mocked(orders):
