@@ -253,7 +253,7 @@ class ParticipantRegistry:
         self.keys[participant.name] = key
 
     async def confirm_keys(self) -> None:
-        """Register again if a service that started at the same time took a resource for unused."""
+        """Register again if a process took this member for stopped before it had joined."""
         await asyncio.sleep(CONFIRM_AFTER_SECONDS)
         for participant in list(self._open):
             identity = self.identities.get(participant.name)

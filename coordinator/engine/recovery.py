@@ -63,6 +63,7 @@ from .recovery_rules import (
     low_watermark,
     smallest_clock_ms,
 )
+from .registration import read_resources_in_use
 from .restore_detection import detect_restores
 
 logger = logging.getLogger("syncpoint.recovery")
@@ -713,7 +714,7 @@ class RecoveryLoop:
             now_ms=started_ms,
             alive=await engine.members.alive(promptly=True),
             newest_seen=newest,
-            resources=await log.resources(),
+            resources=await read_resources_in_use(log, alive),
         )
         previous = engine.horizon
         engine.horizon = await log.raise_horizon(candidate)

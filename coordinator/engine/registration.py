@@ -3,8 +3,8 @@
 A resource that is new under its name is one of three things:
 
 - A mistake, if unfinished commits that may be this service's need another resource. It is rejected.
-- A replacement, if the same named service used the previous resource. Without service names, it is
-  one if the name had a single resource, which no live member uses.
+- A replacement, if only the same named service used the previous resource. Without service names,
+  it is one if the name had a single resource, which no live member uses.
 - Otherwise the resource of another service, which gets its own key; see `log.directory`.
 """
 
@@ -14,9 +14,9 @@ import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
 
-from ..errors import ConfigurationError, LogFull
-from ..log.base import Log, UndecodableRecord, scan_all_records
-from ..log.directory import RECENT_MEMBERS, DirectoryEntry, Resource, read_entry
+from ..errors import ConfigurationError, LogFull, LogUnavailable
+from ..log.base import Log, RegisteredResource, UndecodableRecord, scan_all_records
+from ..log.directory import RECENT_MEMBERS, DirectoryEntry, Resource, find_shared_names, read_entry
 from ..log.state import identity_conflict_error
 from ..members.base import Heartbeat, Membership
 from ..model import FINISHED, Branch, MemberId
@@ -25,6 +25,7 @@ from ..runtime.retry import Backoff
 from ..runtime.scheduling import now_ms
 from .names import find_service
 
+MAX_WRITE_FAILURES = 8
 EVIDENCE_SECONDS = 10.0
 """How long a resource may take to show that unfinished commits are its own."""
 
@@ -45,34 +46,52 @@ class Registrar:
             ConfigurationError: The participant may be connected to the wrong resource.
             LogUnavailable: The log did not respond.
         """
-        backoff = Backoff(0.01, 1.0)
+        # The directory comes first, so that the loser of a race does not overwrite the key.
+        key = await self._add_member(participant, identity)
+        try:
+            await self._log.register(key, identity, now_ms())
+        except ConfigurationError:  # an earlier release has given the key to its own resource
+            key = await self._add_member(participant, identity, has_conflict=True)
+        return key
+
+    async def _add_member(
+        self, participant: Participant, identity: str, *, has_conflict: bool = False
+    ) -> str:
+        backoff = Backoff(0.1, 5.0)
+        failures = 0
         while True:
             entry = await read_entry(self._log, participant.name)
             own = entry.get_or_add(identity)
             is_new_service = bool(self._service) and self._service not in own.services
-            if not own.key or is_new_service:
+            if not own.key or is_new_service or has_conflict:
                 await self._admit(participant, entry, own)
             elif len(own.members) % RECENT_MEMBERS == 0:
                 unfinished = await _read_unfinished(self._log, entry.name)
                 entry.prune({*await self._members.peek(), *unfinished.members})
-            if is_new_service:
-                own.services.append(self._service)
-            own.members.append(self._member)
-            try:
-                await self._log.register(own.key, identity, now_ms())
-            except ConfigurationError:  # an earlier release has given the key to its own resource
-                await self._admit(participant, entry, own)
+            if self._service:
+                entry.move_service(self._service, own)
+            if self._member not in own.members:
+                own.members.append(self._member)
             try:
                 if await entry.store(self._log):
                     return own.key
             except LogFull:  # a full log must still open, so that it can be purged
                 return own.key
+            except LogUnavailable:
+                # When many members start at once, writes time out on the register's lock.
+                # In an outage, the next read raises.
+                failures += 1
+                if failures == MAX_WRITE_FAILURES:
+                    raise
             await backoff.sleep()
 
     async def was_displaced(self, name: str, identity: str) -> bool:
-        """Return whether a process that is not of this named service has replaced the resource."""
+        """Return whether this member was pruned, or another service has replaced its resource."""
         current = (await read_entry(self._log, name)).current
-        return not any(r.identity == identity or self._service in r.services for r in current)
+        for resource in current:
+            if resource.identity == identity:
+                return self._member not in resource.members
+        return not any(self._service in resource.services for resource in current)
 
     async def _admit(self, participant: Participant, entry: DirectoryEntry, own: Resource) -> None:
         """Give `own` a key, or raise if it appears to be the wrong resource."""
@@ -97,7 +116,7 @@ class Registrar:
         self, others: list[Resource], alive: Mapping[MemberId, Heartbeat]
     ) -> Resource | None:
         for resource in others:
-            if self._service in resource.services:
+            if resource.services == [self._service]:
                 return resource
         previous, *more = others
         is_of_other_service = bool(self._service and previous.services)
@@ -117,11 +136,9 @@ class Registrar:
         needed = other if unfinished.has_unreadable and not own.key else None
         for branch in unfinished.branches:
             resource = entry.find(branch.xid.member)
-            services = {
-                find_service(metadata, branch.xid),
-                *(resource.services if resource else ()),
-            }
-            services.discard("")
+            owner = find_service(metadata, branch.xid)
+            users = resource.services if resource else []
+            services = {owner} if owner in users else {owner, *users} - {""}
             if self._service and services and self._service not in services:
                 continue
             if resource is own:
@@ -131,6 +148,26 @@ class Registrar:
                 needed = resource or other
         if needed and not await _has_branch(participant, entry, own, unfinished):
             raise identity_conflict_error(entry.name, needed.identity, own.identity)
+
+
+async def read_resources_in_use(
+    log: Log, alive: Mapping[MemberId, Heartbeat]
+) -> list[RegisteredResource]:
+    """Return the resources that the horizon waits for. Raises `LogUnavailable`.
+
+    A database that moves during a rolling deploy may be taken for a second service's. So a resource
+    with no named service and no live member is left out, once another of its name is swept later.
+    """
+    registered = {each.name: each for each in await log.resources()}
+    for name in find_shared_names(registered.values()):
+        entry = await read_entry(log, name)
+        _add_sweepers(entry, alive)
+        resources = [each for each in entry.current if each.key in registered]
+        resources.sort(key=lambda each: registered[each.key].swept_ms)
+        for resource in resources[:-1]:
+            if not resource.services and alive.keys().isdisjoint(resource.members):
+                del registered[resource.key]
+    return list(registered.values())
 
 
 class UnfinishedBranches:

@@ -2,7 +2,8 @@
 
 Services choose their names independently, so two of them may call different databases `db`. A
 branch has only that name and the id of the member that prepared it. Each member therefore adds its
-id to its resource in the name's register, before its first transaction.
+id to its resource in the name's register, before its first transaction. It does so even if the name
+has one resource, because `Log.register` erases that resource when another service starts.
 
 Each resource also has a *key*, under which the log stores its low watermark and its history. The
 first has the name itself, and later ones `db~2` and so on. A resource that replaces another, as
@@ -35,7 +36,7 @@ class Resource(msgspec.Struct):
     Attributes:
         identity: The result of `Participant.open`.
         key: Empty once another resource has replaced this one.
-        services: The explicitly named services that have used it.
+        services: The explicitly named services that use it.
         members: The members that have used it, oldest first.
     """
 
@@ -81,6 +82,13 @@ class DirectoryEntry:
         taken = {each.key for each in self.resources}
         keys = (self.name if number == 1 else f"{self.name}~{number}" for number in count(1))
         resource.key = resource.key or next(key for key in keys if key not in taken)
+
+    def move_service(self, service: str, target: Resource) -> None:
+        """Make `target` the only current resource of a named service."""
+        for resource in self.current:
+            if service in resource.services:
+                resource.services.remove(service)
+        target.services.append(service)
 
     def find(self, member: MemberId, service: str = "") -> Resource | None:
         """Return a member's resource, or else the only one of its service, or None if unknown."""

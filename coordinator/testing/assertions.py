@@ -22,6 +22,7 @@ async def assert_atomic(coordinator: Coordinator, *, within: float = 10.0) -> No
 
     A closed coordinator is opened for the check, as a restart after a crash would do. Only your own
     queries can verify that the data is right, or that a faulty participant wrote nothing elsewhere.
+    If services use one participant name for different resources, check each one's coordinator.
 
     Args:
         coordinator: The coordinator to check.
@@ -135,11 +136,11 @@ def _is_commit(record: DecisionRecord) -> bool:
 
 
 async def _verify_commit(coordinator: Coordinator, record: DecisionRecord) -> list[str]:
-    participants = coordinator.engine().participants
+    engine = coordinator.engine()
     problems: list[str] = []
-    for branch in record.decision.named:
+    for branch in await engine.locator.drop_foreign(record.decision.named):
         problem = ""
-        participant = participants.get(branch.participant)
+        participant = engine.participants.get(branch.participant)
         if participant is None:
             problem = "there is no such participant here to be asked"
         elif branch == record.decision.last_resource:

@@ -9,6 +9,7 @@ import pytest
 from syncpoint.coordinator.members.base import RELEASE
 from tests.released.processes import Process
 from tests.released.versions import run
+from tests.support.servers.postgres import new_database
 from tests.support.waiting import until_blocking
 
 pytestmark = pytest.mark.long
@@ -188,6 +189,47 @@ def test_decimal_context_that_a_function_changed_stops_0_3_0(shop, third, presen
     shop(present, "leave", "decimal-in-function")
     assert check(present, tmp_path, "0.3").keys() == {"decimal-context"}
     assert shop(third, "finish", "decimal-in-function") == "[]\n"
+
+
+SHARED_NAME = """
+import asyncio, os, sys
+from syncpoint import ConfigurationError, Coordinator
+from syncpoint.coordinator.runtime import failpoint
+from syncpoint.postgres import PostgreSQL
+
+action, *urls = sys.argv[1:]
+
+async def main():
+    for url in urls:
+        database = PostgreSQL("db", url)
+        coordinator = Coordinator("sqlite:///log.db", cluster="shop", participants=[database])
+        await coordinator.open(sweep=False)
+    if action == "crash":
+        failpoint.install(lambda point: point == "decide:after" and os._exit(0))
+        async with coordinator.transaction() as transaction:
+            assert transaction.id
+            await (await database.connection()).execute("UPDATE account SET balance = 7")
+    print("clean" if (await coordinator.recover()).clean else "in doubt")
+    await coordinator.close()
+
+try:
+    asyncio.run(main())
+except ConfigurationError as error:
+    print(error)
+"""
+
+
+def test_unfinished_commit_under_a_shared_name_stops_0_5_0(
+    shop, fifth, present, database, postgres_server, tmp_path
+):
+    (tmp_path / "shop.py").write_text(SHARED_NAME)
+    second = new_database(postgres_server)
+    shop(present, "crash", database, second)
+    assert check(present, tmp_path, "0.5").keys() == {"shared-name"}
+    assert "unfinished commits" in shop(fifth, "recover", second)
+    assert shop(present, "recover", second) == "clean\n"
+    assert not check(present, tmp_path, "0.5")
+    assert shop(fifth, "recover", second) == "clean\n"
 
 
 MEMBER = """

@@ -7,22 +7,25 @@ import secrets
 
 import pytest
 
-from syncpoint import ConfigurationError, Coordinator
+from syncpoint import ConfigurationError, Coordinator, LogUnavailable, Settings
 from syncpoint._operations.admin.collect import take_snapshot
 from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint._operations.admin.snapshot import BranchViewState
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
 from syncpoint.coordinator.log.base import Proposal
-from syncpoint.coordinator.log.directory import RECENT_MEMBERS, read_entry
+from syncpoint.coordinator.log.directory import RECENT_MEMBERS, DirectoryEntry, read_entry
 from syncpoint.coordinator.model import Branch, Decision, Verdict, Xid
 from syncpoint.participants.memory import Memory, MemoryStore
+from syncpoint.testing import assert_atomic
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
 from .prepared_branches import DEAD
 
 pytestmark = virtual_clock
+
+SHORT_RETENTION = Settings(timeout=1, max_timeout=2, retention=10)
 
 
 class Database(Memory):
@@ -42,10 +45,11 @@ def service(request):
     log = f"memory:{secrets.token_hex(8)}"
     stores = {}
 
-    def create(name, database=None):
+    def create(name, database=None, **options):
         store = stores.setdefault(database or name, MemoryStore())
         given = name if request.param == "named" else None
-        return Coordinator(log, cluster="shop", participants=[Database("db", store)], service=given)
+        participants = [Database("db", store)]
+        return Coordinator(log, cluster="shop", participants=participants, service=given, **options)
 
     return create
 
@@ -149,6 +153,141 @@ async def test_moved_database_takes_over_the_key(service):
         await decide_and_stop(moved, prepare(moved))
     with pytest.raises(ConfigurationError, match="unfinished commits"):
         await service("stock").open()
+
+
+async def is_purging(coordinator):
+    transaction = coordinator.engine().generate_id()
+    await asyncio.sleep(15)
+    coordinator.engine().generate_id()
+    await asyncio.sleep(15)
+    return coordinator.engine().horizon > transaction
+
+
+@pytest.mark.parametrize(
+    ("service", "second", "purges"),
+    [("unnamed", "stock", True), ("named", "stock", True), ("named", "payments", False)],
+    indirect=["service"],
+)
+async def test_purging_does_not_wait_for_a_database_that_may_have_moved(service, second, purges):
+    async with (
+        service("stock", settings=SHORT_RETENTION) as old,
+        service(second, "new", settings=SHORT_RETENTION) as new,
+    ):
+        await old.close()
+        assert await is_purging(new) == purges
+
+
+async def test_purging_waits_for_the_unswept_database_of_a_live_service(service):
+    stock = service("stock", settings=SHORT_RETENTION)
+    await stock.open(sweep=False)
+    async with service("payments", settings=SHORT_RETENTION) as payments:
+        assert not await is_purging(payments)
+    await stock.close()
+
+
+@pytest.mark.parametrize("service", ["named"], indirect=True)
+async def test_old_url_is_rejected_after_a_command_reached_the_new_database_first(service):
+    async with service("stock"), service(None, "new"), service("stock", "new") as moved:
+        await decide_and_stop(moved, prepare(moved))
+    with pytest.raises(ConfigurationError, match="unfinished commits"):
+        await service("stock").open()
+
+
+@pytest.mark.parametrize("service", ["named"], indirect=True)
+async def test_service_that_leaves_a_common_database_does_not_replace_it(service):
+    async with (
+        service("payments", "common") as payments,
+        service("stock", "common"),
+        service("stock") as stock,
+    ):
+        assert await read_keys(stock) == {
+            "db": get_store(payments).identity,
+            "db~2": get_store(stock).identity,
+        }
+
+
+@pytest.mark.parametrize("service", ["named"], indirect=True)
+async def test_corrected_url_is_accepted_while_the_other_service_is_busy(service, monkeypatch):
+    async def hang(branch):
+        await asyncio.Event().wait()
+
+    async def pay():
+        async with payments.transaction() as transaction:
+            assert transaction.id
+            await payments.participants[0].put("paid", 1)
+
+    async with service("stock"), service("payments") as payments, service("stock", "payments"):
+        with monkeypatch.context() as patch:
+            patch.setattr(Database, "commit", staticmethod(hang))
+            paying = asyncio.create_task(pay())
+            await asyncio.sleep(1)
+            assert await find_blockers(payments, "0.5.0")
+            async with service("stock") as stock:
+                assert stock.engine().locator.keys == {"db": "db"}
+        await paying
+
+
+async def test_assert_atomic_does_not_ask_about_another_services_branch(service):
+    async with service("stock") as stock, service("payments") as payments:
+        await decide_and_stop(stock, prepare(stock))
+        await stock.open(sweep=False)
+        await assert_atomic(stock)
+        await assert_atomic(payments)
+        get_store(stock).ended.clear()
+        with pytest.raises(AssertionError, match="is committed, but db"):
+            await assert_atomic(stock)
+
+
+async def test_services_that_race_for_a_key_are_both_registered(service, monkeypatch):
+    stock, payments = service("stock"), service("payments")
+    store = DirectoryEntry.store
+
+    async def store_late(entry, log):
+        await asyncio.sleep(0.1)
+        return await store(entry, log)
+
+    monkeypatch.setattr(DirectoryEntry, "store", store_late)
+    await asyncio.gather(stock.open(), payments.open())
+    await asyncio.sleep(3)
+    assert await read_keys(stock) == {
+        each.engine().locator.get_key("db"): get_store(each).identity for each in (stock, payments)
+    }
+    await asyncio.gather(stock.close(), payments.close())
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+async def test_open_repeats_a_write_that_timed_out(service, monkeypatch, is_applied):
+    store = DirectoryEntry.store
+
+    async def time_out_once(entry, log):
+        monkeypatch.setattr(DirectoryEntry, "store", store)
+        if is_applied:
+            await store(entry, log)
+        raise LogUnavailable("the key is locked")
+
+    monkeypatch.setattr(DirectoryEntry, "store", time_out_once)
+    async with service("stock") as stock:
+        (resource,) = (await read_entry(stock.engine().log, "db")).resources
+        assert resource.members == [stock.engine().member]
+
+
+async def test_open_fails_if_the_directory_stays_locked(service, monkeypatch):
+    async def time_out(entry, log):
+        raise LogUnavailable("the key is locked")
+
+    monkeypatch.setattr(DirectoryEntry, "store", time_out)
+    with pytest.raises(LogUnavailable, match="locked"):
+        await service("stock").open()
+
+
+async def test_member_that_was_pruned_before_it_joined_registers_again(service):
+    async with service("stock") as stock:
+        engine = stock.engine()
+        entry = await read_entry(engine.log, "db")
+        entry.resources[0].members.clear()
+        await entry.store(engine.log)
+        await asyncio.sleep(3)
+        assert (await read_entry(engine.log, "db")).find(engine.member)
 
 
 async def test_services_that_start_together_get_their_own_keys(service):
