@@ -2,7 +2,7 @@
 
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
-	sleeping-sagas queue-speed torture-sagas torture-workers torture-schedules torture-lras \
+	sleeping-sagas waiting-orders queue-speed torture-sagas torture-workers torture-schedules torture-lras \
 	soak tck powercuts leaks docs-serve
 
 help-all:
@@ -90,6 +90,9 @@ cluster-scale: setup  ## PROCESSES=200: measure the load of many processes on a 
 sleeping-sagas: setup  ## SAGAS=200000 LOG=postgresql: measure a worker's memory and a takeover beside sleeping sagas
 	@$(BIN)/python -m benchmarks.sleeping_sagas --sagas $(or $(SAGAS),200000) $(if $(LOG),--log $(LOG))
 
+waiting-orders: setup  ## ORDERS=10000 LOG=etcd: compare the log's load with 10 and with many sagas that wait for a dead service
+	@$(BIN)/python -m benchmarks.waiting_orders --orders $(or $(ORDERS),10000) $(if $(LOG),--log $(LOG))
+
 queue-speed: setup  ## SAGAS=1000: compare enqueued sagas with DBOS's queues; LOCKED=50,5000 or LIMITED=1000,10000: backlogs behind one lock or limit key
 	@$(BIN)/python -m benchmarks.queue_speed --sagas $(or $(SAGAS),1000) $(if $(LOCKED),--locked $(LOCKED)) \
 		$(if $(LIMITED),--limited $(LIMITED))
@@ -115,8 +118,8 @@ torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox STORE=etcd MYSQL=mariadb: kil
 	    $(if $(KAFKA),--kafka) $(if $(filter outbox,$(KAFKA)),--outbox) \
 	    $(if $(STORE),--store $(STORE)) $(if $(MYSQL),--mysql $(MYSQL))
 
-soak: setup  ## LOG=etcd SCENARIO=paused,backlog MINUTES=120 SEED=7 RELEASE=0.4.0 SCREENSHOTS=dir: check progress and resources during lasting faults
-	@$(BIN)/python -m tests.faults.torture.soak $(if $(LOG),--log $(LOG)) \
+soak: setup  ## LAYOUT=services LOG=etcd SCENARIO=paused,backlog MINUTES=120 SEED=7 RELEASE=0.4.0 SCREENSHOTS=dir: check progress and resources during lasting faults
+	@$(BIN)/python -m tests.faults.torture.soak $(if $(LAYOUT),--layout $(LAYOUT)) $(if $(LOG),--log $(LOG)) \
 	    $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(MINUTES),--minutes $(MINUTES)) \
 	    $(if $(SEED),--seed $(SEED)) $(if $(RELEASE),--release $(RELEASE)) \
 	    $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
