@@ -41,6 +41,7 @@ from syncpoint.coordinator.runtime.scheduling import run_background_job
 from ..core.model import (
     CHILD_STEP_PREFIX,
     REMOTE_STEP_PREFIX,
+    ChildLinked,
     OperationKind,
     SagaFinished,
     SagaState,
@@ -139,14 +140,28 @@ class ChildCall(StepFunction[..., Any, Any]):
         child = step_key()
         assert step is not None
         parent = engine.drivers[step.run]
-        is_linked = step.step in parent.machine.journal_state.children.attached
-        if not is_linked or await _find_run(engine.journal, child) is None:
+        link = parent.machine.journal_state.children.attached.get(step.step, {}).get(child)
+        if link is None or await self._is_unstarted(link):
             digest = step.step.rpartition(":")[0].rpartition(":")[2]
             await self._sagas.start(self._saga, child, arguments, digest)
         run, done = await engine.child_waits.wait(parent, child)
         if done.state is not SagaState.COMPLETED:
             self._handle_class(self._sagas, self._saga, child, child, run)._return_or_raise(done)
         return StepResult(self._get_result(child, done))
+
+    async def _is_unstarted(self, link: ChildLinked) -> bool:
+        """Return whether a linked child has yet to start; raise `ConfigurationError` if unknown."""
+        engine = self._sagas.engine()
+        if await _find_run(engine.journal, link.saga) is not None:
+            return False
+        settings = engine.engine.settings
+        age_ms = engine.clock.now_ms() - id_time_ms(TransactionId(link.run))
+        if age_ms > 1000 * max(settings.saga_retention, settings.saga_id_retention):
+            raise ConfigurationError(
+                f"child saga {link.saga} may have run, but is older than saga_id_retention: check "
+                "its effects, and use `syncpoint sagas succeed` or `fail` on the parent"
+            )
+        return True
 
     async def _find_result(self, child: str) -> bytes | None:
         done = await self._find_completion(child)

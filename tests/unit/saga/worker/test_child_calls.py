@@ -36,9 +36,9 @@ class NoCarrier(Exception):
 class ParentSagaService:
     """One process. A child waits for the event `go`, and a parent then for `finish`."""
 
-    def __init__(self, log, calls, *, deadline=None, step_timeout=3):
+    def __init__(self, log, calls, *, deadline=None, step_timeout=3, **retention):
         settings = msgspec.structs.replace(
-            QUICK, sweep_interval=1.0, saga_threads=1, drain_timeout=1000.0
+            QUICK, sweep_interval=1.0, saga_threads=1, drain_timeout=1000.0, **retention
         )
         self.coordinator = Coordinator(log, cluster="shop", settings=settings)
         self.sagas = sagas = Sagas(self.coordinator, service="shop", timeout=step_timeout)
@@ -270,6 +270,22 @@ async def test_result_that_was_purged_unread_parks_the_parent(open_shop, monkeyp
         shop.journal, "order", lambda state: marks.succeed(state, "", b'"found"', "ada", "asked")
     )
     assert await order.result() == ["found"]
+    assert shop.calls == ["pay", "pack cart"]
+
+
+async def test_child_whose_id_has_expired_is_not_started_again(open_shop, monkeypatch):
+    monkeypatch.setattr(child_calls, "MIN_RECHECK_SECONDS", 30)
+    monkeypatch.setattr(child_calls.ChildWaits, "on_ended", lambda *args: None)
+    monkeypatch.setattr(driver.SagaDriver, "_must_wake_parent", lambda *args: False)
+    shop = await open_shop(saga_retention=20.0, saga_id_retention=20.0)
+    order = await shop.order.with_id("order").start(["cart"])
+    [child] = await shop.find_children()
+    await shop.until_unloaded()
+    await shop.sagas.send(child, "go")
+    await shop.sagas.handle(child).result()
+    assert await shop.journal.forget_sagas(9, ended_before_ms=2**60) == 1
+    with pytest.raises(TransactionError, match="may have run"):
+        await asyncio.wait_for(order.result(), 60)
     assert shop.calls == ["pay", "pack cart"]
 
 
