@@ -69,6 +69,7 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL = 0.3
 """Seconds between the polls for all awaited children that do not run in this process."""
+MAX_POLL_DELAY_PER_CHILD = 0.002
 REREAD_INTERVAL = 60.0
 """Seconds after which a wait reads its child in any case, since a poll does not show a purge."""
 MIN_RECHECK_SECONDS = 120.0
@@ -319,7 +320,9 @@ class ChildWaits:
             for changed, (run, _) in self._polled.items():
                 if run in grown:
                     changed.set()
-            delay = next_poll_delay(clock() - started_at, POLL_INTERVAL)
+            # A small poll is slow only because the log or this process is, so it is not spaced out.
+            longest = POLL_INTERVAL + len(expected) * MAX_POLL_DELAY_PER_CHILD
+            delay = min(next_poll_delay(clock() - started_at, POLL_INTERVAL), longest)
 
         # Scans report an outage.
         await run_background_job(
@@ -359,13 +362,14 @@ class ChildWaits:
             await journal.mark_waiting(parent, entries, due_ms)
 
     async def _choose_recheck_ms(self, children: Sequence[SagaRun]) -> int:
-        """Return when to load a parent that no child has woken, or 0 if a child has ended."""
+        """Return when to load a parent that no child wakes. If one has ended, that is now."""
         engine = self._engine
         seconds = min(engine.engine.settings.saga_retention / 4, MAX_RECHECK_SECONDS)
         for child in children:
             run = await engine.journal.find_saga(child.start.saga)
             if run is None or run.ended_ms is not None:
-                return 0
+                # As in `wake_parent`, the queue is used for the parent of a remote child.
+                return engine.clock.now_ms() if is_remote_child(child.start.saga) else 0
             if not (run.due_ms and is_remote_child(run.start.saga)):
                 # Each check adds entries to the journal, so the interval grows with the wait.
                 age_ms = engine.clock.now_ms() - id_time_ms(TransactionId(run.start.run))

@@ -379,6 +379,22 @@ async def test_cancelled_child_wakes_its_parent_although_the_response_is_lost(de
         await asyncio.wait_for(handle.result(), 10)
 
 
+async def test_slow_poll_for_a_stuck_child_does_not_delay_other_calls(deploy, monkeypatch):
+    orders, _ = await deploy(Orders), await deploy(Stock)
+    journal = orders.sagas.engine().journal
+    poll = journal.runs_with_entry
+
+    async def poll_slowly(runs):
+        await asyncio.sleep(1)
+        return await poll(runs)
+
+    monkeypatch.setattr(journal, "runs_with_entry", poll_slowly)
+    await orders.order.start("slow")
+    await asyncio.sleep(2)
+    async with asyncio.timeout(6):
+        await orders.order.with_id("other")("chair")
+
+
 async def test_deadline_cancels_a_queued_child_without_its_service(deploy):
     orders = await deploy(Orders, deadline=5)
     with pytest.raises(SagaCompensated, match="longer than 5 s"):
