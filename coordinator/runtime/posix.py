@@ -31,7 +31,7 @@ _ATTRIBUTES = (
     (signal, "SIGKILL"),
 )
 
-_start_time = time.time()
+_start_times = {os.getpid(): time.time()}
 
 
 def require_posix(feature: str, alternative: str = "") -> None:
@@ -62,19 +62,11 @@ def register_at_fork(**handlers: Callable[[], object]) -> None:
 
 
 def get_start_time() -> float:
-    """Return the time of this module's import, or of a later fork that created this process.
+    """Return the time of this module's import, or in a forked child, of its first call.
 
     Anything older may be inherited from a parent process.
     """
-    return _start_time
-
-
-def _reset_start_time() -> None:
-    global _start_time
-    _start_time = time.time()
-
-
-register_at_fork(after_in_child=_reset_start_time)
+    return _start_times.setdefault(os.getpid(), time.time())
 
 
 # Files.

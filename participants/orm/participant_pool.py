@@ -21,7 +21,7 @@ from sqlalchemy import Connection, Engine, Pool, QueuePool, event
 from sqlalchemy.pool.events import PoolEvents
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
-from syncpoint.coordinator.runtime.posix import register_at_fork
+from syncpoint.coordinator.runtime.posix import get_start_time, register_at_fork
 
 from . import sqlalchemy_compat
 from .shared_connection import DISCARD_IF_CHANGED, get_own_pool
@@ -196,6 +196,7 @@ def dispose_copies(engine: Engine) -> None:
 
 
 def _forget_parent() -> None:
+    get_start_time()  # so that all later connections count as the child's own
     for each in _open_pools:
         _inherited.append(each._pool)
         each._pool = None
