@@ -260,7 +260,6 @@ class Coordinator:
             identity = await log.open()
             if isinstance(log, ColocatedLog):
                 await log._reject_copy()
-            log.watch = self.measures.time_log_request
             # Do not wait long for an optional participant: recovery opens it later.
             seconds = self.settings.scan_timeout if tolerate_unreachable else None
             await self._start(log, identity, members, tolerate_unreachable, seconds)
@@ -354,6 +353,7 @@ class Coordinator:
         registrar = Registrar(log, members, binding.member, service)
         self._registry = registry = ParticipantRegistry(participants, binding, registrar)
         opened = await registry.open(tolerate_unreachable=tolerate_unreachable, seconds=seconds)
+        log.watch = self.measures.time_log_request  # registrations would count as decisions
         engine = TransactionEngine(
             log,
             identity,
