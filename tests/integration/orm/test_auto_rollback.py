@@ -256,7 +256,7 @@ async def test_rollback_sees_writes_behind_a_pooler(
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"])
-async def test_rollback_tells_reads_from_work_in_other_participants(
+async def test_rollback_tells_reads_from_work_in_mysql_and_other_participants(
     app, create_coordinator, mysql_database, second_database
 ):
     mysql_database.query(CREATE_DEBIT)
