@@ -220,11 +220,12 @@ class MemberRounds(MemberView):
             if must_write and await self._detect_old_reader():
                 self._old_reader_until = self._clock() + OLD_READER_SECONDS
                 self._is_quiet = False
+            elif must_write:
+                # One may have joined since that read. A conditional write would lock the whole log.
+                self._choose_mode(await self._write((self.keys.fixed,)))
             if not self._is_quiet:
                 await self._exchange(writes=True)
                 return
-            if must_write:
-                await self._write()
             if self._own_key.is_lost:
                 await self._write()
             self._next_round_at = min(self._next_round_at, self._write_due_at)
@@ -328,8 +329,7 @@ class MemberRounds(MemberView):
         elapsed = self._count_silence(connections)
         self._observe_roster(collect_pairs(results[len(member_reads) :]), elapsed)
         if self._keeps_versions and member_reads:
-            fixed = collect_pairs(results[:1])
-            self._is_quiet = all(decode_heartbeat(pair.value).write_interval for pair in fixed)
+            self._choose_mode(results[:1])
         if is_watcher:
             await self._observe_members(collect_pairs(results[: len(member_reads)]))
             self._hold_election()
@@ -337,6 +337,11 @@ class MemberRounds(MemberView):
             self._assign(Assignment(self._assignment.ranks, False, self.roster.member_count))
             if self._is_large and not self._roster_silence:
                 self._next_round_at = self._clock() + LARGE_KEEPALIVE_SECONDS
+
+    def _choose_mode(self, fixed: Sequence[OperationResult]) -> None:
+        """Use quiet mode, unless the read of the fixed keys shows an earlier release."""
+        pairs = collect_pairs(fixed)
+        self._is_quiet = all(decode_heartbeat(pair.value).write_interval for pair in pairs)
 
     def _count_silence(self, connections: Sequence[str]) -> float:
         """Return the time since the last round, unless an outage may have silenced the others."""

@@ -26,8 +26,12 @@ from syncpoint import Coordinator
 
 async def main(url, *expected):
     async with Coordinator(url, cluster="shop") as coordinator:
+        members = coordinator.engine().members
+        # A write that crosses the join leaves its member under a moving key for one more request.
+        while (alive := await members.alive()).keys() & expected != set(expected):
+            assert {name.split("/")[-1] for name in alive} >= set(expected), list(alive)
         for _ in range(60):
-            alive = await coordinator.engine().members.alive()
+            alive = await members.alive()
             assert alive.keys() >= set(expected), list(alive)
             await asyncio.sleep(0.05)
 

@@ -382,6 +382,23 @@ async def test_members_write_often_only_while_an_earlier_release_is_present(clus
 
 
 @quiet_only
+async def test_earlier_release_that_joins_just_before_a_write_is_noticed_in_that_round(cluster):
+    (member,) = await cluster.start(1)
+    put = Put(b"log/member/" + b"e" * 16, msgspec.msgpack.encode({"clock_ms": 1, "count": 1}))
+    has_joined = asyncio.Event()
+
+    async def join_between_read_and_write(read) -> bool:
+        await MemoryStore(cluster.state).perform(KVTransaction(then=(put,)))
+        has_joined.set()
+        return False
+
+    member.client.is_polled = join_between_read_and_write
+    await has_joined.wait()
+    await asyncio.sleep(keys.KEEPALIVE_SECONDS / 10)
+    assert f"log/member/{member.id}".encode() in cluster.state.pairs
+
+
+@quiet_only
 async def test_deploy_of_large_cluster_adds_no_writes_by_idle_members(cluster, monkeypatch):
     monkeypatch.setattr(rounds, "LARGE_CLUSTER", 4)
     *_, idle = await cluster.start(8, "sweep")
