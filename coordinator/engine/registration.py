@@ -11,6 +11,7 @@ A resource that is new under its name is one of three things:
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -21,9 +22,12 @@ from ..log.state import identity_conflict_error
 from ..members.base import Heartbeat, Membership
 from ..model import FINISHED, Branch, MemberId
 from ..participant import Participant
+from ..runtime.log_setup import log_event
 from ..runtime.retry import Backoff
 from ..runtime.scheduling import now_ms
 from .names import find_service
+
+logger = logging.getLogger("syncpoint.recovery")
 
 MAX_WRITE_FAILURES = 8
 EVIDENCE_SECONDS = 10.0
@@ -52,7 +56,32 @@ class Registrar:
             await self._log.register(key, identity, now_ms())
         except ConfigurationError:  # an earlier release has given the key to its own resource
             key = await self._add_member(participant, identity, has_conflict=True)
+        if not self._service:
+            with suppress(LogUnavailable):  # a warning must not prevent the start
+                await self._warn_if_ambiguous(participant.name, identity)
         return key
+
+    async def _warn_if_ambiguous(self, name: str, identity: str) -> None:
+        """Warn if unfinished commits may need another resource of this name.
+
+        Without service names, an outdated URL and the restart of a second service leave the same
+        data in the log. Rejecting both would keep that service from finishing its own commits.
+        """
+        entry = await read_entry(self._log, name)
+        own = entry.get_or_add(identity)
+        if not entry.is_shared or own.services:
+            return
+        unfinished = await _read_unfinished(self._log, name)
+        if all(entry.find(member) is own for member in unfinished.members):
+            return
+        others = " or ".join(each.identity for each in entry.current if each is not own)
+        reason = (
+            f"it is {identity} here, but unfinished commits may need {others} under that name. "
+            "If the resource has moved, correct this process's URL, or it writes to the old one. "
+            "If they belong to different services, give each coordinator its own `service`"
+        )
+        log_args = logger, logging.WARNING
+        log_event(*log_args, "complaint", "%s: %s", name, reason, reason=reason, participant=name)
 
     async def _add_member(
         self, participant: Participant, identity: str, *, has_conflict: bool = False
@@ -78,7 +107,7 @@ class Registrar:
             except LogFull:  # a full log must still open, so that it can be purged
                 return own.key
             except LogUnavailable:
-                # When many members start at once, writes time out on the register's lock.
+                # When many members start together, writes time out on the register's lock.
                 # In an outage, the next read raises.
                 failures += 1
                 if failures == MAX_WRITE_FAILURES:

@@ -66,7 +66,7 @@ class DirectoryEntry:
 
     @property
     def is_shared(self) -> bool:
-        """True if the name stands for several resources at present."""
+        """True if the name refers to several resources at present."""
         return len(self.current) > 1
 
     def get_or_add(self, identity: str) -> Resource:

@@ -1,6 +1,6 @@
 """The question that a command asks before it acts on many sagas.
 
-A script may run on a terminal that nobody watches, so only a command that was typed at a shell
+A script may run on an unattended terminal, so only a command that was typed at a shell
 waits indefinitely. Any other proceeds after a countdown. That suits only commands which also act
 without a terminal.
 """

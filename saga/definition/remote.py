@@ -48,7 +48,7 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
     ) -> None:
         """Raise `ConfigurationError` if the function or an option is invalid."""
         super().__init__(function, instances, sagas, name, errors=errors)
-        if name is None and "." in self.name:  # the call would wait for a saga that nobody has
+        if name is None and "." in self.name:  # the call would wait for a saga that does not exist
             raise ConfigurationError(
                 f"{self.display_name} is declared in a class, which the other service does not "
                 f"share: give the saga's name there, as in name={self.function.__name__!r}"

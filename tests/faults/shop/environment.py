@@ -38,7 +38,7 @@ WAIT_TIMEOUT = 90.0
 
 
 class ServiceProcesses(EmbeddedCluster[ClusterNode]):
-    """The three services, each a process that is replaced at once when it dies.
+    """The three services, each a process that is replaced immediately when it dies.
 
     A service gets only its own directory and database.
     """
