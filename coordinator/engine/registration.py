@@ -134,7 +134,7 @@ class Registrar:
             _add_sweepers(entry, alive)
             unfinished = await _read_unfinished(self._log, entry.name)
             if holder is not own or own.key:
-                await self._reject_if_wrong(participant, entry, own, unfinished)
+                await self._reject_if_wrong(participant, entry, own, holder, unfinished)
             previous = None if own.key else self._find_replaced(others, alive)
             if previous and all(entry.find(m) not in (previous, None) for m in unfinished.members):
                 own.key, previous.key = previous.key, ""
@@ -158,11 +158,14 @@ class Registrar:
         participant: Participant,
         entry: DirectoryEntry,
         own: Resource,
+        holder: Resource,
         unfinished: UnfinishedBranches,
     ) -> None:
         metadata = await self._log.read_metadata()
         other = next(resource for resource in entry.current if resource is not own)
         needed = other if unfinished.has_unreadable and not own.key else None
+        elsewhere = (r for r in entry.current if r is not own and self._service in r.services)
+        presumed = next(elsewhere, holder)
         for branch in unfinished.branches:
             resource = entry.find(branch.xid.member)
             owner = find_service(metadata, branch.xid)
@@ -175,6 +178,9 @@ class Registrar:
             # A resource that is in use under this name is wrong only for a service known elsewhere.
             if not own.key or (resource and self._service in resource.services):
                 needed = resource or other
+            elif not resource and owner and owner == self._service and presumed is not own:
+                # Recovery would look for this branch of an earlier release in `own`, by service.
+                needed = presumed
         if needed and not await _has_branch(participant, entry, own, unfinished):
             raise identity_conflict_error(entry.name, needed.identity, own.identity)
 
