@@ -23,7 +23,16 @@ import msgspec
 
 from ...errors import LogFull
 from ...model import RunId, SagaStart, TransactionId
-from ...stores.operations import Compare, Delete, Get, GetResult, KeyValue, KVTransaction, Put
+from ...stores.operations import (
+    Compare,
+    Delete,
+    Get,
+    GetResult,
+    KeyValue,
+    KVTransaction,
+    Put,
+    Reference,
+)
 from ..base import PAGE_SIZE
 from ..codec import TRANSACTION_BYTES, unpack_transaction
 from ..journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory, clamp_due
@@ -469,7 +478,12 @@ async def reconcile_marks(
     layout = store.layout
     active = store.layout.active_runs
     start = active.start if after is None else active.key(successor(pack_id(after)))
-    listing = await store.read_range(Get(start, active.end, limit))
+    # A mark is outdated only if the next entry exists, which PostgreSQL checks in the same query.
+    next_entry = Reference(layout.entries.start, len(active.start), _TIME_BYTES)
+    hint = None if is_first_pass else next_entry
+    listing = await store.read_range(Get(start, active.end, limit, referring=hint))
+    if hint and listing.more and not is_id(active.name(listing.pairs[-1].key)):
+        listing = await store.read_range(Get(start, active.end, limit))  # to find the last run
     going = {id: pair for pair in listing.pairs if is_id(id := active.name(pair.key))}
     marks = {id: decode_mark(pair.value) for id, pair in going.items()}
     # A marked run lacks its key only in a copy of the log that an older release has made.

@@ -667,7 +667,8 @@ def build_snapshot(access: AccessSet, rows: Rows) -> KVSnapshot:
             range_results[get] = GetResult((), counts.get(number, 0), False)
             continue
         listed = range_rows.get(number, [])
-        more = bool(get.limit) and len(listed) > get.limit
+        # With `Get.referring`, the row after the page has no key.
+        more = number in counts or 0 < get.limit < len(listed)
         page = tuple(sorted(listed, key=lambda pair: pair.key)[: get.limit or None])
         range_results[get] = GetResult(page, len(page), more)
     return KVSnapshot(pairs, range_results)

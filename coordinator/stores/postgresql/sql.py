@@ -606,7 +606,21 @@ def _select_range(table: str, number: int, get: Get) -> str:
     # The extra row shows whether there are more.
     limit = f" LIMIT {get.limit + 1}" if get.limit else ""
     columns = f"{number}, encode(key, 'hex'), {value}, created, modified"
-    return f"{columns} {within} ORDER BY key{limit}"
+    page = f"{within} ORDER BY key{limit}"
+    if get.referring is None or not get.limit:
+        return f"{columns} {page}"
+    target = (
+        f"{LITERALS.bytea(get.referring.prefix)} "
+        f"|| substr(page.key, {get.referring.key_offset + 1}) "
+        f"|| substr(page.value, {get.referring.value_offset + 1})"
+    )
+    # The number of rows no longer identifies the extra row, so it is returned without a key.
+    # With EXISTS, the planner could hash the whole table.
+    return (
+        f"{number}, CASE WHEN n <= {get.limit} THEN encode(key, 'hex') END, {value}, created, "
+        f"modified FROM (SELECT *, row_number() OVER (ORDER BY key) AS n {page}) AS page "
+        f"WHERE n >= {get.limit} OR value = '' OR (SELECT true FROM {table} WHERE key = {target})"
+    )
 
 
 def select_readers(schema: str, get: Get) -> str:

@@ -15,6 +15,7 @@ from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, 
 from syncpoint.coordinator.stores.paxos import sql
 from tests.integration.conformance.journal_suite import create_finished_saga
 from tests.integration.conformance.journal_suite_commits import make_tombstone
+from tests.integration.conformance.journal_suite_due import reconcile
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.job_costs import LOCK_SEARCH, History, grow, measure, write_in_bulk
 from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
@@ -67,6 +68,42 @@ async def test_queue_read_returns_no_keys_of_other_functions(harness, monkeypatc
     monkeypatch.setattr(log._store, "read_range", count_pairs)
     runs = await log.runnable_sagas(times.stop, None, 10, definitions=["order", "refund"])
     assert ([run.start.saga for run in runs], sizes) == (["own"], [1])
+
+
+@pytest.mark.parametrize("store", ["postgresql", "paxos"])
+@pytest.mark.parametrize("has_foreign_key", [False, True])
+async def test_reconciliation_omits_runs_with_correct_marks(harness, monkeypatch, has_foreign_key):
+    log = await harness.open()
+    await reconcile(log, 10)
+    ids = [pack_transaction(id_floor(at)) for at in range(26)]
+    for at in range(1, 26):
+        await log.start_saga(SagaStart(str(at), id_floor(at), "order", b"", 1000))
+    await log.append(id_floor(15), 0, b"entry")
+    await log.mark_waiting(id_floor(15), 1, 1000)
+    await log.mark_waiting(id_floor(23), 0, 0)
+    changes = [  # as 0.3.0 appends to three runs and starts one
+        Put(journals.entry_key(ids[11], 0, log.layout), b"event"),
+        Put(journals.entry_key(ids[15], 1, log.layout), b"event"),
+        Put(journals.entry_key(ids[20], 0, log.layout), b"event"),
+        Delete(journals.due_key(ids[23], 0, log.layout)),
+    ]
+    if has_foreign_key:  # the last of the first page
+        changes.append(Put(log.layout.active_runs.key(ids[9] + b"?"), b"?"))
+    await log._client.perform(KVTransaction(then=tuple(changes)))
+    read = log._store.read_range
+    pairs = []
+
+    async def collect_pairs(get):
+        result = await read(get)
+        if get.end == log.layout.active_runs.end:
+            pairs.extend(result.pairs)
+        return result
+
+    monkeypatch.setattr(log._store, "read_range", collect_pairs)
+    await reconcile(log, 10)
+    assert len(pairs) == (16 if has_foreign_key else 5)
+    runs = await log.runnable_sagas(0, None, 30)
+    assert [run.start.saga for run in runs] == ["11", "15", "20", "23"]
 
 
 async def test_only_the_first_reconciliation_reads_the_index_keys_of_marked_runs(monkeypatch):
