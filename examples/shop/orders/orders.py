@@ -168,7 +168,9 @@ async def get_checkout(order_id: str) -> dict[str, str | None]:
         except SagaCompensated as error:
             is_refusal = isinstance(error.__cause__, OutOfStock | Declined)
             return {"state": state, "detail": str(error.__cause__) if is_refusal else "cancelled"}
-    detail = await saga.progress() if state in ("RUNNING", "COMPLETED") else "cancelling"
+    if state == "COMPLETED":  # its progress is kept only for saga_retention
+        return {"state": state, "detail": "placed"}
+    detail = await saga.progress() if state == "RUNNING" else "cancelling"
     return {"state": state, "detail": detail}
 
 
