@@ -49,6 +49,7 @@ from .definition import context
 from .definition.options import (
     DEFAULT_BACKOFF,
     MAX_STEP_SECONDS,
+    Exhausted,
     Limit,
     StepOptions,
     UndeclaredErrors,
@@ -107,6 +108,7 @@ class Sagas:
         formerly: Previous names, modules or files of the service, as printed by
             `syncpoint sagas show`. Their sagas are continued here too.
         attempts: The default number of attempts of a step; see `step`.
+        exhausted: The default response to a step that runs out of attempts; see `step`.
         backoff: The default delay in seconds before a step's first retry; see `step`.
         timeout: The default timeout of a step; see `step`.
         compensation_attempts: The default number of attempts of a compensation; see `step`.
@@ -138,6 +140,7 @@ class Sagas:
         service: str | None = None,
         formerly: Collection[str] = (),
         attempts: int | None = None,
+        exhausted: Exhausted = "compensate",
         backoff: float = DEFAULT_BACKOFF,
         timeout: float | None = None,
         compensation_attempts: int | None = None,
@@ -147,6 +150,7 @@ class Sagas:
         self._runs = run
         defaults = StepOptions(
             attempts=attempts,
+            exhausted=exhausted,
             backoff=backoff,
             timeout=timeout,
             compensation_attempts=compensation_attempts,
@@ -251,6 +255,9 @@ class Sagas:
                 is compensated and `StepFailed` is raised. The default is one attempt, except
                 that network errors get eight attempts, which take about a minute. Not allowed for a
                 retriable step or a plain pivot.
+            exhausted: What follows the last attempt: `"compensate"`, the default, or `"park"`. A
+                parked step waits until an operator resumes it with new attempts, or until its saga
+                is cancelled or times out. It has no effect on a step that is retried indefinitely.
             backoff: Delay in seconds before the first retry. It doubles each time, up to 30.
                 A longer delay, of at most a day, applies to every retry. Default: 0.5.
             timeout: Seconds allowed for each attempt, also of the compensation. A plain step has no
@@ -338,7 +345,7 @@ class Sagas:
                 function that is renamed while sagas are running.
             timeout: Seconds from the saga's start, across all processes, after which it is
                 compensated. A running pivot is awaited, and if it succeeds the saga is completed
-                regardless. A parked saga is compensated when it is resumed. A changed value also
+                regardless. A parked saga function times out when it is resumed. A new value also
                 applies to running sagas.
             errors: Exception types that the function raises on purpose, to compensate the saga.
                 `StepFailed`, `TimeoutError`, `CancelledError` and the declared errors that its

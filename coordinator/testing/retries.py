@@ -233,4 +233,5 @@ def _get_attempt_limit(call: CallStep, driver: SagaDriver) -> int:
     """Return the number of attempts after which the saga gives up on a call, or 0 for never."""
     if call.operation is OperationKind.COMPENSATION:
         return call.started.kind.compensation_attempts
-    return 0 if driver.machine.journal_state.is_past_pivot else call.started.kind.attempts
+    kind = call.started.kind
+    return 0 if driver.machine.journal_state.is_past_pivot else kind.attempts or kind.parks_after

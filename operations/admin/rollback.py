@@ -46,6 +46,7 @@ _RULES: dict[str, dict[str, tuple[str, str]]] = {
         "shared-name": ("Unfinished transactions under a name of several resources", _RECOVER),
         "remote-call": ("Sagas that have called a remote saga", _FINISH),
         "remote-arguments": ("Queued remote sagas with a secret or optional argument", _START),
+        "parked-step": ("Sagas with a parked step", "resume or compensate them"),
     },
     "0.4.0": {
         "step-key": ("Sagas that may call or compensate a step with a recorded key", _OVERLAP),
@@ -186,6 +187,8 @@ async def _read_saga_features(journal: Journal, payloads: Payloads, start: SagaS
         kinds.add("unreadable")
     if any(_is_blocking_key(state, step) for step in state.steps.values()):
         kinds.add("step-key")
+    if state.parked_steps or (state.cancel_request is not None and state.is_in_pivot):
+        kinds.add("parked-step")  # 0.5.0 would retry it indefinitely
     return kinds
 
 

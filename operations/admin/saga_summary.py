@@ -115,6 +115,10 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
         ]
         since = "" if line.parked_ms is None else f" at {self._at(line.parked_ms)}"
         cause = ""
+        if steps := [step.name for step in line.steps if step.state == WorkState.PARKED]:
+            status = f"It stopped{since}, because {_join(steps)} ran out of attempts."
+            next_step = "Fix the cause and resume it, or compensate it. Its timeouts still apply."
+            return SagaSummary(status, next_step, "error")
         if names:
             cause = f", because the compensation of {_join(names)} used up its attempts"
         elif line.traceback and line.parked.startswith("past the pivot"):

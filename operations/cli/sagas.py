@@ -336,10 +336,10 @@ def cancel(
 def compensate(
     saga: SagaArgument, reason: Reason, dry_run: DryRun = False, *, options: CommonOptions
 ) -> int:
-    """Compensate a parked saga from its journal alone, without running its function.
+    """Compensate a parked saga instead of resuming it.
 
-    Use this when the function has changed and no longer matches the journal. For a running saga,
-    use `cancel`.
+    This also works when the function has changed and no longer matches the journal. For a running
+    saga, use `cancel`.
 
     Exits 0, 4 when it can no longer be compensated or is not parked, 5 when there is no such saga.
     """

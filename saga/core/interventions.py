@@ -79,15 +79,19 @@ def cancel(state: SagaJournalState, by: str, reason: str) -> InterventionResult:
             f"is parked ({kind}), so no process would act on it: use `compensate`",
             is_rejected=True,
         )
-    if state.pivot is not None:  # a worker ignores a mere request once the pivot is recorded
+    # A worker ignores a mere request once the pivot is recorded, but must fence a parked one.
+    if state.pivot is not None and not state.is_pivot_parked:
         return InterventionResult("has been asked to cancel", _build_compensating(by, reason))
     return InterventionResult("has been asked to cancel", CancelRequested(by, reason))
 
 
 def compensate(state: SagaJournalState, by: str, reason: str) -> InterventionResult:
-    """Compensate a parked saga from its journal alone, without running its function again."""
+    """Compensate a parked saga. If its function is parked, that does not run again."""
     if result := _check_cancellable(state):
         return result
+    if state.parked_steps and not state.parked:
+        condition = ", unless its pivot has taken effect" if state.is_pivot_parked else ""
+        return InterventionResult(f"will be compensated{condition}", CancelRequested(by, reason))
     if not state.parked:
         return InterventionResult("is not parked: use `cancel` instead", is_rejected=True)
     return InterventionResult("will be compensated", _build_compensating(by, reason))
@@ -98,7 +102,7 @@ def _build_compensating(by: str, reason: str) -> SagaCompensating:
 
 
 def resume(state: SagaJournalState, by: str, reason: str) -> InterventionResult:
-    """Resume a parked saga function, or compensations that failed too often."""
+    """Resume a parked saga function, or steps and compensations that failed too often."""
     if state.done is not None:
         return _already_ended(state, is_cancellation=False)
     steps = state.steps.values()
@@ -202,6 +206,10 @@ def _check_cancellable(state: SagaJournalState) -> InterventionResult | None:
         return _already_ended(state, is_cancellation=True)
     if state.cause is not None:
         return InterventionResult(f"is already compensating; {_suggest(state)}")
+    if state.is_pivot_parked and not state.parked:
+        return None
+    if state.cancel_request is not None and not (state.parked or state.is_past_pivot):
+        return InterventionResult("has already been asked to cancel")
     if state.pivot is not None and state.pivot.calls:
         name = state.pivot.started.name
         return InterventionResult(

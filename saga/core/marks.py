@@ -392,6 +392,8 @@ def _describe_resumption(state: SagaJournalState, *, is_retry: bool) -> Iterator
 
 
 def _describe_cancellation(state: SagaJournalState) -> Iterator[str]:
+    if state.is_pivot_parked:
+        yield "If an attempt of the pivot proves to have committed, the saga continues instead."
     yield "The saga function stops, and no further step starts."
     if running := list(state.open.values()):
         yield f"These steps are stopped: {_name_steps(running)}. {_IN_FLIGHT}"

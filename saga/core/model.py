@@ -73,6 +73,8 @@ class StepPolicy(msgspec.Struct, frozen=True, array_like=True, gc=False):
             never count.
         compensation_attempts: The same limit for the compensation, which is then parked.
         resource: The participant that holds the row of a barrier step.
+        parks_after: The number of exceptions after which the step is parked; 0 means never. If it
+            is set, `attempts` is 0, so that releases up to 0.5.0 retry and do not compensate.
     """
 
     mode: StepMode = StepMode.PLAIN
@@ -83,6 +85,7 @@ class StepPolicy(msgspec.Struct, frozen=True, array_like=True, gc=False):
     attempts: int = 1
     compensation_attempts: int = 0
     resource: str = ""
+    parks_after: int = 0
 
 
 class SagaState(StrEnum):
@@ -311,14 +314,17 @@ class EventReceived(msgspec.Struct, frozen=True, array_like=True, tag="received"
 
 
 class CancelRequested(msgspec.Struct, frozen=True, array_like=True, tag="cancel", gc=False):
-    """An operator or the deadline requests compensation. Ignored once the pivot has started."""
+    """An operator or the deadline requests compensation.
+
+    It is ignored once the pivot has started, unless that is parked and proves to have no effect.
+    """
 
     by: str
     reason: str
 
 
 class SagaResumed(msgspec.Struct, frozen=True, array_like=True, tag="resumed", gc=False):
-    """An operator resumed the parked saga function or parked compensations.
+    """An operator resumed the parked saga function, or parked steps and compensations.
 
     With `is_retry`, every backoff ends too.
     """
@@ -339,7 +345,8 @@ class CompensationSkipped(msgspec.Struct, frozen=True, array_like=True, tag="ski
 class SagaParked(msgspec.Struct, frozen=True, array_like=True, tag="parked", gc=False):
     """The saga needs an operator.
 
-    `step` is set if that step's compensation failed too often, or its marked result was rejected.
+    `step` is set if that step or its compensation failed too often, or its marked result was
+    rejected. The saga then keeps its owner, its timers and its other steps.
     """
 
     reason: str

@@ -43,6 +43,8 @@ class NextAction(StrEnum):
     """Prevent any call from still taking effect, and find out whether one did."""
     RETRY = "retry"
     """Record the next attempt of a transactional operation."""
+    PARK = "park"
+    """Record that the step has run out of attempts and waits for an operator."""
     STOP = "stop"
     """Cancel the running call, whose result is no longer needed."""
     CHECK = "check"
@@ -88,6 +90,12 @@ def explain_step_rejection(
     )
 
 
+def explain_parked_step(step: StepState) -> str:
+    """Return the reason for parking a step that has run out of attempts."""
+    last = () if step.failure is None else (step.failure.error, step.failure.message)
+    return ": ".join(filter(None, (f"step {step.started.name} ran out of attempts", *last)))
+
+
 def defers_cancellation(state: SagaJournalState, step: StepState) -> bool:
     """Return whether the step must run to its result even if the awaiting task is cancelled."""
     return step.started.kind.retriable or is_irrevocable(state, step)
@@ -122,7 +130,7 @@ def next_action(state: SagaJournalState, step: StepState) -> tuple[NextAction, S
         if is_wanted or is_irrevocable(state, step):
             return NextAction.END, StepResult(step.result)
     elif outcome is None:
-        return _next_attempt_action(step, operation), None
+        return _next_forward_action(state, step), None
     elif not _may_have_happened(state, step):
         return NextAction.END, outcome
     elif step.mode is not StepMode.PLAIN:
@@ -140,6 +148,22 @@ def _next_mark_action(state: SagaJournalState, step: StepState) -> NextAction | 
     if operation.mark_error:
         return None if _is_unwanted(state, step) else NextAction.WAIT
     return NextAction.CHECK if operation.awaits_result else None
+
+
+def _next_forward_action(state: SagaJournalState, step: StepState) -> NextAction:
+    """Return the action for a step without an outcome.
+
+    A transaction is fenced before the step is parked, since it may have committed. A barrier is
+    not, since that would reject the attempts after a resume too.
+    """
+    action = _next_attempt_action(step, step.forward)
+    limit = step.started.kind.parks_after
+    if not limit or action not in (NextAction.CALL, NextAction.RETRY):
+        return action
+    if step.is_parked:
+        return NextAction.WAIT
+    must_park = step.forward.counted_failures >= limit and not state.is_past_pivot
+    return NextAction.PARK if must_park else action
 
 
 def _next_attempt_action(step: StepState, operation: StepOperation) -> NextAction:
@@ -177,6 +201,8 @@ def _is_exhausted(state: SagaJournalState, step: StepState) -> bool:
         return False
     if kind.pivot and kind.mode is StepMode.PLAIN:
         return False  # its effect cannot be determined, and it must not be compensated
+    if kind.parks_after:
+        return state.cancel_request is not None
     return 0 < kind.attempts <= step.forward.counted_failures
 
 

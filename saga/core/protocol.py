@@ -33,6 +33,9 @@ The deadline is a cancellation that the owner records once the pivot's outcome i
 from the time in the run's id, so all processes agree on it. Events, timers and the deadline are
 ordered by their recorded times. After the pivot every step is retried until it succeeds, even if it
 is not declared retriable, because giving up would leave the saga half done.
+
+A step with `parks_after` is parked alone, so timers, cancellations and other steps still apply. A
+parked pivot that is cancelled is fenced, and the saga is compensated only if it had no effect.
 """
 
 from __future__ import annotations
@@ -149,6 +152,7 @@ from .next_action import (
     NextAction,
     children_to_stop,
     defers_cancellation,
+    explain_parked_step,
     explain_step_rejection,
     next_action,
     should_record,
@@ -301,7 +305,10 @@ class SagaStateMachine:
     def idle_until_ms(self) -> float:
         """The time before which only an entry or a child's end gives it work; 0 if it has work."""
         state = self.journal_state
-        if self.phase is SagaPhase.FORWARD:
+        if state.has_only_parked_steps:
+            # Monitors take a saga that is unloaded until a time for a sleeping one.
+            is_idle = not self._started_timers
+        elif self.phase is SagaPhase.FORWARD:
             is_idle = self._outcome is None and all(s.is_calling_child for s in state.open.values())
         else:
             is_idle = not state.children.attached and state.state is SagaState.FAILED_TO_COMPENSATE
@@ -1037,6 +1044,8 @@ class SagaStateMachine:
                 self._replay_next()
             elif self.journal_state.children.skipped and self._can_compensate():
                 self._compensate_after_skip(self.journal_state.children.skipped[0])
+            elif self.journal_state.cancel_request is not None and self._can_compensate():
+                self._start_compensation(_cancellation_cause(self.journal_state.cancel_request))
             elif self._outcome is None and self._must_time_out():
                 self._time_out()
             elif self._awaited and (arrival := self._next_deliverable_event()):
@@ -1085,7 +1094,7 @@ class SagaStateMachine:
             return False  # the outcome may already be durable
         pivot = self.journal_state.pivot
         if pivot is not None and not pivot.has_ended:
-            if self._can_give_up(pivot):
+            if self._can_give_up(pivot) or pivot.awaits_resume:
                 return True
             # Once it may have been called, the pivot's outcome decides.
             return pivot.started in self._pending and not self._follows_timely_event
@@ -1109,8 +1118,9 @@ class SagaStateMachine:
             request = CancelRequested(
                 DEADLINE, f"it took longer than {self._timeout:.10g} s{unfinished}"
             )
+            must_fence_pivot = self.journal_state.is_pivot_parked
             self._record(request)
-            if not self.journal_state.is_past_pivot:
+            if not (self.journal_state.is_past_pivot or must_fence_pivot):
                 self._start_compensation(_cancellation_cause(request))
 
     def _start_compensation(self, cause: CompensationCause) -> None:
@@ -1219,6 +1229,8 @@ class SagaStateMachine:
                 self._fence(step, operation, operation_state)
             case NextAction.RETRY:
                 self._record(AttemptRetried(step.id, operation))
+            case NextAction.PARK:
+                self._record(SagaParked(explain_parked_step(step), step.id))
             case NextAction.CHECK:
                 assert operation_state.mark is not None
                 operation_state.in_flight = CheckMark(step.started, operation_state.mark)

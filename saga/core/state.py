@@ -89,6 +89,8 @@ class SagaJournalState:
         self.skipped: list[CompensationSkipped] = []
         self.parked = ""
         """The reason why the saga function is parked; empty if it is not."""
+        self.cancel_request: CancelRequested | None = None
+        """The cancellation that makes a step fail instead of being parked."""
         self.done: SagaFinished | None = None
         self.pivot: StepState | None = None
         """The pivot step once it has started; None again if it failed."""
@@ -135,6 +137,20 @@ class SagaJournalState:
     @property
     def is_in_pivot(self) -> bool:
         return self.pivot is not None and not self.pivot.has_ended
+
+    @property
+    def parked_steps(self) -> list[StepState]:
+        """The steps that have run out of attempts and wait for an operator."""
+        return [step for step in self.open.values() if step.awaits_resume]
+
+    @property
+    def has_only_parked_steps(self) -> bool:
+        """True if a step is parked, and no other one is in progress."""
+        return bool(self.open) and all(step.awaits_resume for step in self.open.values())
+
+    @property
+    def is_pivot_parked(self) -> bool:
+        return self.pivot is not None and self.pivot.awaits_resume
 
     @property
     def state(self) -> SagaState:
@@ -263,6 +279,10 @@ class SagaJournalState:
                 self.has_raised_cancellation = True
             case EventRejected(sent):
                 self.rejected.add(sent)
+            case CancelRequested() if any(s.started.kind.parks_after for s in self.open.values()):
+                self.cancel_request = event
+                for step in self.parked_steps:
+                    self.touch_step(step.id).is_parked = False
             case (
                 EventSent() | EventValidated() | TimerFired() | VersionChosen() | CancelRequested()
             ):
@@ -403,6 +423,8 @@ class SagaJournalState:
         """Park a step, unless an operator's entry has overtaken the cause."""
         if step.compensation is not None:
             step.is_parked = step.compensation.mark is None
+        elif step.started.kind.parks_after and step.forward.mark is None:
+            step.is_parked = self.cause is None and self.cancel_request is None
         else:
             step.is_parked = bool(step.forward.mark_error) and self.cause is None
 
@@ -411,6 +433,8 @@ class SagaJournalState:
         self.dirty = dict(self.steps)
         for step in self.steps.values():
             if not step.keeps_mark:
+                if step.is_parked and step.started.kind.parks_after:
+                    step.forward.failures = step.forward.counted_failures = 0
                 step.is_parked = False
                 step.current.set_mark(None)
                 step.current.is_urgent |= is_retry and step.current.failures > 0
@@ -649,6 +673,11 @@ class StepState:
     def current(self) -> StepOperation:
         """The compensation once it has started, otherwise the forward action."""
         return self.compensation or self.forward
+
+    @property
+    def awaits_resume(self) -> bool:
+        """True if it is parked because its forward action has run out of attempts."""
+        return self.is_parked and self.compensation is None and self.forward.mark is None
 
     @property
     def is_calling_child(self) -> bool:

@@ -453,6 +453,8 @@ class _TimelineBuilder:
             compensation = self._steps[step.id].compensation
             if compensation is not None:
                 compensation.state = WorkState.PARKED
+            elif step.awaits_resume:
+                self._steps[step.id].state = WorkState.PARKED
         timeline.parked = "" if state.done else state.parked or (timeline.parked if parked else "")
         if state.done is None:
             timeline.parked = timeline.parked or "; ".join(state.children.blocked.values())

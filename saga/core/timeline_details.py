@@ -73,7 +73,7 @@ def _get_attempt_limit(step: StepState, state: SagaJournalState) -> int:
     kind = step.started.kind
     if step.compensation is not None:
         return kind.compensation_attempts
-    return 0 if state.is_past_pivot else kind.attempts
+    return 0 if state.is_past_pivot else kind.attempts or kind.parks_after
 
 
 class _FailureReader:
@@ -194,9 +194,9 @@ class _WaitReader:
             self._add(WaitKind.CHILD, saga, self._compensating_ms or self._turns[-1])
         for step in timeline.steps if self._parked else ():
             wait = self._parked.get(StepId(step.step))
-            if wait is not None and step.compensation is not None and step.compensation.ended_ms:
+            if wait is not None and (ended_ms := (step.compensation or step).ended_ms):
                 wait.state = WaitState.ENDED
-                wait.ended_ms = step.compensation.ended_ms
+                wait.ended_ms = ended_ms
         return sorted(self._waits, key=lambda wait: wait.began_ms)
 
     def _apply_firing(self, firing: TimerFired) -> None:

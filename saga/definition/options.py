@@ -25,6 +25,7 @@ MIN_RATE = 0.0001
 MAX_RATE = 1_000_000
 
 UndeclaredErrors = Literal["compensate", "park"]
+Exhausted = Literal["compensate", "park"]
 
 
 class Limit(msgspec.Struct, frozen=True):
@@ -61,6 +62,7 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
     transactional: bool = False
     barrier: Participant | None = None
     attempts: int | None = None
+    exhausted: Exhausted = "compensate"
     backoff: float = DEFAULT_BACKOFF
     timeout: float | None = None
     compensation_attempts: int | None = None
@@ -100,6 +102,8 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
         if self._retries_indefinitely and self.attempts is not None:
             kind = "retriable step" if self.retriable else "plain pivot"
             reject(f"a {kind} is repeated until its outcome is known: leave out attempts")
+        if self.exhausted not in get_args(Exhausted):
+            reject(f"exhausted is {self.exhausted!r:.80}: give 'compensate' or 'park'")
         for name in ("attempts", "compensation_attempts"):
             number = getattr(self, name)
             if number is not None and not (type(number) is int and 1 <= number <= MAX_ATTEMPTS):
@@ -114,7 +118,8 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     def with_defaults(self, defaults: StepOptions, specified: Collection[str]) -> StepOptions:
         """Return these options with the applicable defaults for those that were not specified."""
-        names = {"attempts", "backoff", "timeout", "compensation_attempts"} - set(specified)
+        names = {"attempts", "exhausted", "backoff", "timeout", "compensation_attempts"}
+        names -= set(specified)
         if self._retries_indefinitely:
             names.discard("attempts")
         return msgspec.structs.replace(self, **{name: getattr(defaults, name) for name in names})
@@ -131,15 +136,18 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     def to_policy(self, *, compensatable: bool) -> StepPolicy:
         """Return the options that the journal and the state machine need."""
+        attempts = 0 if self._retries_indefinitely else self.attempts or 1
+        parks = self.exhausted == "park"
         return StepPolicy(
             mode=self._mode,
             compensatable=compensatable,
             pivot=self.pivot,
             retriable=self.retriable,
             harmless=self.harmless,
-            attempts=0 if self._retries_indefinitely else self.attempts or 1,
+            attempts=0 if parks else attempts,
             compensation_attempts=self.compensation_attempts or 0,
             resource="" if self.barrier is None else self.barrier.name,
+            parks_after=attempts if parks else 0,
         )
 
 

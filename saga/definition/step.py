@@ -32,7 +32,7 @@ from syncpoint.coordinator.runtime import asyncio_compat
 from ..core.model import StepMode
 from ..replay.runner import FunctionRunner
 from ..serialization.exceptions import DeclaredErrorCodec
-from .options import Limit, StepOptions
+from .options import Exhausted, Limit, StepOptions
 from .signature import InstanceRegistry, RecordedFunction, UserFunction
 
 P = ParamSpec("P")
@@ -270,6 +270,7 @@ class StepKeywords(TypedDict, total=False):
     retriable: bool
     harmless: bool
     attempts: int
+    exhausted: Exhausted
     backoff: float
     timeout: float
     compensation_attempts: int

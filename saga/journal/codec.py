@@ -148,7 +148,7 @@ def encode_entry(entry: JournalEntry, *, run: str, number: int) -> bytes:
 
 def _to_stored_entry(entry: JournalEntry) -> _StoredEntry:
     token = bytes.fromhex(entry.token)
-    events: tuple[Any, ...] = tuple(map(_move_arguments, entry.events))
+    events: tuple[Any, ...] = tuple(map(_to_stored_event, entry.events))
     if _OPTIONAL_EVENTS.isdisjoint(map(type, events)):
         return _StoredEntry(token, entry.clock_ms, events)
     required = tuple(event for event in events if type(event) not in _OPTIONAL_EVENTS)
@@ -160,8 +160,12 @@ def _to_stored_entry(entry: JournalEntry) -> _StoredEntry:
     return _StoredEntryWithOptionalEvents(token, entry.clock_ms, required, (), optional)
 
 
-def _move_arguments(event: JournalEvent) -> JournalEvent:
-    if not (isinstance(event, StepStarted) and event.key):
+def _to_stored_event(event: JournalEvent) -> JournalEvent:
+    if not isinstance(event, StepStarted):
+        return event
+    if not event.kind.parks_after:  # `omit_defaults` ignores arrays
+        event = replace(event, kind=msgspec.structs.astuple(event.kind)[:-1])
+    if not event.key:
         return event
     is_child_call = event.name.startswith(CHILD_STEP_PREFIX)
     placeholder = _MOVED_CHILD_ARGUMENTS if is_child_call else _MOVED_ARGUMENTS

@@ -64,7 +64,7 @@ DUE_AT_EVENT, DUE_AT_DEPLOY, DUE_AT_INTERVENTION = range(INDEFINITELY - 2, INDEF
 """The due times of sagas without a timer, which differ so that each kind can be listed.
 
 A saga waits for an event, is parked in its function, which new code may fix, or is parked in a
-compensation.
+step or compensation.
 """
 
 PASSED_ON = 1

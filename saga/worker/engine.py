@@ -371,7 +371,8 @@ class SagaEngine:
         if not self._should_unload(driver):
             return  # it got work while earlier batches were written
         due_ms = int(min(driver.machine.idle_until_ms, DUE_AT_EVENT))
-        if driver.machine.journal_state.cause is not None:
+        state = driver.machine.journal_state
+        if state.cause is not None or state.parked_steps:
             due_ms = DUE_AT_INTERVENTION
         await self._give_up(driver, due_ms)
 

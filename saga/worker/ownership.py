@@ -135,6 +135,8 @@ class Crashes(NamedTuple):
     def needs_note(self, state: SagaJournalState, member: MemberId, now_ms: int) -> bool:
         """Return whether a takeover would run code that no earlier owner has survived."""
         is_stuck = state.parked or state.state is model.SagaState.FAILED_TO_COMPENSATE
+        if state.has_only_parked_steps:
+            return False
         return not (is_stuck or member in self.members or is_waiting(state, now_ms))
 
     def explain_parking(self, state: SagaJournalState) -> str:
