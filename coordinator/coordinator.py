@@ -556,7 +556,7 @@ class Coordinator:
             propagation: The behavior inside another transaction, as in Jakarta Transactions. The
                 default, `required`, joins it.
             attempts: Maximum number of runs of the whole function. It is retried after a retryable
-                abort or a serialization failure (SQLSTATE 40001, 40P01).
+                abort or a temporary error, such as a serialization failure or a read-only server.
             idempotency_key: A function that takes the call's arguments and returns the key. A key
                 commits once within `key_retention`. A repeated call raises `AlreadyDecided`, and a
                 different request with the same key raises `IdempotencyKeyConflict`.

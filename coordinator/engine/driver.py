@@ -35,7 +35,6 @@ from ..errors import (
     LockLost,
     LogFull,
     ProtocolError,
-    TransactionAborted,
     TransactionError,
 )
 from ..events import (
@@ -101,6 +100,7 @@ from ..runtime.log_setup import describe_error_type, find_sqlstate
 from ..runtime.payloads import Payloads
 from ..runtime.retry import RetryAbandoned, RetryMode, retry_with_backoff
 from ..runtime.scheduling import add_listener, get_deadline_timer, now_ms
+from ..runtime.temporary_errors import classify, classify_sqlstate
 from ..sanitize import get_error_message
 from ..tracing import TransactionSpans
 from .names import RegisteredName
@@ -125,8 +125,6 @@ _FAILURES = (
     AbortCause.CANCELLED,
     AbortCause.NOT_RECORDED,
 )
-_TRANSIENT = ("08", "40", "53", "55P03", "57", "58")
-"""The SQLSTATEs of lost connections, conflicts, exhaustion, timeouts and server faults."""
 _NO_NAME = RegisteredName(UNNAMED, "0" * 8)
 _NO_CODEC = Payloads()
 _FINAL_PHASES = (Phase.ENDED, Phase.UNKNOWN)
@@ -365,8 +363,7 @@ class TransactionDriver:
                 error = error.__cause__ or error
             cause = AbortCause.CONFLICT if isinstance(error, LockLost) else AbortCause.EXCEPTION
             self.note_abort(cause, get_error_message(error), describe_error_type(error))
-            is_retryable = isinstance(error, TransactionAborted) and error.retryable
-            self._raised_failure = is_retryable or find_sqlstate(error).startswith(_TRANSIENT)
+            self._raised_failure = bool(classify(error) or classify_sqlstate(find_sqlstate(error)))
 
     async def wait_for_name(self, deadline: float) -> None:
         """Wait briefly until a new name is in the catalog, if a branch is going to be prepared."""

@@ -30,6 +30,7 @@ from ..protocol import TransactionStateMachine
 from ..runtime import asyncio_compat
 from ..runtime.scheduling import get_deadline_timer
 from ..sanitize import get_error_message
+from .retries import is_retryable
 from .transaction import GRACE_SECONDS, GlobalTransaction
 
 if TYPE_CHECKING:
@@ -194,6 +195,11 @@ class CalleeTransaction(GlobalTransaction):
         """Roll back, if still active or preparing, because the caller no longer needs the votes."""
         if self._driver.core.phase in (Phase.ACTIVE, Phase.PREPARING):
             self._abort(DEBUG, reason, retryable=True)
+
+    async def is_retryable(self, error: BaseException) -> bool:
+        """Return whether the caller may retry after the handler's error. Call it before `vote`."""
+        await self._attribute_error(error)
+        return is_retryable(error)
 
     async def vote(self, error: BaseException | None) -> CalleeVotes:
         """Finish the call: prepare and return the votes, or roll back if there is an error.

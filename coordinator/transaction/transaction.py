@@ -55,7 +55,7 @@ from ..participant import Participant
 from ..runtime import asyncio_compat
 from ..runtime.log_setup import describe_error_type
 from ..runtime.loop_thread import run_on_loop
-from ..runtime.outages import mark_failed_response
+from ..runtime.outages import mark_effect_of_abort, mark_participant_outage
 from ..runtime.scheduling import Mutex
 from ..sanitize import get_error_message
 from .diagnosis import (
@@ -653,7 +653,7 @@ class GlobalTransaction:
             if error is None:
                 await self.commit()
             else:
-                mark_failed_response(error, self._abort_cause)
+                await self._attribute_error(error)
                 await self._roll_back(f"{type(error).__name__}: {get_error_message(error)}", error)
                 if isinstance(error, asyncio.CancelledError):
                     self.note_outcome(error)
@@ -695,6 +695,7 @@ class GlobalTransaction:
         attachment = self._encode_attachment() if self._attachment or self.asked else b""
         # Checked last, because the steps above may have made the transaction rollback-only.
         if self._abort_cause is not None:
+            await self._attribute_error(self._abort_cause)
             await self._roll_back(str(self._abort_cause), self._abort_cause)
             raise self._abort_cause
         driver = self._driver
@@ -745,6 +746,20 @@ class GlobalTransaction:
         self._driver.note_abort(AbortCause.CANCELLED, reason)
         self._driver.event_logger.abort_requested(level, reason)
         self._driver.post(AbortRequested(reason, retryable))
+
+    async def _attribute_error(self, error: BaseException) -> None:
+        """Mark the error if a participant's outage caused it. Call this before the rollback."""
+        if self._deadlock is not None or not isinstance(error, Exception):
+            return
+        mark_effect_of_abort(error, self._abort_cause)
+        driver = self._driver
+        names = {branch.participant for branch in driver.core.branches}
+        participants = map(self._engine.participants.get, names)
+        try:
+            await mark_participant_outage(error, participants, driver.started_at, driver.core.id)
+        except asyncio.CancelledError as cancelled:
+            await self._handle_cancellation(cancelled)
+            raise
 
     async def _roll_back(self, reason: str, raised: BaseException | None = None) -> None:
         """Roll back, and wait briefly for the branches. Raises only `HeuristicOutcome`."""

@@ -36,8 +36,8 @@ from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import emit, get_sqlstate, log_transaction
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.runtime.temporary_errors import walk_causes
 from syncpoint.coordinator.transaction.remote import CalleeTransaction, CalleeVotes
-from syncpoint.coordinator.transaction.retries import is_retryable, walk_causes
 
 from .messages import (
     FENCE_HEADER,
@@ -176,7 +176,7 @@ class CallHandler:
         if error is not None:
             hint = SELF_DEADLOCK_HINT if any(map(_is_lock_timeout, walk_causes(error))) else ""
             # A retry would repeat any work that has committed outside the transaction.
-            retryable = unknown is None and (bool(hint) or is_retryable(error))
+            retryable = unknown is None and (bool(hint) or await transaction.is_retryable(error))
             reason = str(error) or type(error).__name__
             error = TransactionAborted(reason + hint, retryable=retryable)
         try:

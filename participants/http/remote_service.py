@@ -27,6 +27,7 @@ import httpcore
 from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.coordinator.participant import BranchActivity
+from syncpoint.coordinator.runtime.temporary_errors import Fault, mark
 from syncpoint.coordinator.transaction.remote import adopt_deadlock, enlist_votes, get_decision_log
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -180,9 +181,10 @@ class RemoteService:
             self._lost_calls.add(call.call)
             reason = f"{self.name} answered {status}, but {error}"
             retryable = status in _UNAVAILABLE_STATUSES
-            transaction.doom(
-                TransactionAborted(reason, transaction_id=self._id, retryable=retryable)
-            )
+            cause = TransactionAborted(reason, transaction_id=self._id, retryable=retryable)
+            if retryable:
+                mark(cause, Fault.NO_RESPONSE)
+            transaction.doom(cause)
             if may_be_outside and not await self._had_no_outside_effect(call, status):
                 raise transaction.hooks.unknown_outcomes[call.call] from None
             transaction.hooks.unknown_outcomes.pop(call.call, None)

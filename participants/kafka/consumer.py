@@ -47,8 +47,8 @@ from syncpoint.coordinator.errors import (
     one_line,
 )
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
-from syncpoint.coordinator.runtime.outages import is_database_outage
 from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS
+from syncpoint.coordinator.runtime.temporary_errors import RETRIED_BY_CONSUMERS, classify
 from syncpoint.coordinator.transaction.retries import backoff_delay
 
 from .client import aiokafka_compat
@@ -519,7 +519,9 @@ def _should_retry(error: BaseException) -> bool:
     # A temporary `KafkaError` is the handler's own here, since ours have become `_ClientFailed`.
     if not isinstance(error, Exception) or isinstance(error, HeuristicOutcome | KafkaError):
         return False
-    return isinstance(error, OutcomeUnknown) or is_temporary(error) or is_database_outage(error)
+    if isinstance(error, OutcomeUnknown) or is_temporary(error):
+        return True
+    return bool(classify(error) & RETRIED_BY_CONSUMERS)
 
 
 @contextmanager

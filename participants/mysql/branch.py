@@ -38,11 +38,13 @@ from syncpoint.adapter import (
     Vote,
     VoteKind,
     Xid,
+    is_retryable,
 )
 
 from .database import MySQLDatabase
 from .drivers import AsyncServerSession, BlockingServerSession, Rows, ServerSession
 from .errors import (
+    CONNECTION_LOST,
     DatabaseUnavailable,
     ReadOnlyServer,
     ServerError,
@@ -79,9 +81,7 @@ _RESET_POOLED = (
 )
 """Makes a session idle in one statement. On a read-only server it fails, by an invalid value."""
 _NO_SUCH_TABLE = (1049, 1051, 1146)
-_CONFLICTS = (ER.LOCK_DEADLOCK, ER.CHECKREAD)
-_ROLLED_BACK_BY_SERVER = (*_CONFLICTS, ER.XAER_RMFAIL, ER.XA_RBROLLBACK, 1613, 1614)
-_NOT_READY = (1047, 9001)  # a Galera node that is joining, and ProxySQL without a backend
+_ROLLED_BACK_BY_SERVER = (ER.XAER_RMFAIL, ER.XA_RBROLLBACK)
 
 
 class XAState(Enum):
@@ -320,6 +320,9 @@ class MySQLBranch:
         is_interrupted = isinstance(error, TransactionAborted) or not isinstance(error, Exception)
         if is_interrupted or get_error_code(error):
             self._failure = self._failure or error
+        if self.is_active and get_error_code(error) in CONNECTION_LOST:
+            # This attributes the driver's error to a participant, which makes it retryable.
+            self.transaction.doom(self._explain(error))
 
     def after_statement(self, statement: str | None, rowcount: int = -1) -> None:
         """Record a statement's success. A rollback to a savepoint clears an earlier failure."""
@@ -334,7 +337,7 @@ class MySQLBranch:
         self.is_demoted |= isinstance(error, ReadOnlyServer)
         if isinstance(error, ServerError):
             reason = str(error)
-            retryable = error.code in _ROLLED_BACK_BY_SERVER or error.code in _NOT_READY
+            retryable = error.code in _ROLLED_BACK_BY_SERVER or is_retryable(error)
         elif isinstance(error, DatabaseUnavailable):
             reason = str(error)
             retryable = True
@@ -342,7 +345,7 @@ class MySQLBranch:
             reason = f"a statement in {self.name} was interrupted"
             retryable = True
         else:
-            retryable = get_error_code(error) in _CONFLICTS
+            retryable = is_retryable(error)
             reason = self._describe_swallowed(f"failed with error {get_error_code(error)}")
         return TransactionAborted(reason, transaction_id=self.xid.transaction, retryable=retryable)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from syncpoint.adapter import TransactionError
 
-_CONNECTION_LOST = (1053, 1927, 4031, *range(2000, 3000))  # shutdown, killed, idle, client errors
+CONNECTION_LOST = (1053, 1927, 4031, *range(2000, 3000))  # shutdown, killed, idle, client errors
 
 
 class DatabaseUnavailable(TransactionError):
@@ -45,4 +45,4 @@ def is_read_only_error(error: BaseException) -> bool:
 def is_connection_lost(error: BaseException) -> bool:
     """Return True unless the error is a response after which the session continues."""
     code = get_error_code(error)
-    return code < 1000 or code in _CONNECTION_LOST
+    return code < 1000 or code in CONNECTION_LOST

@@ -331,7 +331,9 @@ def doom(
         cause = getattr(error, "orig", None) or error
         reason += f" after {type(cause).__name__}: {one_line(cause)}"
     retryable = lost or (error is not None and is_retryable(error))
-    transaction.doom(TransactionAborted(reason, retryable=retryable))
+    abort = TransactionAborted(reason, retryable=retryable)
+    abort.__context__ = error  # it may yet be attributed to a read-only server
+    transaction.doom(abort)
 
 
 class ConnectionHandle(BaseProxy):

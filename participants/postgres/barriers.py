@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractContextManager,
@@ -38,12 +37,12 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
+from syncpoint.coordinator.runtime.temporary_errors import is_temporary_in_postgresql, walk_causes
 from syncpoint.coordinator.stores.postgresql.ddl import (
     ADMIN_FIX,
     INVALID_SCHEMA_NAME,
     WITHOUT_CREATE_FIX,
 )
-from syncpoint.coordinator.transaction.retries import is_stale_plan_error, walk_causes
 
 from ..local.adapters import adapt_async, adapt_blocking, is_instance
 from ..local.connections import (
@@ -56,7 +55,6 @@ from ..local.connections import (
 from ..orm import is_from_package
 from .connection.factory import ConnectionFactory
 from .connection.psycopg_compat import can_reject_commit, rejecting_commit
-from .connection.server_connection import is_transient
 from .diagnostics.read_only_session import open_read_only
 from .managed.base import BaseManagedConnection
 from .managed.external import check_idle
@@ -71,7 +69,6 @@ from .sql.responses import (
     abort_if_unavailable,
     is_configuration_error,
     is_replication_warning,
-    is_retryable,
 )
 from .sql.statements import AWAIT_STANDBYS, UNCONFIRMED
 
@@ -123,7 +120,7 @@ class PostgreSQLBarriers:
 
     def is_outage(self, error: BaseException) -> bool:
         """Return True if the error or one of its causes is a transient driver error."""
-        return any(map(is_transient_driver_error, walk_causes(error)))
+        return any(map(is_temporary_in_postgresql, walk_causes(error)))
 
     async def forget(self, before: RunId, limit: int) -> int:
         """Raise the horizon and delete up to `limit` older rows; return the number deleted."""
@@ -407,29 +404,6 @@ def purged_run_error(participant: str, row: BarrierRow) -> TransactionError:
 def _to_text(value: str | bytes | None) -> str:
     """Convert a column to text; psycopg returns bytes if the session has no encoding."""
     return value.decode() if isinstance(value, bytes) else value or ""
-
-
-def is_transient_driver_error(error: BaseException) -> bool:
-    """Return True for a driver's exception after which a retry may succeed."""
-    if isinstance(error, psycopg.Error):
-        return is_transient(error)
-    has_sqlstate = is_instance(error, "psycopg2", "Error") or is_instance(
-        error, "asyncpg", "PostgresError"
-    )
-    if has_sqlstate and (sqlstate := get_sqlstate(error)):
-        return is_retryable(sqlstate) or is_stale_plan_error(error)
-    if is_instance(error, "psycopg2", "OperationalError"):
-        return True
-    if is_instance(error, "psycopg2", "Error"):
-        return "connection already closed" in str(error) or "closed the connection" in str(error)
-    if is_instance(error, "asyncpg", "InterfaceError"):
-        # A pool takes a lost connection back without waiting for its user.
-        return "connection is closed" in str(error) or "released back to the pool" in str(error)
-    # asyncpg does not wrap the errors of its socket.
-    return isinstance(error, OSError) and any(
-        frame.f_globals.get("__name__") == "asyncpg.connect_utils"
-        for frame, _ in traceback.walk_tb(error.__traceback__)
-    )
 
 
 def collect_replication_warnings(raw: Any) -> AbstractContextManager[list[object]]:

@@ -34,6 +34,7 @@ from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.model import HeldLock, Xid, id_floor, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
 from syncpoint.coordinator.runtime.scheduling import run_background_job
+from syncpoint.coordinator.runtime.temporary_errors import is_temporary_in_postgresql
 from syncpoint.coordinator.stores.postgresql.ddl import (
     ADMIN_FIX,
     INVALID_SCHEMA_NAME,
@@ -47,7 +48,6 @@ from syncpoint.coordinator.transaction.scope import (
 )
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from .connection.server_connection import is_transient
 from .resource_manager import Enlistment, PostgresResourceManager
 from .sql import fence_table
 from .sql.fence_table import TABLE, FenceTables
@@ -56,7 +56,6 @@ from .sql.responses import (
     DatabaseUnavailable,
     abort_if_unavailable,
     is_configuration_error,
-    is_retryable,
 )
 
 TABLES_CACHE_SECONDS = 5.0
@@ -196,7 +195,7 @@ class PostgresFences:
                     reason = f"the fence tables of {self._name} have changed: {error}"
                     raise TransactionAborted(reason, retryable=True) from error
                 raise ConfigurationError(self._missing_table_message()) from error
-            if _is_transient(error):
+            if is_temporary_in_postgresql(error):
                 reason = f"the fencing check on {self._name} failed temporarily: {error}"
                 raise TransactionAborted(reason, retryable=True) from error
             raise
@@ -281,12 +280,6 @@ async def _count_rows(entry: Enlistment, statement: str) -> int:
         return await entry.driver.run_statement(statement, statement)
     managed: Any = entry.managed
     return (await psycopg.AsyncCursor(managed).execute(statement)).rowcount
-
-
-def _is_transient(error: Exception) -> bool:
-    if isinstance(error, psycopg.Error):
-        return is_transient(error)
-    return is_retryable(get_sqlstate(error) or "")
 
 
 @asynccontextmanager

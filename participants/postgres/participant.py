@@ -42,6 +42,7 @@ from syncpoint.coordinator.participant import (
     ParticipantBinding,
     SendRequest,
 )
+from syncpoint.coordinator.runtime.outages import OutageProbe
 from syncpoint.coordinator.schema.postgresql import PostgresSchema
 from syncpoint.coordinator.transaction.context import current_reader, ensure_no_snapshot, required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -86,7 +87,7 @@ are never used again or garbage-collected.
 """
 
 
-class PostgreSQL:
+class PostgreSQL(OutageProbe):
     """A PostgreSQL database that participates in global transactions.
 
     No connection is made until a coordinator opens the participant.
@@ -579,6 +580,13 @@ class PostgreSQL:
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
         """Describe the wait of each running statement; see `WaitReporter.waits_of`."""
         return () if self._manager is None else await self._manager.waits_of(transaction, seconds)
+
+    def _has_lost_branch(self, transaction: TransactionId) -> bool:
+        branches = () if self._manager is None else self._manager.find_branches(transaction)
+        return any(branch.is_lost for branch in branches)
+
+    async def _was_read_only(self, since: float, transaction: TransactionId | None) -> bool:
+        return await self._require_open().was_read_only(since, transaction)
 
     def describe_branch(self, xid: Xid) -> BranchActivity | None:
         """Return what an open branch is doing; see `LockWaitReporter.describe_branch`."""

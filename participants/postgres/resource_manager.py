@@ -55,6 +55,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("syncpoint.postgres")
 
 MAX_IN_DOUBT = 10_000
+RELOAD_SECONDS = 0.1
+"""The time that a reload of the configuration may take to reach every session."""
 POOLER_WAIT_RANGE = (1.0, 2.0)
 
 
@@ -482,6 +484,30 @@ class PostgresResourceManager:
             if branch.xid.transaction == transaction and (text := branch.running_statement)
         ]
         return await asyncio.gather(*waits)
+
+    def find_branches(self, transaction: TransactionId | None) -> list[PostgresBranch]:
+        """Return the open branches of a transaction."""
+        return [each for each in self.branches.values() if each.xid.transaction == transaction]
+
+    async def was_read_only(self, since: float, transaction: TransactionId | None) -> bool:
+        """Ask the server why it refused a write; see `OutageProbe`.
+
+        A session that has outlasted its database's read-only setting is closed, so that its pool
+        replaces it.
+        """
+        reply = await self.completer.execute(statements.READ_ONLY_STATE)
+        if not reply.succeeded:
+            return reply.is_transient
+        ((is_read_only, reload_age),) = reply.rows
+        if is_read_only == "t":
+            return True
+        for branch in self.find_branches(transaction):
+            if branch.backend is not None and branch.backend.began_read_only:
+                branch.abandon("its session began while the database was read-only")
+                return True
+        # A reload may just have lifted the setting. If not, the next attempt settles the question.
+        elapsed = asyncio.get_running_loop().time() - since
+        return float(reload_age or "inf") < elapsed + RELOAD_SECONDS
 
     # Completion.
 

@@ -36,9 +36,14 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.log_setup import format_traceback_locations, retry_level
-from syncpoint.coordinator.runtime.outages import indicates_network_error
+from syncpoint.coordinator.runtime.outages import mark_participant_outage
 from syncpoint.coordinator.runtime.retry import exponential_delay, is_resource_exhaustion
-from syncpoint.coordinator.transaction.retries import is_retryable_abort, walk_causes
+from syncpoint.coordinator.runtime.temporary_errors import (
+    RETRIED_BY_STEPS,
+    Fault,
+    classify,
+    is_network_error,
+)
 
 from ..core.events import CallCompleted, CallDeferred, CallStep, CheckMark, FenceStep
 from ..core.model import (
@@ -197,8 +202,9 @@ class StepExecutor:
         context.renew = partial(self.renew, run, call)
         context.take_slot = admission.take_slot
         context.recorded_key = call.started.key
+        start = asyncio.get_running_loop().time()
         if worker is not None and context.timeout.seconds is not None:
-            worker.deadline = asyncio.get_running_loop().time() + context.timeout.seconds
+            worker.deadline = start + context.timeout.seconds
         try:
             if refusal is not None:
                 raise refusal
@@ -219,7 +225,7 @@ class StepExecutor:
                 return CallDeferred(call.started.step, call.operation)
             kind = classify_error(error)
             parks = kind is ErrorKind.CONFIGURATION and call.operation is OperationKind.STEP
-            is_condition = kind is ErrorKind.CONDITION or self._is_database_condition(error)
+            is_condition = kind is ErrorKind.CONDITION or await self._is_outage(call, error, start)
             is_temporary = context.not_before_ms > 0 or is_network_error(error)
             counts = not (parks or is_condition or (is_temporary and _has_free_retry(call, step)))
             is_final = isinstance(error, PERMANENT_ERRORS)
@@ -414,11 +420,15 @@ class StepExecutor:
             raise TransactionAborted(f"{name} cannot be reached yet", retryable=True)
         raise no_barriers_error(name)
 
-    def _is_database_condition(self, error: BaseException) -> bool:
+    async def _is_outage(self, call: CallStep, error: BaseException, start: float) -> bool:
         """Return whether the error reports a retryable abort, or a participant's outage."""
-        if is_retryable_abort(error):
+        faults = classify(error)
+        is_transactional = call.started.kind.mode is StepMode.TRANSACTIONAL
+        if faults & RETRIED_BY_STEPS or (is_transactional and Fault.REFUSAL in faults):
             return True
         participants = self._coordinator.engine().participants.values()
+        if not is_transactional:  # a transaction has asked its own participants
+            await mark_participant_outage(error, participants, start)
         return any(
             participant.barriers.is_outage(error)
             for participant in participants
@@ -444,11 +454,6 @@ class RetryObserver(ABC):
     @abstractmethod
     def on_function_parked(self, name: str, error: BaseException) -> None:
         """Handle a configuration error in the saga function `name`, which has parked its saga."""
-
-
-def is_network_error(error: BaseException) -> bool:
-    """Return whether the error, or one of its causes, is a transient network error."""
-    return any(map(indicates_network_error, walk_causes(error)))
 
 
 def _has_free_retry(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:

@@ -20,6 +20,7 @@ from psycopg.pq.abc import PGconn, PGresult
 from ...errors import ConfigurationError, LogFull, LogUnavailable, one_line
 from ...runtime.connecting import CONNECT_SECONDS, Connector
 from ...runtime.posix import require_posix
+from ...runtime.temporary_errors import READ_ONLY_SQLSTATE
 from . import sql
 from .ddl import ADMIN_FIX
 from .sql import LITERALS, MAX_PREPARED, Binder, PreparingBinder
@@ -148,7 +149,6 @@ _RETRYABLE_ERRORS = {
 _DISK_FULL_ERRORS = {"53100": "its disk is full: free some space"}
 _CONFIGURATION_ERRORS = {
     "42501": f"let its role use the log's schema: {ADMIN_FIX}",
-    "25006": "it takes no writes: name the primary in the log's URL, or several hosts",
     "42P01": "its tables are gone: restore them from a backup",
     "3F000": "its schema is gone: restore it from a backup",
 }
@@ -360,6 +360,11 @@ class StoreSession:
                 self._owns_backend = False
             # PREPARE survives a rollback, and the message may have failed before or after it.
             await self._roll_back(deallocate=bool(added and self._owns_backend))
+            if error.sqlstate == READ_ONLY_SQLSTATE:
+                if self.is_usable and self.has_standard_defaults:  # a reload has changed them
+                    self.has_standard_defaults = False
+                    raise TransactionConflict from error
+                self.is_usable = False  # a new connection may lead to the primary
             if self.is_usable and (retry := _RETRYABLE_ERRORS.get(error.sqlstate or "")):
                 raise retry from error
             raise self._convert_error(error) from error
@@ -406,6 +411,8 @@ class StoreSession:
             return ConfigurationError(
                 f"{self._url} refused: {detail}: {_CONFIGURATION_ERRORS[code]}"
             )
+        if code == READ_ONLY_SQLSTATE:
+            detail += ": if this lasts, name the primary in the log's URL, or several hosts"
         return LogUnavailable(f"{self._url}: {detail}")
 
     def close(self) -> None:

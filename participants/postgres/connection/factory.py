@@ -19,6 +19,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.passwords import redacted_repr
 from syncpoint.coordinator.runtime.loop_thread import run_in_thread
 from syncpoint.coordinator.runtime.posix import require_posix
+from syncpoint.coordinator.runtime.temporary_errors import is_temporary_in_postgresql
 from syncpoint.coordinator.urls.sources import URLSource, mark_expanded
 
 from ...orm import is_from_package
@@ -27,7 +28,7 @@ from . import capacity
 from .driver_session import OTHER_DRIVERS
 from .dsn import PostgresDSN
 from .reset import start_recording
-from .server_connection import Configure, ServerConnection, is_transient
+from .server_connection import Configure, ServerConnection
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -106,7 +107,7 @@ class UrlConnectionFactory:
             if isawaitable(result):
                 await result
         except Exception as error:
-            if isinstance(error, psycopg.Error) and is_transient(error):
+            if isinstance(error, psycopg.Error) and is_temporary_in_postgresql(error):
                 raise
             message = self.dsn.redact(str(error)).removesuffix(".")
             raise ConfigurationError(

@@ -26,7 +26,6 @@ from psycopg.pq.abc import PGconn, PGresult
 
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.model import LogLocation
-from syncpoint.coordinator.transaction.retries import is_stale_plan_error
 
 from ..sql import statements
 from ..sql.responses import (
@@ -34,7 +33,6 @@ from ..sql.responses import (
     PostgresReply,
     ServerUnresponsive,
     is_replication_warning,
-    is_retryable,
 )
 from ..sql.statements import PostgresServerInfo
 from . import capacity, psycopg_compat
@@ -460,6 +458,10 @@ class ServerConnection:
         if not self.close_deferred:
             self.close_socket()
 
+    @property
+    def closed(self) -> bool:
+        return self.pgconn.status == ConnStatus.BAD
+
     def close_socket(self) -> None:
         """Close the socket, even if closing was deferred to a waiter."""
         self.channel.detach()
@@ -467,12 +469,6 @@ class ServerConnection:
         if on_close is not None:
             on_close(self.pgconn.transaction_status in _MAY_BE_RUNNING)
         self.pgconn.finish()
-
-
-def is_transient(error: Error) -> bool:
-    """Return True if a retry may succeed: the connection was lost or the error is retryable."""
-    lost = isinstance(error, OperationalError) and error.sqlstate is None
-    return lost or is_stale_plan_error(error) or is_retryable(error.sqlstate or "")
 
 
 def parse_server_info(

@@ -37,14 +37,17 @@ from syncpoint.coordinator.engine.limiter import ConcurrencySlot
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.model import Xid
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_branch
-from syncpoint.coordinator.transaction.retries import is_stale_plan_error
+from syncpoint.coordinator.runtime.temporary_errors import (
+    is_stale_plan_error,
+    is_temporary_in_postgresql,
+)
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
 from ..connection import psycopg_compat
 from ..connection.channel import ExchangeTimeout, run_blocking, send_cancel_request
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange, UserStatement
 from ..connection.psycopg_compat import copy_factories
-from ..connection.server_connection import ServerConnection, is_transient
+from ..connection.server_connection import ServerConnection
 from ..connection.statement_cache import StatementCache
 from ..connection.statement_text import (
     RunningStatement,
@@ -536,7 +539,7 @@ class BaseManagedConnection(BaseConnection[Row]):
         if is_stale_plan_error(error):
             StatementCache.invalidate_all()
         self.failure = str(error)
-        self.failure_is_retryable = is_transient(error)
+        self.failure_is_retryable = is_temporary_in_postgresql(error)
 
     def _begin_interrupt(self) -> float | None:
         """Return the seconds in which to cancel the running statement, or None if there is none.

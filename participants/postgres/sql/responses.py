@@ -18,6 +18,10 @@ import msgspec
 from psycopg import OperationalError
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError, one_line
+from syncpoint.coordinator.runtime.temporary_errors import (
+    RETRIED_IN_PARTICIPANTS,
+    classify_sqlstate,
+)
 
 
 class DatabaseUnavailable(TransactionError):
@@ -68,7 +72,7 @@ class PostgresReply(msgspec.Struct, frozen=True):
     @property
     def is_transient(self) -> bool:
         """True if a retry of the transaction may succeed after this failure."""
-        return not self.connected or is_retryable(self.sqlstate)
+        return not self.connected or is_retryable(self.sqlstate, self.raised_in)
 
     def __str__(self) -> str:
         if self.sqlstate:
@@ -99,12 +103,6 @@ DUPLICATE_OBJECT = "42710"
 _SHUTDOWN = {"57P01", "57P02", "57P03"}
 _WARNING = "01000"
 
-# Errors after which a retry of the whole transaction may succeed: conflicts, exhausted resources,
-# timeouts, and the effects of a restart or failover.
-_RETRYABLE = {
-    "40001", "40P01", "55000", "55P03", "53000", "53100", "53200", "53300",
-    "57014", "57P01", "57P02", "57P03", "57P05", "58030", "25P03", "25P04",
-}  # fmt: skip
 # Missing privileges, the wrong database or a rejected login, which an operator must fix.
 _CONFIGURATION = {INSUFFICIENT_PRIVILEGE, "0A000", "3D000"}
 # Messages of permanent login failures. libpq provides no SQLSTATE for them. In another locale they
@@ -124,9 +122,9 @@ _POOLER_FULL_MESSAGES = (
 )  # fmt: skip
 
 
-def is_retryable(sqlstate: str) -> bool:
+def is_retryable(sqlstate: str, raised_in: str = "") -> bool:
     """Return True if a retry of the transaction may succeed after this error."""
-    return sqlstate in _RETRYABLE or sqlstate.startswith("08")
+    return bool(classify_sqlstate(sqlstate, raised_in) & RETRIED_IN_PARTICIPANTS)
 
 
 def is_configuration_error(sqlstate: str) -> bool:

@@ -92,7 +92,10 @@ SELECT pg_is_in_recovery(),
        pg_backend_pid(),
        (SELECT (extract(epoch FROM backend_start) * 1000000)::bigint
           FROM pg_stat_get_activity(pg_backend_pid())),
-       {life}, {checkpoint}, {stats_reset}, current_setting('server_version_num')
+       {life}, {checkpoint}, {stats_reset}, current_setting('server_version_num'),
+       CASE WHEN current_setting('default_transaction_read_only')::bool THEN (
+           SELECT source IN ('database', 'global') FROM pg_settings
+            WHERE name = 'default_transaction_read_only') END
 """
 _TIMELINE = """CASE WHEN pg_is_in_recovery() THEN '00000000'
             ELSE substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END"""
@@ -115,6 +118,22 @@ SERVER_INFO_QUERIES = tuple(
     )
 )
 """The queries that identify a server, to be tried in this order."""
+
+READ_ONLY_STATE = b"""
+SELECT pg_is_in_recovery()
+       OR (setting::bool AND source IN ('configuration file', 'command line'))
+       OR EXISTS (
+           SELECT FROM pg_db_role_setting, unnest(setconfig) AS entry
+            WHERE setrole = 0 AND entry ~* '^default_transaction_read_only=(on|[ty1])'
+              AND setdatabase IN (
+                  0, (SELECT oid FROM pg_database WHERE datname = current_database()))),
+       extract(epoch FROM clock_timestamp() - pg_conf_load_time())
+  FROM pg_settings WHERE name = 'default_transaction_read_only'
+"""
+"""Whether the server or the database is read-only, and the seconds since the last reload.
+
+A default of the role or the connection does not count, since that is the application's choice.
+"""
 
 # Checks that the session is still in the branch that was begun, and whether it has written:
 # - A serializable branch counts as a writer, because its reads alone can make its commit fail.
@@ -260,6 +279,8 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
     is_startup_checkpoint: bool = False
     """No checkpoint has followed the start, so `next_xid` is the first xid assigned since."""
     version: int = 0
+    began_read_only: bool = False
+    """The database was read-only when the session began, which the session stays until it ends."""
 
     @property
     def identity(self) -> str:
@@ -275,7 +296,7 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
         recovery, system, timeline, synchronous, slots, database, process, backend_start, *rest = (
             reply.rows[0]
         )
-        incarnation, checkpoint, stats_reset, version = rest or (None,) * 4
+        incarnation, checkpoint, stats_reset, version, read_only = rest or (None,) * 5
         epoch, xid, at_startup = (checkpoint or "0:0:false").split(":")
         return cls(
             in_recovery=recovery == "t",
@@ -291,6 +312,7 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
             stats_reset_us=int(stats_reset or 0),
             is_startup_checkpoint=at_startup == "true",
             version=int(version or 0),
+            began_read_only=read_only == "t",
         )
 
 

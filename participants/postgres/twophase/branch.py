@@ -187,6 +187,12 @@ class PostgresBranch:
         return None if session is None else session.server_info
 
     @property
+    def is_lost(self) -> bool:
+        """True if the branch's session is closed."""
+        session = self._connection.session
+        return session is not None and session.closed
+
+    @property
     def process_id(self) -> int:
         """The backend's process id, or 0 if there is no session or a pooler hides it."""
         session = self._connection.session

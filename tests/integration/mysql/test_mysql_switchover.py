@@ -81,6 +81,19 @@ async def test_recovery_draws_nothing_from_a_read_only_server(mysql_database, de
 
 
 @pytest.mark.parametrize("api", long_except(APIS, "pooled-blocking", "asyncmy"))
+async def test_connection_lost_in_a_statement_is_retryable(mysql_database, api):
+    async def body(execute):
+        ((session,),) = await execute("SELECT CONNECTION_ID()")
+        mysql_database.query(f"KILL {session}")
+        await execute(DEBIT)
+
+    async with open_client(api, mysql_database) as client:
+        with pytest.raises(DRIVER_ERRORS) as raised:
+            await client.run(body)
+        assert is_retryable(raised.value)
+
+
+@pytest.mark.parametrize("api", long_except(APIS, "pooled-blocking", "asyncmy"))
 async def test_read_only_error_is_retryable(mysql_database, demote_mysql, api):
     async def body(execute):
         demote_mysql()

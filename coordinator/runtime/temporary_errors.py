@@ -1,0 +1,389 @@
+"""Classify errors as temporary, for transactions, steps, services, the consumer and the relay.
+
+`classify` names the `Fault` behind an exception of any driver, ORM or HTTP client. Callers differ
+only in which faults they can safely retry, and those sets are defined here too. An error whose
+meaning depends on its origin is marked by `outages`. No I/O.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import re
+import socket
+import ssl
+import traceback
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import Flag, auto
+
+from ..errors import (
+    AlreadyDecided,
+    ConfigurationError,
+    HeuristicOutcome,
+    OutcomeUnknown,
+    TransactionAborted,
+)
+from ..sanitize import get_error_message
+from .log_setup import get_sqlstate
+
+
+class Fault(Flag):
+    """Why an error may not recur. An exception with several causes can have several faults."""
+
+    NONE = 0
+    ABORT = auto()
+    """The transaction was aborted and should run again, as after a deadlock."""
+    OUTAGE = auto()
+    """A participant cannot do its part now, and has committed none of it."""
+    NO_RESPONSE = auto()
+    """A called service has not voted."""
+    REFUSAL = auto()
+    """A database, not necessarily a participant, refuses work for now."""
+    DISCONNECT = auto()
+    """A database connection failed. Unless it belongs to a branch, its work may have committed."""
+    INTERRUPTION = auto()
+    """A statement hit a timeout or a limit, which the application may have set on purpose."""
+    SERVER_ERROR = auto()
+    """A database failed in a way that a retry is not known to help."""
+
+
+RETRIED_BY_TRANSACTIONS = Fault.ABORT | Fault.OUTAGE | Fault.NO_RESPONSE | Fault.REFUSAL
+RETRIED_BY_CONSUMERS = RETRIED_BY_TRANSACTIONS | Fault.DISCONNECT
+RETRIED_BY_STEPS = Fault.ABORT | Fault.OUTAGE
+"""These use up no attempt. A step limits its retries for servers that are not participants."""
+RETRIED_IN_PARTICIPANTS = RETRIED_BY_CONSUMERS | Fault.INTERRUPTION
+"""For an error that is known to come from a participant, such as the reason for its vote."""
+
+READ_ONLY_SQLSTATE = "25006"
+"""PostgreSQL reports a read-only server and a READ ONLY transaction alike, so it must be asked."""
+_SQLSTATES = {
+    "08": Fault.DISCONNECT,
+    "08P01": Fault.INTERRUPTION,  # protocol_violation, which poolers use for their timeouts
+    "25P03": Fault.INTERRUPTION,  # idle_in_transaction_session_timeout
+    "25P04": Fault.INTERRUPTION,  # transaction_timeout
+    "40": Fault.SERVER_ERROR,
+    "40001": Fault.ABORT,  # serialization_failure
+    "40P01": Fault.ABORT,  # deadlock_detected
+    "53": Fault.SERVER_ERROR,
+    "53000": Fault.INTERRUPTION,  # insufficient_resources
+    "53100": Fault.REFUSAL,  # disk_full
+    "53200": Fault.INTERRUPTION,  # out_of_memory, also for the slots of prepared transactions
+    "53300": Fault.REFUSAL,  # too_many_connections
+    "55000": Fault.INTERRUPTION,  # object_not_in_prerequisite_state
+    "55P03": Fault.INTERRUPTION,  # lock_not_available
+    "57": Fault.SERVER_ERROR,
+    "57014": Fault.INTERRUPTION,  # query_canceled
+    "57P01": Fault.DISCONNECT,  # admin_shutdown
+    "57P02": Fault.DISCONNECT,  # crash_shutdown
+    "57P03": Fault.REFUSAL,  # cannot_connect_now
+    "57P05": Fault.DISCONNECT,  # idle_session_timeout
+    "58": Fault.SERVER_ERROR,
+    "58030": Fault.INTERRUPTION,  # io_error
+}
+"""By SQLSTATE, or else by its class."""
+_STALE_PLAN_FUNCTION = "RevalidateCachedQuery"
+"""The PostgreSQL function that rejects a prepared statement after its tables were altered. The
+SQLSTATE alone is too broad: it covers every unsupported feature.
+"""
+
+_MYSQL_ERRORS = {
+    1020: Fault.ABORT,  # ER_CHECKREAD, MariaDB's serialization failure
+    1021: Fault.REFUSAL,  # ER_DISK_FULL
+    1037: Fault.INTERRUPTION,  # ER_OUTOFMEMORY
+    1040: Fault.REFUSAL,  # ER_CON_COUNT_ERROR
+    1041: Fault.INTERRUPTION,  # ER_OUT_OF_RESOURCES
+    1047: Fault.REFUSAL,  # ER_UNKNOWN_COM_ERROR, from a Galera node that is joining
+    1053: Fault.DISCONNECT,  # ER_SERVER_SHUTDOWN
+    1114: Fault.REFUSAL,  # ER_RECORD_FILE_FULL, which is how InnoDB reports a full disk
+    1135: Fault.REFUSAL,  # ER_CANT_CREATE_THREAD
+    1203: Fault.REFUSAL,  # ER_TOO_MANY_USER_CONNECTIONS
+    1205: Fault.INTERRUPTION,  # ER_LOCK_WAIT_TIMEOUT
+    1213: Fault.ABORT,  # ER_LOCK_DEADLOCK
+    1226: Fault.REFUSAL,  # ER_USER_LIMIT_REACHED
+    1317: Fault.INTERRUPTION,  # ER_QUERY_INTERRUPTED
+    1412: Fault.ABORT,  # ER_TABLE_DEF_CHANGED
+    1613: Fault.ABORT,  # ER_XA_RBTIMEOUT
+    1614: Fault.ABORT,  # ER_XA_RBDEADLOCK
+    1615: Fault.ABORT,  # ER_NEED_REPREPARE
+    1637: Fault.REFUSAL,  # ER_TOO_MANY_CONCURRENT_TRXS
+    1874: Fault.REFUSAL,  # ER_INNODB_READ_ONLY
+    1927: Fault.DISCONNECT,  # ER_CONNECTION_KILLED
+    1969: Fault.INTERRUPTION,  # ER_STATEMENT_TIMEOUT
+    2002: Fault.DISCONNECT,  # CR_CONNECTION_ERROR
+    2003: Fault.DISCONNECT,  # CR_CONN_HOST_ERROR
+    2006: Fault.DISCONNECT,  # CR_SERVER_GONE_ERROR
+    2013: Fault.DISCONNECT,  # CR_SERVER_LOST
+    2055: Fault.DISCONNECT,  # CR_SERVER_LOST_EXTENDED
+    3024: Fault.INTERRUPTION,  # ER_QUERY_TIMEOUT
+    3032: Fault.REFUSAL,  # ER_SERVER_OFFLINE_MODE
+    3058: Fault.ABORT,  # ER_USER_LOCK_DEADLOCK
+    3101: Fault.ABORT,  # ER_TRANSACTION_ROLLBACK_DURING_COMMIT, a conflict in Group Replication
+    3169: Fault.DISCONNECT,  # ER_SESSION_WAS_KILLED
+    3572: Fault.INTERRUPTION,  # ER_LOCK_NOWAIT
+    3675: Fault.REFUSAL,  # ER_DISK_FULL_NOWAIT
+    3989: Fault.REFUSAL,  # ER_SCHEMA_READ_ONLY
+    9001: Fault.REFUSAL,  # ProxySQL has no backend
+}
+"""By number, because mysqlclient reports no SQLSTATE, and most of these have a generic one."""
+_AMBIGUOUS_MYSQL_ERRORS = {
+    3: ("No space left", Fault.REFUSAL),  # EE_WRITE
+    1026: ("No space left", Fault.REFUSAL),  # ER_ERROR_ON_WRITE
+    1030: ("No space left", Fault.REFUSAL),  # ER_GET_ERRNO
+    1290: ("read-only", Fault.ABORT),  # ER_OPTION_PREVENTS_STATEMENT
+    1836: ("read-only", Fault.ABORT),  # ER_READ_ONLY_MODE
+    4031: ("inactivity", Fault.DISCONNECT),  # MySQL's ER_CLIENT_INTERACTION_TIMEOUT
+}
+"""Numbers that are temporary only with this text in their message."""
+
+_MAY_HAVE_COMMITTED = (OutcomeUnknown, HeuristicOutcome, AlreadyDecided)
+_MARK = "_syncpoint_fault"
+_POSTGRESQL_DRIVERS = ("psycopg", "psycopg2", "psycopg_pool", "asyncpg")
+_MYSQL_DRIVERS = ("pymysql", "asyncmy", "MySQLdb")
+_DRIVERS = (*_POSTGRESQL_DRIVERS, *_MYSQL_DRIVERS)
+_LIBRARIES = (*_DRIVERS, "syncpoint", "django", "sqlalchemy", "httpx", "requests", "aiohttp")
+_ERRNOS = {
+    getattr(errno, name)
+    for name in ("ENETDOWN", "ENETUNREACH", "EHOSTDOWN", "EHOSTUNREACH", "ENETRESET")
+    if hasattr(errno, name)
+}
+_ERROR_CLASSES = (
+    *(ConnectionError, TimeoutError, socket.gaierror, asyncio.IncompleteReadError),
+    *(ssl.SSLEOFError, ssl.SSLZeroReturnError),
+)
+_ERROR_CLASS_NAMES = {
+    "TransportError",  # httpx
+    "ClientConnectionError",  # aiohttp
+    "ClientPayloadError",
+    "ConnectionError",  # requests, redis, botocore
+    "Timeout",
+    "TimeoutError",
+    "ChunkedEncodingError",
+    "IncompleteRead",  # http.client
+    "APIConnectionError",  # clients of payment providers
+    "OperationalError",  # databases
+}
+_RETRYABLE_STATUSES = {408, 425, 429, 502, 503, 504}
+"""HTTP statuses that indicate a temporary condition."""
+_MISTAKE_CLASS_NAMES = {
+    "ProgrammingError",  # an invalid option, or a listener's statement
+    "DataError",
+    "IntegrityError",
+    "SyntaxOrAccessError",  # asyncpg
+    "ClientConfigurationError",
+    "InvalidAuthorizationSpecificationError",
+    "LocalProtocolError",  # httpx, for an invalid header
+}
+_REJECTION = re.compile(
+    "authentication failed|no password supplied|pg_hba.conf|does not exist|permission denied for"
+    "|not permitted to log in|does not support SSL|rejected SSL upgrade"  # PostgreSQL
+    "|Access denied for|Unknown database|not allowed to connect|insecure transport"  # MySQL
+    "|certificate verify failed|does not match host name|alert (.*certificate|unknown ca)"
+    "|number of parameters"
+)
+"""A rejected login, certificate or request. libpq reports no SQLSTATE for these."""
+
+
+def classify(error: BaseException) -> Fault:
+    """Return the faults behind an exception. It has none if its transaction may have committed."""
+    if isinstance(error, TransactionAborted) and error.retryable:
+        return Fault.ABORT
+    wrapped = list(_walk_library_errors(error))
+    if any(isinstance(each, _MAY_HAVE_COMMITTED) for each in wrapped):
+        return Fault.NONE
+    faults = Fault.NONE
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            faults |= classify(member)
+    for each in wrapped:
+        fault = _classify_database_error(each)
+        if not (is_driver_error(each) and fault is Fault.DISCONNECT and is_permanent(each)):
+            faults |= fault
+        faults |= get_mark(each)
+    for cause in walk_causes(error):
+        # An application cannot handle a conflict, so its own exception does not hide one.
+        faults |= _classify_database_error(cause) & Fault.ABORT
+        if isinstance(cause, _MAY_HAVE_COMMITTED):
+            faults &= Fault.ABORT | Fault.DISCONNECT
+    return faults
+
+
+def classify_sqlstate(sqlstate: str, raised_in: str = "") -> Fault:
+    """Return the fault behind a PostgreSQL error. `raised_in` is the server's function."""
+    if raised_in == _STALE_PLAN_FUNCTION:
+        return Fault.ABORT
+    return _SQLSTATES.get(sqlstate) or _SQLSTATES.get(sqlstate[:2], Fault.NONE)
+
+
+def is_temporary_in_postgresql(error: BaseException) -> bool:
+    """Return whether a participant's driver error, without its causes, may not recur."""
+    if not _is_postgresql_error(error):
+        return False
+    return bool((_classify_postgresql_error(error) | get_mark(error)) & RETRIED_IN_PARTICIPANTS)
+
+
+def is_network_error(error: BaseException) -> bool:
+    """Return whether the error, or one of its causes, is a transient network error."""
+    return any(map(indicates_network_error, walk_causes(error)))
+
+
+def find_read_only_errors(error: BaseException) -> list[BaseException]:
+    """Return PostgreSQL's refusals of a write among an error and its causes."""
+    causes = filter(_is_postgresql_error, walk_causes(error))
+    return [cause for cause in causes if get_sqlstate(cause) == READ_ONLY_SQLSTATE]
+
+
+def mark(error: BaseException, fault: Fault) -> None:
+    """Record a fault that the exception itself does not show."""
+    vars(error)[_MARK] = fault
+
+
+def get_mark(error: BaseException) -> Fault:
+    """Return the fault that `mark` has recorded, if any."""
+    fault: Fault = vars(error).get(_MARK, Fault.NONE)
+    return fault
+
+
+# Single exceptions, without their causes.
+
+
+def _classify_database_error(error: BaseException) -> Fault:
+    package = _get_package(error)
+    if package in _MYSQL_DRIVERS:
+        return _classify_mysql_error(error)
+    if _is_postgresql_error(error):
+        return _classify_postgresql_error(error)
+    if package == "syncpoint" and _has_class(error, "DatabaseUnavailable"):  # one in each adapter
+        return Fault.DISCONNECT
+    return classify_sqlstate(get_sqlstate(error) or "") & Fault.ABORT  # any other driver
+
+
+def _classify_mysql_error(error: BaseException) -> Fault:
+    number = error.args[0] if error.args and isinstance(error.args[0], int) else 0
+    if number in _AMBIGUOUS_MYSQL_ERRORS:
+        text, fault = _AMBIGUOUS_MYSQL_ERRORS[number]
+        return fault if text in str(error) else Fault.NONE
+    if get_sqlstate(error) == "40001":  # a trigger can signal it under any number
+        return Fault.ABORT
+    return _MYSQL_ERRORS.get(number, Fault.NONE)
+
+
+def _classify_postgresql_error(error: BaseException) -> Fault:
+    if is_stale_plan_error(error):
+        return Fault.ABORT
+    if sqlstate := get_sqlstate(error):
+        return classify_sqlstate(sqlstate)
+    if isinstance(error, OSError) or _has_class(error, "OperationalError"):
+        return Fault.DISCONNECT
+    message = get_error_message(error)
+    if "connection is closed" in message or "closed the connection" in message:
+        return Fault.DISCONNECT
+    # These follow a lost connection, but also the use of one that the application has given up.
+    if "connection already closed" in message or "released back to the pool" in message:
+        return Fault.INTERRUPTION
+    return Fault.NONE
+
+
+def _is_postgresql_error(error: BaseException) -> bool:
+    if isinstance(error, OSError):  # asyncpg does not wrap the errors of its socket
+        frames = traceback.walk_tb(error.__traceback__)
+        modules = (frame.f_globals.get("__name__") for frame, _ in frames)
+        return "asyncpg.connect_utils" in modules
+    packages = (cls.__module__.partition(".")[0] for cls in type(error).__mro__)
+    return any(package in _POSTGRESQL_DRIVERS for package in packages)
+
+
+def is_driver_error(error: BaseException) -> bool:
+    """Return whether a database driver, or its socket, may have raised the error."""
+    return isinstance(error, OSError) or _get_package(error) in _DRIVERS
+
+
+def is_permanent(error: BaseException) -> bool:
+    """Return whether a failure to connect will last until its cause is corrected."""
+    is_mistake = _has_class(error, *_MISTAKE_CLASS_NAMES)
+    return is_mistake or _REJECTION.search(get_error_message(error)) is not None
+
+
+def is_stale_plan_error(error: BaseException) -> bool:
+    """Return True if a prepared statement predates a schema change and must be prepared again."""
+    with suppress(Exception):  # the exception's own `__getattr__` may raise anything
+        return _STALE_PLAN_FUNCTION in (
+            getattr(getattr(error, "diag", None), "source_function", None),
+            getattr(error, "server_source_function", None),  # asyncpg
+        )
+    return False
+
+
+def indicates_network_error(error: BaseException) -> bool:
+    """Return whether the error itself, without its causes, is a transient network error."""
+    if isinstance(error, _ERROR_CLASSES) or (isinstance(error, OSError) and error.errno in _ERRNOS):
+        return True
+    classes = type(error).__mro__
+    if any(cls.__name__ in _ERROR_CLASS_NAMES and cls.__module__ != "sqlite3" for cls in classes):
+        return True
+    return get_http_status(error) in _RETRYABLE_STATUSES
+
+
+def get_http_status(error: BaseException) -> object:
+    """Return the HTTP status of an httpx, requests, aiohttp or urllib error, or None."""
+    with suppress(Exception):  # a property of the application's exception may raise anything
+        response = getattr(error, "response", error)
+        for name in ("status_code", "status", "code"):
+            status = getattr(response, name, None)
+            if type(status) is int:
+                return status
+    return None
+
+
+def _has_class(error: BaseException, *names: str) -> bool:
+    return any(cls.__name__ in names for cls in type(error).__mro__)
+
+
+# Causes.
+
+
+def walk_causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and all its causes, including group members and DBAPI errors."""
+    seen: set[int] = set()
+    pending: list[BaseException | None] = [error]
+    while pending:
+        cause = pending.pop()
+        if cause is None or id(cause) in seen:
+            continue
+        seen.add(id(cause))
+        yield cause
+        pending += [cause.__cause__, cause.__context__]
+        with suppress(Exception):  # the exception's own `__getattr__` may raise anything
+            original = getattr(cause, "orig", None)  # SQLAlchemy keeps the driver's error there
+            pending.append(original if isinstance(original, BaseException) else None)
+        if isinstance(cause, BaseExceptionGroup):
+            pending += cause.exceptions
+
+
+def _walk_library_errors(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error, and those that a library or an exception group has wrapped in it.
+
+    An application that catches an outage and raises its own exception has handled the outage.
+    """
+    seen: set[int] = set()
+    pending: list[object] = [error]
+    while pending:
+        each = pending.pop()
+        if not isinstance(each, BaseException) or id(each) in seen:
+            continue
+        seen.add(id(each))
+        yield each
+        if isinstance(each, BaseExceptionGroup):
+            pending += each.exceptions
+        elif _is_wrapper(each):
+            pending.append(each.__cause__ or getattr(each, "orig", None) or each.__context__)
+
+
+def _is_wrapper(error: BaseException) -> bool:
+    package = _get_package(error)
+    is_from_server = package in _DRIVERS and get_sqlstate(error) is not None
+    return package in _LIBRARIES and not (is_from_server or isinstance(error, ConfigurationError))
+
+
+def _get_package(error: BaseException) -> str:
+    return type(error).__module__.partition(".")[0]
