@@ -56,6 +56,17 @@ async def test_consumer_resumes_at_failed_record(
     await check_resumes_at_failed_record(broker.bootstrap_servers, topic, billing)
 
 
+async def test_consumer_reads_topics_that_the_broker_compresses(
+    broker: Brokers, billing: Billing
+) -> None:
+    codecs = ["gzip", "lz4", "snappy", "zstd"]
+    topics = [new_topic(broker, compression_type=codec) for codec in codecs]
+    for topic, codec in zip(topics, codecs, strict=True):
+        await publish(broker.bootstrap_servers, topic, [codec])
+    async with running(billing.consumer(topics), billing.enter) as task:
+        assert await until_entered(billing, lambda rows: len(rows) >= 4 or task.done()) == codecs
+
+
 async def test_undeserializable_record_is_named_and_forwarded_atomically(
     broker: Brokers, topic: str, billing: Billing
 ) -> None:

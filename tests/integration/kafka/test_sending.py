@@ -88,7 +88,7 @@ async def test_key_partitioning_matches_other_clients(store: SendingService) -> 
     assert len({sent_record.partition for sent_record in theirs}) == 3
 
 
-@pytest.mark.parametrize("compression", [None, "gzip"])
+@pytest.mark.parametrize("compression", [None, "gzip", "snappy", "lz4", "zstd"])
 async def test_many_batches_of_records_keep_their_order(
     broker: Brokers, compression: str | None
 ) -> None:
