@@ -175,9 +175,11 @@ class MySQLDatabase:
         try:
             if blocking:
                 connect = partial(self.url.connect_interruptible, autocommit=True)
-                session = await run_in_thread(
-                    lambda: BlockingServerSession(self.name, *connect()),
-                    BlockingServerSession.close,
+                session = await self.url.log_in(
+                    lambda: run_in_thread(
+                        lambda: BlockingServerSession(self.name, *connect()),
+                        BlockingServerSession.close,
+                    )
                 )
             else:
                 session = AsyncServerSession(self.name, await self.url.connect(autocommit=True))

@@ -40,6 +40,7 @@ from syncpoint.adapter import (
     require_await,
     require_transaction,
     requires_extra,
+    run_in_thread,
 )
 
 from ..orm import check_flush_option, enlist_django, is_from_package, unenlisted
@@ -122,6 +123,7 @@ class MySQL:
         self._name = check_name(name)
         self._engine: Any = url if hasattr(url, "dialect") else None
         self._url = MySQLURL.parse(name, getattr(self._engine, "url", url))
+        self._url.fetch_password = self._fetch_password
         self._pool_size = int(check_pool_size(name, pool_size))
         self._database: MySQLDatabase | None = None
         self._django: DjangoAlias | None = None
@@ -302,6 +304,20 @@ class MySQL:
 
     # The coordinator's interface.
 
+    async def _fetch_password(self) -> str | None:
+        """Return the password with which Django or the engine would connect now, if it is known."""
+        if self._django is not None:
+            url = await run_in_thread(self._django.read_url)
+            return MySQLURL.parse(self._name, url).options.get("password")
+        if self._engine is None:
+            return None
+        from ..orm.connect_arguments import fetch_connect_arguments
+
+        engine = getattr(self._engine, "sync_engine", self._engine)
+        arguments = await fetch_connect_arguments(engine, lambda _: {})
+        password: str | bytes | None = arguments.get("password", arguments.get("passwd"))
+        return password.decode() if isinstance(password, bytes) else password
+
     async def open(self, binding: ParticipantBinding) -> str:
         """Connect, check the server and create the marker table; see `Participant.open`."""
         if self._database is not None and self._database.is_open:
@@ -311,10 +327,14 @@ class MySQL:
         await self.close()
         if self._django is not None:
             self._url = MySQLURL.parse(self._name, self._django.read_url())
+            self._url.fetch_password = self._fetch_password
         level = None  # for functions that cannot use the engine, since its API is the other one
         if self._engine is not None:
+            from ..orm.connect_arguments import install_probe
             from ..orm.sessions import get_modes
 
+            # Adding a listener later could disturb a thread that is connecting.
+            install_probe(getattr(self._engine, "sync_engine", self._engine))
             level = get_modes(self._engine).get("isolation_level")
         database = MySQLDatabase(self._name, self._url, self._pool_size, level)
         try:

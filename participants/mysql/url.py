@@ -7,16 +7,16 @@ import os
 import re
 import socket
 import ssl
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, TypeVar
 from urllib.parse import parse_qsl, unquote
 
 import aiomysql
 import pymysql
 from pymysql.charset import charset_by_name
-from pymysql.constants import CLIENT, CR
+from pymysql.constants import CLIENT, CR, ER
 
 from syncpoint.adapter import ConfigurationError, mask_passwords, one_line, read_url
 
@@ -110,6 +110,8 @@ class MySQLURL:
 
     def __init__(self, subject: str, options: Mapping[str, str]) -> None:
         self.options = options
+        self.fetch_password: Callable[[], Awaitable[str | None]] | None = None
+        """Returns the password that the application's ORM would use now."""
         self._subject = subject
         self.user = options.get("user", "")
         self.database = options.get("database", "")
@@ -134,6 +136,28 @@ class MySQLURL:
 
     async def connect(self, **arguments: Any) -> aiomysql.Connection:
         """Open a connection. `arguments` are for `aiomysql.connect`."""
+        return await self.log_in(partial(self._connect, **arguments))
+
+    async def log_in(self, connect: Callable[[], Awaitable[_Connection]]) -> _Connection:
+        """Call `connect`, and again if it is refused and the application has another password."""
+        tried = self.options.get("password")
+        try:
+            return await connect()
+        except pymysql.OperationalError as refusal:
+            if self.fetch_password is None or refusal.args[:1] != (ER.ACCESS_DENIED_ERROR,):
+                raise
+            try:
+                password = await self.fetch_password()
+            except Exception as error:  # the application's code may raise anything
+                cause = f"{type(error).__name__}: {self.redact(error)}"
+                message = f"{self.redact(refusal)}; reading the current password raised {cause}"
+                raise pymysql.OperationalError(ER.ACCESS_DENIED_ERROR, message) from error
+            if password is None or password == tried:
+                raise
+        self.options = {**self.options, "password": password}
+        return await connect()
+
+    async def _connect(self, **arguments: Any) -> aiomysql.Connection:
         connection = _AsyncConnection(**self._arguments(), db=self.database, **arguments)
         try:
             async with asyncio.timeout(connection.connect_timeout):  # also for the handshake

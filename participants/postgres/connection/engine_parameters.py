@@ -3,10 +3,7 @@
 The participant needs them to open its own psycopg connections to the same server, for example for
 phase two and recovery.
 
-`connect_args` and the changes of `do_connect` listeners, such as short-lived passwords, are visible
-only to a later listener. So a connection is started in a copy of the pool, and stopped there.
-
-This includes asyncpg's `ssl`, `server_settings`, `timeout` and a callable `password`. An
+They include asyncpg's `ssl`, `server_settings`, `timeout` and a callable `password`. An
 `SSLContext` contributes only its verification mode and authorities. An engine with an
 `async_creator` needs the full URL too.
 """
@@ -18,35 +15,17 @@ import ssl
 import tempfile
 import weakref
 from collections.abc import Mapping
-from contextvars import ContextVar
 from inspect import isawaitable
 from pathlib import Path
 from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
-from sqlalchemy import Engine, event
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy import Engine
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.loop_thread import run_in_thread
 from syncpoint.coordinator.urls.postgresql import parse_address
 
-_is_probing = ContextVar("syncpoint_is_probing", default=False)
-
-
-class _ConnectStopped(Exception):
-    """Carries the driver's arguments out of the pool, without showing them in a traceback."""
-
-    def __init__(self, positional: list[Any], keywords: dict[str, Any]) -> None:
-        super().__init__("Syncpoint has read the connection arguments")
-        self.arguments = dict(keywords)
-        if positional and positional[0]:
-            self.arguments["dsn"] = positional[0]
-
-
-def _stop_probe(dialect: Any, record: Any, positional: list[Any], keywords: dict[str, Any]) -> None:
-    if _is_probing.get():
-        raise _ConnectStopped(positional, keywords)
+from ...orm.connect_arguments import fetch_connect_arguments
 
 
 class EngineParameters:
@@ -64,29 +43,12 @@ class EngineParameters:
 
     async def fetch(self) -> dict[str, object]:
         """Return the current parameters. Errors of the engine's creator and listeners propagate."""
-        if not event.contains(self._engine, "do_connect", _stop_probe):
-            event.listen(self._engine, "do_connect", _stop_probe)  # now, to follow the user's
-        is_async = self._engine.dialect.is_async
-        arguments = await (greenlet_spawn if is_async else run_in_thread)(self._probe)
+        arguments = await fetch_connect_arguments(self._engine, self._read_arguments)
         password = arguments.get("password")
         if callable(password):
             password = password()
             arguments["password"] = await password if isawaitable(password) else password
         return self._translate(arguments)
-
-    def _probe(self) -> dict[str, Any]:
-        token = _is_probing.set(True)
-        try:
-            proxy = self._engine.pool.recreate().connect()
-        except _ConnectStopped as stopped:
-            return stopped.arguments
-        finally:
-            _is_probing.reset(token)
-        try:  # a creator or a listener has made the connection itself
-            return self._read_arguments(proxy.driver_connection)
-        finally:
-            proxy.detach()
-            proxy.close()
 
     def _read_arguments(self, raw: Any) -> dict[str, Any]:
         if not self._engine.dialect.is_async:
