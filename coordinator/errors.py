@@ -14,6 +14,7 @@
     ├── StepFailed                  a saga step raised an undeclared exception
     ├── NoSuchSaga                  no saga has this id
     ├── SagaEnded                   the saga no longer accepts events
+    ├── SagaPurged                  the saga's result is no longer kept
     ├── CompensationFailed          a saga was only partly compensated; needs an operator
     ├── AuditUnavailable            an action was not performed because it could not be audited
     ├── PayloadCodecError           the payload codec is missing, lacks a key, or failed
@@ -376,6 +377,22 @@ class SagaEnded(TransactionError):
 
     def __init__(self, saga: str, reason: str) -> None:
         super().__init__(f"saga {saga} {reason}")
+        self.saga = saga
+
+
+class SagaPurged(TransactionError):
+    """The saga ended more than `saga_retention` ago, and the requested data is no longer kept.
+
+    This does not mean that the saga failed. `status()` returns its final state for as long as its
+    id is reserved, and otherwise raises this error or `NoSuchSaga`.
+
+    Args:
+        saga: The saga's id.
+        message: The error message.
+    """
+
+    def __init__(self, saga: str, message: str) -> None:
+        super().__init__(message)
         self.saga = saga
 
 

@@ -20,7 +20,7 @@ import msgspec
 from syncpoint.coordinator.barrier import BarrierProvider, BarrierStore, _RangePurger
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.recovery_rules import smallest_clock_ms
-from syncpoint.coordinator.errors import LogFull, LogUnavailable, TransactionError
+from syncpoint.coordinator.errors import LogFull, LogUnavailable, SagaPurged, TransactionError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.check import TOLERANCE_MS
 from syncpoint.coordinator.log.journal import (
@@ -194,13 +194,14 @@ def get_purged_outcome(run: SagaRun) -> SagaFinished:
     """Return the final event of a purged saga, without its result.
 
     Raises:
-        TransactionError: An older release purged the saga without retaining its state.
+        SagaPurged: An older release purged the saga without retaining its state.
     """
     state = read_start_record(run.start).state
     if not state:
-        raise TransactionError(
+        raise SagaPurged(
+            run.start.saga,
             f"saga {run.start.saga} has ended and was purged, including its outcome. It does "
-            "not run again under this id: check its effects, and give a new saga a new id"
+            "not run again under this id: check its effects, and give a new saga a new id",
         )
     reason = (
         None if state == SagaState.COMPLETED else CompensationCause("the cause has been purged", "")

@@ -215,7 +215,7 @@ ERROR_KINDS = {
         *("HeuristicOutcome", "IdempotencyKeyConflict", "SagaCompensated", "CompensationFailed"),
         *("SagaTerminated", "StepFailed", "NoSuchSaga", "SagaEnded", "ResultNotRecorded"),
         *("NeverAwaited", "SessionOver", "ActionRefused", "PossibleDuplicate", "ServerError"),
-        *("RequestRefused", "GroupMembershipLost"),
+        *("RequestRefused", "GroupMembershipLost", "SagaPurged"),
     ),
     ErrorKind.CONDITION: (
         *("CoordinatorClosed", "EventLoopBlocked", "ResourceExhausted", "OutcomeUnknown"),

@@ -10,6 +10,8 @@ from typing import Any
 
 from orders import Order, app, place, sagas
 
+from syncpoint import SagaPurged
+
 WEEK = 7 * 24 * 3600
 
 
@@ -47,7 +49,10 @@ async def request(order: Order) -> dict[str, str]:
 async def show(order: str) -> dict[str, Any]:
     saga = sagas.handle(f"{order}@orders")  # works in any process, even without the saga function
     state = await saga.status()
-    result = await saga.result() if state == "COMPLETED" else None
+    try:
+        result = await saga.result() if state == "COMPLETED" else None
+    except SagaPurged:  # it ended more than saga_retention ago
+        result = "archived"
     return {"state": state, "progress": await saga.progress(), "result": result}
 
 

@@ -21,6 +21,7 @@ from syncpoint import Coordinator, LockTimeout, SagaCompensated, Sagas, Transact
 from syncpoint._operations.lra.journal import extract_lra_id
 from syncpoint.coordinator.config import load_serve
 from syncpoint.postgres import PostgreSQL
+from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.testing import assert_replays, mock_step
 from tests.integration.howto.saga_examples import read_example, run_command, run_example
 from tests.support.operations.lra.harness import MockParticipants, lra_coordinator
@@ -85,6 +86,9 @@ async def test_states_example_describes_outcomes(shop_example) -> None:
         for card, expected in (("valid", "paid 4200"), ("expired", "cancelled: expired")):
             await shop_example["place_order"].with_id(card).start("chair", card)
             assert await shop_example["describe_order"](card) == expected
+        journal = shop_example["sagas"].engine().journal
+        await journal.forget_sagas(10, ended_before_ms=2**47, keep=build_tombstone)
+        assert await shop_example["describe_order"]("valid") == "archived: COMPLETED"
 
 
 async def test_deploy_examples_pass_replay_check(tmp_path: Path) -> None:

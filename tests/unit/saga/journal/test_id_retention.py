@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import suppress
 
 import msgspec
 import pytest
 
-from syncpoint import Coordinator, Sagas, SagaState
+from syncpoint import Coordinator, SagaPurged, Sagas, SagaState
 from syncpoint.coordinator.errors import SagaCompensated, TransactionError
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.journal.retention import build_tombstone, purge_sagas
@@ -72,7 +73,7 @@ async def test_used_id_does_not_run_again_after_purge() -> None:
         async with shop.coordinator.transaction():
             handle = await pay.start("17")
         await handle.result()
-        with pytest.raises(TransactionError, match="has ended, COMPLETED, and does not run again"):
+        with pytest.raises(SagaPurged, match="has ended, COMPLETED, and does not run again"):
             await quote("18")
         with pytest.raises(SagaCompensated, match="the cause has been purged"):
             await declined("declined")
@@ -85,6 +86,31 @@ async def test_used_id_does_not_run_again_after_purge() -> None:
         assert await journal.forget_ids(10, ended_before_ms=now_ms() + 1) == 3
         await pay("17")
         assert shop.charged == [*charged, "17"], "after saga_id_retention"
+
+
+async def test_purged_result_raises_saga_purged_from_every_handle() -> None:
+    shop = Payments("memory:purged-results")
+    async with shop.coordinator:
+        handles = [await shop.quote.with_id("17").start("17"), await shop.quote.start("no id")]
+        async with shop.coordinator.transaction():
+            handles.append(await shop.quote.start("in a transaction"))
+        await shop.forget()
+        for handle in (*handles, shop.sagas.handle("17")):
+            with pytest.raises(SagaPurged) as raised:
+                await handle.result()
+            assert raised.value.saga == handle.id
+
+
+async def test_aborted_start_is_not_reported_as_purged() -> None:
+    shop = Payments("memory:aborted-start")
+    async with shop.coordinator:
+        with suppress(KeyError):
+            async with shop.coordinator.transaction():
+                handle = await shop.quote.start("17")
+                raise KeyError
+        with pytest.raises(TransactionError, match="aborted") as raised:
+            await handle.result()
+        assert not isinstance(raised.value, SagaPurged)
 
 
 async def test_purged_ids_are_scoped_by_service() -> None:
@@ -104,6 +130,6 @@ async def test_id_purged_by_older_release_is_rejected() -> None:
         await shop.pay.with_id("17")("17")
         journal = shop.sagas.engine().journal
         await journal.forget_sagas(10, ended_before_ms=now_ms() + 1, keep=lambda *_: b"")
-        with pytest.raises(TransactionError, match="was purged, including its outcome"):
+        with pytest.raises(SagaPurged, match="was purged, including its outcome"):
             await shop.pay.with_id("17")("17")
     assert shop.charged == ["17"]
