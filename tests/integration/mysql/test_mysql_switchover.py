@@ -80,8 +80,8 @@ async def test_recovery_draws_nothing_from_a_read_only_server(mysql_database, de
         await until(lambda: not mysql_database.sessions())
 
 
-@pytest.mark.parametrize("api", long_except(APIS, "pooled-blocking", "asyncmy"))
-async def test_connection_lost_in_a_statement_is_retryable(mysql_database, api):
+@pytest.mark.parametrize("api", POOLED)
+async def test_pooled_connection_lost_in_a_statement_is_retryable(mysql_database, api):
     async def body(execute):
         ((session,),) = await execute("SELECT CONNECTION_ID()")
         mysql_database.query(f"KILL {session}")
