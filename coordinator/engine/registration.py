@@ -18,10 +18,11 @@ from contextlib import suppress
 from ..errors import ConfigurationError, LogFull, LogUnavailable
 from ..log.base import Log, RegisteredResource, UndecodableRecord, scan_all_records
 from ..log.directory import RECENT_MEMBERS, DirectoryEntry, Resource, find_shared_names, read_entry
+from ..log.incidents import advance_timeline, decode_timeline, timeline_key
 from ..log.state import identity_conflict_error
 from ..members.base import Heartbeat, Membership
 from ..model import FINISHED, Branch, MemberId
-from ..participant import Participant
+from ..participant import Participant, Promotable
 from ..runtime.log_setup import log_event
 from ..runtime.retry import Backoff
 from ..runtime.scheduling import now_ms
@@ -138,8 +139,19 @@ class Registrar:
             previous = None if own.key else self._find_replaced(others, alive)
             if previous and all(entry.find(m) not in (previous, None) for m in unfinished.members):
                 own.key, previous.key = previous.key, ""
+                # A member that still uses the previous server would take this for a promotion.
+                if isinstance(participant, Promotable) and not alive.keys() & previous.members:
+                    await self._lower_timeline(own.key, participant.timeline())
             entry.prune({*alive, *unfinished.members})
         entry.assign_key(own)
+
+    async def _lower_timeline(self, server: str, timeline: int) -> None:
+        """Keep the higher timeline of a replaced server from hiding the new one's promotions."""
+        key = timeline_key(server)
+        stored = (await self._log.read_metadata()).get(key)
+        if timeline < decode_timeline(stored).number:
+            with suppress(LogFull):  # a full log must still open
+                await self._log.exchange(key, advance_timeline(stored, timeline, None), stored)
 
     def _find_replaced(
         self, others: list[Resource], alive: Mapping[MemberId, Heartbeat]

@@ -26,14 +26,15 @@ from syncpoint._console import (
     stderr_console,
 )
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import LogUnavailable
+from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 
 from ..admin.collect import take_snapshot
 from ..admin.log_contents import LogContents, read_log_contents
 from ..admin.roles import Role
 from ..admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState
-from .auditing import Recording, audited
+from .auditing import Recording, audited, set_outcome
 from .loader import open_coordinator
+from .log import require_sealable_log
 from .options import CommonOptions, command
 
 ROUND_INTERVAL = 0.2
@@ -63,6 +64,13 @@ def drain(
             "--keep-log", help="Do not wait for sagas: the log stays, or moves by `log copy`."
         ),
     ] = False,
+    seal_log: Annotated[
+        bool,
+        typer.Option(
+            "--seal-log",
+            help="Then close the log to all processes, for pg_upgrade. Implies --keep-log.",
+        ),
+    ] = False,
 ) -> int:
     """Wait until no transaction is prepared anywhere, before a dump, a backup or an upgrade.
 
@@ -77,6 +85,7 @@ def drain(
         timeout=timeout,
         as_json=options.json,
         keep_log=keep_log,
+        seal_log=seal_log,
     )
 
 
@@ -87,6 +96,7 @@ class _DrainStatus(msgspec.Struct):
     log_error: str = ""
     contents: LogContents = msgspec.field(default_factory=LogContents)
     keep_log: bool = False
+    seal: str = ""
 
     @property
     def waits_for_sagas(self) -> bool:
@@ -102,9 +112,15 @@ class _DrainStatus(msgspec.Struct):
 
 
 def run_drain(
-    coordinator: Coordinator, *, timeout: float, as_json: bool, keep_log: bool = False
+    coordinator: Coordinator,
+    *,
+    timeout: float,
+    as_json: bool,
+    keep_log: bool = False,
+    seal_log: bool = False,
 ) -> int:
     """Drain for at most `timeout` seconds, report what remains and return the exit code."""
+    log_to_seal = require_sealable_log(coordinator.log_url) if seal_log else None
     bar = progress_bar(stderr_console())
     peak = 0
     with bar:
@@ -116,7 +132,15 @@ def run_drain(
             bar.update(task, completed=peak - remaining, total=peak)
 
         with deduplicate_warnings():
-            status = asyncio.run(_drain(coordinator, timeout, progress, keep_log))
+            status = asyncio.run(_drain(coordinator, timeout, progress, keep_log or seal_log))
+    if log_to_seal is not None and status.is_drained:
+        if running := status.contents.other_processes:
+            raise ConfigurationError(
+                f"the decision log was not sealed, because it has running processes ({running}): "
+                "stop them, including the daemon, and try again"
+            )
+        status.seal = asyncio.run(log_to_seal._seal())
+        set_outcome("sealed the log")
     code = ExitCode.OK if status.is_drained else ExitCode.PENDING
     if as_json:
         print_json(_to_json(status, code))
@@ -192,7 +216,11 @@ def _summarize(status: _DrainStatus) -> list[str]:
     }
     if held := ", ".join(f"{name} ({count})" for name, count in counts.items() if count):
         lines.append(f"The decision log still holds: {held}.")
-    if contents.schema:
+    if status.seal:
+        lines.append(
+            f"The log is sealed. After upgrading, run: syncpoint log restored --seal {status.seal}"
+        )
+    elif contents.schema:
         lines.append(
             f"The log is in the PostgreSQL schema {contents.schema}. A dump cannot move it: to "
             "move its database, copy the log with `syncpoint log copy FROM TO`."
@@ -244,5 +272,6 @@ def _to_json(status: _DrainStatus, code: int) -> dict[str, object]:
         "unreachable": {} if snapshot is None else snapshot.unreachable,
         "log_error": status.log_error,
         "log_contents": None if snapshot is None else msgspec.to_builtins(status.contents),
+        **({"seal": status.seal} if status.seal else {}),
         "exit_code": code,
     }

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from msgspec.structs import asdict
@@ -57,6 +57,9 @@ from ..admin.roles import Role
 from .auditing import Recording, audited
 from .loader import ConfigOptions, moving_state_directory
 from .options import CommonOptions, command
+
+if TYPE_CHECKING:
+    from syncpoint.coordinator.log.postgresql.log import PostgreSQLLog
 
 app = typer.Typer()
 
@@ -266,7 +269,7 @@ def restore(
 
 
 @command(app)
-@audited("mark-log-restored", Role.ADMIN, recording=Recording.AFTERWARDS)
+@audited("mark-log-restored", Role.ADMIN, target=("seal",), recording=Recording.AFTERWARDS)
 def restored(
     options: ConfigOptions,
     clock_was_ahead: Annotated[
@@ -289,6 +292,12 @@ def restored(
             help="The backup's original has stopped for good: abort its open Kafka transactions.",
         ),
     ] = False,
+    seal: Annotated[
+        str | None,
+        typer.Option(
+            "--seal", metavar="ID", help="After pg_upgrade: the id that `drain --seal-log` printed."
+        ),
+    ] = None,
 ) -> int:
     """Mark a decision log as restored from a backup.
 
@@ -302,10 +311,22 @@ def restored(
     gets a new id, so that it leaves the transactions of its original alone. An incident is recorded
     only for what the original has left outside the backup. The command can be repeated.
 
+    With --seal, it verifies that the log is the one that `drain --seal-log` has sealed, and puts it
+    back into service without an incident.
+
     It also repairs a log whose horizon a wrong clock has moved into the future, if the log's
     servers confirm this machine's time or you give --clock-was-ahead, which works for a file too.
     """
     coordinator = options.load_coordinator()
+    if seal is not None:
+        if manifest is not None or clock_was_ahead or abort_original:
+            raise ConfigurationError(
+                "--seal excludes --manifest, --abort-original and --clock-was-ahead: give it alone"
+            )
+        sealed = require_sealable_log(coordinator.log_url)
+        asyncio.run(sealed._unseal(seal.strip().lower()))
+        print_line(f"The decision log {sealed.location} is unsealed. Start the services.")
+        return ExitCode.OK
     if manifest is not None:
         if clock_was_ahead:
             raise ConfigurationError("both --manifest and --clock-was-ahead are given: give one")
@@ -330,6 +351,21 @@ def restored(
         f"quarantines them. {_INCIDENT}"
     )
     return ExitCode.OK
+
+
+def require_sealable_log(url: str) -> PostgreSQLLog:
+    """Return the unopened log; raise `ConfigurationError` if it is not on one PostgreSQL server."""
+    log, _ = open_log(url)
+    if not isinstance(log.location, PostgresURL):
+        raise ConfigurationError(
+            "only a postgresql:// decision log is sealed for an upgrade: for this one, "
+            "`syncpoint drain --keep-log` is enough; docs/operations/moving.md has the steps"
+        )
+
+    from syncpoint.coordinator.log.postgresql.log import PostgreSQLLog
+
+    assert isinstance(log, PostgreSQLLog)
+    return log
 
 
 def _complete_restore(coordinator: Coordinator, path: Path, abort_original: bool) -> int:

@@ -6,6 +6,10 @@ backup, and those transactions must not be decided again. So the *horizon*, the 
 which the log rejects new decisions, is raised to the present before the log is used, as `log
 restore` does for a file.
 
+`pg_upgrade` changes the identity too, and nothing in the new cluster shows whether the old one was
+current. So the log is *sealed* first: it rejects all use, and the operator keeps the seal's random
+id. A copy with that seal has every decision.
+
 The module can also lower a horizon that lies in the future.
 """
 
@@ -29,6 +33,7 @@ from ...stores.operations import (
     KVTransaction,
     Put,
 )
+from ...stores.postgresql.url import PostgresURL
 from ..base import METADATA_NAME, PAGE_SIZE, Incident, LogIdentity, RegisteredResource
 from ..check import TOLERANCE_MS, read_server_clocks
 from ..codec import pack_transaction, unpack_transaction
@@ -54,13 +59,11 @@ FORMAT = 1
 MOVED_FORMAT = 1000
 """Format version of a log that was copied elsewhere, which every release rejects."""
 
+SEALED_FORMAT = 1001
+"""Format version of a log while it is sealed, which every release rejects."""
+
 UNKNOWN_RESTORE_COUNTER = -(1 << 62)
 """A counter below any real one, so that every release compares only the cluster id."""
-
-_OTHER_ORIGIN = (
-    "the decision log {} was restored from a backup, or is on another timeline or server than "
-    "before"
-)
 
 
 class LogLabel(msgspec.Struct, frozen=True):
@@ -72,9 +75,12 @@ class LogLabel(msgspec.Struct, frozen=True):
     created_ms: int = 0
     cluster: str = ""
     restore_counter: int = msgspec.field(default=0, name="surplus")
+    seal: str | msgspec.UnsetType = msgspec.UNSET
 
     def matches(self, origin: StoreIdentity) -> bool:
         """Return whether the store was not restored from a snapshot since the label was written."""
+        if self.format == SEALED_FORMAT:  # another copy may have been unsealed and used
+            return False
         return origin.continues(int(self.cluster or "0", 16), self.restore_counter)
 
 
@@ -92,8 +98,60 @@ async def open_store(
             former_ms = await read_former_horizon(client, layout)
             identity = LogIdentity(LogId(label.id), label.created_ms, former_ms)
             return LogStore(client, layout, identity, label_pair)
-        cause = _OTHER_ORIGIN.format(location)
+        cause = _describe_other_origin(location, label, origin)
         await _raise_after_restore(client, layout, location, label_pair, origin, cause)
+
+
+def _describe_other_origin(location: object, label: LogLabel, origin: StoreIdentity) -> str:
+    cause = (
+        f"the decision log {location} was restored from a backup, or is on another timeline or "
+        "server than before"
+    )
+    if isinstance(location, PostgresURL) and int(label.cluster or "0", 16) != origin.cluster:
+        cause += ' (after pg_upgrade, see "Upgrade PostgreSQL" in docs/operations/moving.md)'
+    return cause
+
+
+async def seal_store(
+    client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
+) -> str:
+    """Close the log to all processes, including running ones, and return the id of the seal."""
+    seal = secrets.token_hex(8)
+    while True:
+        label_pair = await _find_or_create(client, layout, location, origin)
+        label = read_label(label_pair, location, may_be_sealed=True)
+        if label.seal == seal:
+            return seal
+        if not label.matches(origin):  # a seal would hide the restore, or replace another seal
+            await open_store(client, location, layout, origin)
+            continue
+        sealed = msgspec.structs.replace(label, format=SEALED_FORMAT, seal=seal)
+        put = Put(layout.identity, msgspec.json.encode(sealed))
+        await client.perform(KVTransaction((is_unchanged(layout.identity, label_pair),), (put,)))
+
+
+async def unseal_store(
+    client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity, seal: str
+) -> None:
+    """Accept the log's current server without an incident, if the log has this seal.
+
+    The horizon is raised, so that no decision is made twice even if two copies are unsealed.
+    """
+    label_pair = (await client.get(Get(layout.identity))).first
+    if label_pair is None:
+        raise ConfigurationError(f"{location} holds no decision log: check its URL")
+    label = read_label(label_pair, location, may_be_sealed=True)
+    if label.seal != seal:
+        problem = (
+            f"has another seal than {seal!r}: use the id from the last `syncpoint drain --seal-log`"
+            if label.format == SEALED_FORMAT
+            else "is not sealed: nothing is left to do if this command has already succeeded"
+        )
+        raise ConfigurationError(
+            f"the decision log {location} {problem}. Otherwise this is an older copy: switch to "
+            "the current one, or run `syncpoint log restored` without --seal"
+        )
+    await _raise_after_restore(client, layout, location, label_pair, origin, "")
 
 
 async def read_former_horizon(client: KeyValueStore, layout: Keyspace) -> int:
@@ -237,7 +295,7 @@ async def _find_or_create(
     )
 
 
-def read_label(label_pair: KeyValue, location: object) -> LogLabel:
+def read_label(label_pair: KeyValue, location: object, *, may_be_sealed: bool = False) -> LogLabel:
     """Decode the key `log`. Raises `ConfigurationError` if this release cannot use the log."""
     try:
         label = msgspec.json.decode(label_pair.value, type=LogLabel)
@@ -250,6 +308,14 @@ def read_label(label_pair: KeyValue, location: object) -> LogLabel:
         raise ConfigurationError(
             f"the decision log {location} was copied to another place: name that one in "
             "the log's URL"
+        )
+    if label.format == SEALED_FORMAT:
+        if may_be_sealed:
+            return label
+        raise ConfigurationError(
+            f"the decision log {location} is sealed for an upgrade of its server: afterwards, run "
+            "`syncpoint log restored --seal ID` with the id that `syncpoint drain --seal-log` "
+            "printed. Leave out --seal if the id is lost, or if another copy has been used since"
         )
     if label.format > FORMAT:
         raise ConfigurationError(
@@ -276,7 +342,7 @@ async def _raise_after_restore(
     horizon, later = await read_snapshot(client, Get(layout.horizon), newer)
     before = parse_horizon(horizon.first)
     is_ahead = any(is_id(layout.records.name(pair.key)) for pair in later.pairs)
-    label = read_label(label_pair, location)
+    label = read_label(label_pair, location, may_be_sealed=True)
     incident = await _describe_restore(client, layout, label, cause, present_ms) if cause else None
     if incident is not None and label.matches(origin):  # a process may have detected it already
         pairs = (await client.get(Get(*layout.incidents))).pairs
@@ -297,7 +363,9 @@ async def _raise_after_restore(
 
 
 def stamp_label(label: LogLabel, origin: StoreIdentity, created_ms: int) -> LogLabel:
-    """Return the label with the store's current cluster identity and a new `created_ms`."""
+    """Return the label unsealed, with the store's current identity and a new `created_ms`."""
+    if label.format == SEALED_FORMAT:
+        label = msgspec.structs.replace(label, format=FORMAT, seal=msgspec.UNSET)
     restore_counter = (
         UNKNOWN_RESTORE_COUNTER if origin.restore_counter is None else origin.restore_counter
     )
@@ -321,7 +389,7 @@ async def lower_horizon(
         horizons = (await client.get(Get(layout.horizon))).pairs
         if not labels or not horizons:
             return False
-        label = read_label(labels[0], location)
+        label = read_label(labels[0], location, may_be_sealed=True)
         present_ms = now_ms() + 1
         newest_ms = await _find_newest_record(client, layout, present_ms)
         ahead_ms = max(id_time_ms(parse_horizon(horizons[0])), newest_ms)
@@ -335,7 +403,7 @@ async def lower_horizon(
             Put(layout.identity, msgspec.json.encode(stamp_label(label, origin, present_ms))),
         ]
         if not label.matches(origin):  # the new label removes the evidence
-            cause = _OTHER_ORIGIN.format(location)
+            cause = _describe_other_origin(location, label, origin)
             incident = await _describe_restore(client, layout, label, cause, present_ms)
             changes.append(_put_incident(layout, incident))
         await _reset_sweeps(client, layout, present_ms)

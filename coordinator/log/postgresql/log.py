@@ -29,7 +29,7 @@ from .. import base
 from ..base import LogFreeze, LogIdentity, Proposal, ProposalResult
 from ..codec import pack_transaction
 from ..journal import RunSearch, SagaRun
-from ..kv.bootstrap import record_verified_restore
+from ..kv.bootstrap import record_verified_restore, seal_store, unseal_store
 from ..kv.log import KeyValueFreeze, KeyValueLog, read_horizon
 from ..kv.proposals import build_proposal_step, explain_rejection
 from ..kv.search import collect
@@ -82,6 +82,16 @@ class PostgreSQLLog(KeyValueLog):
         await super().mark_restored()
         async with opened(self._connect()) as client:
             await clear_origin(client, self._layout)
+
+    async def _seal(self) -> str:
+        """Close the log to all processes for an upgrade of its server; return the seal's id."""
+        async with opened(self._connect()) as client:
+            return await seal_store(client, self.location, self._layout, client.state)
+
+    async def _unseal(self, seal: str) -> None:
+        """Put the log back into service, or raise `ConfigurationError` if it lacks this seal."""
+        async with opened(self._connect()) as client:
+            await unseal_store(client, self.location, self._layout, client.state, seal)
 
     async def _separate_from(self, original: str) -> None:
         """Give a copy that a manifest has verified its own id, and raise its horizon."""

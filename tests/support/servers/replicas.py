@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from syncpoint.coordinator.runtime import failpoint
-from syncpoint.participants.postgres.embedded import EmbeddedServer
+from syncpoint.participants.postgres.embedded import NEWEST_MAJOR, EmbeddedServer, find_binaries
 from tests.support.servers.postgres import query
 from tests.support.waiting import until
 
@@ -80,3 +80,23 @@ def once_at_failpoint(point: str, act: Callable[[], None]) -> Iterator[list[str]
         yield reached
     finally:
         failpoint.install(None)
+
+
+def pg_upgrade(server: EmbeddedServer) -> None:
+    """Upgrade a running server to the newest major version, and start it on the same port."""
+    if query(server.url(), "SHOW data_checksums") == [("off",)]:
+        server.stop()
+        server._run("pg_checksums", "--enable", "--no-sync", str(server._data))
+    server.stop()
+    old_bin = server._bin_dir
+    old_data = server._data.rename(server._directory / "old")
+    server.major = NEWEST_MAJOR
+    server._bin_dir = find_binaries(NEWEST_MAJOR)
+    EmbeddedServer._init_data_directory(server)
+    for data in (old_data, server._data):  # pg_upgrade connects through a private socket
+        (data / "pg_hba.conf").write_text("local all all trust\nhost all all all scram-sha-256\n")
+    server._run(
+        "pg_upgrade", f"--old-bindir={old_bin}", f"--old-datadir={old_data}",
+        f"--new-datadir={server._data}", "--username=postgres", "--no-sync",
+    )  # fmt: skip
+    server.start()
