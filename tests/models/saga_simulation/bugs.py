@@ -216,6 +216,13 @@ def _pivot_is_exhausted(state: Any, step: Any) -> bool:
     return 0 < step.started.kind.attempts <= step.forward.counted_failures
 
 
+def _fails_instead_of_parking(state: Any, step: Any) -> bool:
+    return bool(step.started.kind.parks_after) or _is_exhausted(state, step)
+
+
+_is_exhausted = next_action._is_exhausted
+
+
 def _cancels_always(self: Any, event: Any) -> None:
     _original_apply_external(self, event)
     if isinstance(event, CancelRequested) and self.phase is SagaPhase.FORWARD:
@@ -494,6 +501,11 @@ BUGS = (
         "a deadline waits for the pivot, and counts only before it",
         ((SagaStateMachine, "_must_time_out", _deadline_ignores_pivot),),
         first_seed=77,
+    ),
+    Bug(
+        "fails-instead-of-parking",
+        "a step that parks waits for an operator",
+        ((next_action, "_is_exhausted", _fails_instead_of_parking),),
     ),
     Bug(
         "back-past-the-pivot",

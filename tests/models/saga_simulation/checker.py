@@ -29,6 +29,7 @@ from syncpoint.saga.core.model import (
     SagaState,
     SentEventId,
     StepEnded,
+    StepFailure,
     StepId,
     StepMarked,
     StepMode,
@@ -44,6 +45,7 @@ WRONG_TYPE = b"7"
 """A valid and an invalid result, with which the operator marks steps."""
 
 INVARIANTS = {
+    "parking": "a step that parks fails with an undeclared error only after a cancellation",
     "operator": "a marked operation is not called again; a mark never contradicts an exactly-once "
     "operation; a termination lists every effect that remains",
     "I3": "irrevocability: an entry is written once, by one owner after the other, the end last",
@@ -98,6 +100,7 @@ class Checker:
         self._promised: set[StepId] = set()
         """The steps for which the journal says so."""
         self._is_cancelled = False
+        self._has_cancel_request = False
         self._entries = 0
         self._marked_at: dict[tuple[StepId, OperationKind], int] = {}
         """The number of the entry with each binding mark."""
@@ -126,6 +129,7 @@ class Checker:
                 self._fail("I3", f"{event} was written after the end")
             self._check_marks(event, entry)
             self._check_waits(event)
+            self._check_parking(event)
             match event:
                 case StepStarted(step, kind=kind):
                     if step in self._started:
@@ -161,6 +165,15 @@ class Checker:
                     self.done = event
         self._state.apply_entries([entry])
         self._entries += 1
+
+    def _check_parking(self, event: JournalEvent) -> None:
+        match event:
+            case CancelRequested():
+                self._has_cancel_request = True
+                self.seen["cancelled a parked pivot"] += self._state.is_pivot_parked
+            case StepEnded(step, StepFailure()) if self.plan.steps[step].kind.parks_after:
+                if not self._has_cancel_request:
+                    self._fail("parking", f"{step} failed instead of being parked")
 
     def _check_waits(self, event: JournalEvent) -> None:
         match event:

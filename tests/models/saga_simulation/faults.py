@@ -26,6 +26,7 @@ KINDS = (
     "operator",
     "unload",
     "backlog",
+    "parking",
 )
 
 

@@ -43,6 +43,6 @@ class OnCall:
 def correct_rejected_mark(state: SagaJournalState) -> InterventionResult | None:
     """Return a valid mark for a step whose result was rejected, if there is one."""
     for step in state.open.values():
-        if step.is_parked and step.compensation is None:
+        if step.is_parked and step.compensation is None and not step.awaits_resume:
             return marks.succeed(state, step.id, BY_HAND, "ada", "corrected")
     return None

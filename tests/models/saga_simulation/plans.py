@@ -11,6 +11,8 @@ from collections.abc import Coroutine, Iterator
 from random import Random
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from syncpoint.saga.core.model import StepId, StepMode, StepPolicy
 from tests.models.saga_simulation.function import Failure, SimulatedFunction
 
@@ -46,7 +48,8 @@ class Node(NamedTuple):
 class Plan:
     """One saga function with all of its steps."""
 
-    def __init__(self, draw: Random, size: int) -> None:
+    def __init__(self, draw: Random, size: int, *, parks: bool = False) -> None:
+        self._parks = parks
         self.steps: dict[StepId, StepSpec] = {}
         self._draw = draw
         self._has_pivot = draw.random() < 0.55
@@ -130,6 +133,8 @@ class Plan:
             attempts=0 if retriable else draw.choice((1, 1, 2, 3)),
             compensation_attempts=draw.choice((0, 0, 0, 2)),
         )
+        if self._parks and not (pivot and mode is StepMode.PLAIN):
+            kind = replace(kind, attempts=0, parks_after=kind.attempts)
         name = f"{'p' if pivot else 's'}{len(self.steps)}{mode[0]}"
         behaviours = [FAILS, FAILS_LATE]
         if not retriable:  # retriable steps declare no errors
@@ -137,6 +142,8 @@ class Plan:
         attempts = [draw.choice(behaviours) if draw.random() < 0.25 else SUCCEEDS for _ in range(3)]
         if attempts[-1] in (FAILS, FAILS_LATE) and (past or retriable or pivot):
             attempts.append(SUCCEEDS)  # it may be repeated until it succeeds
+        if kind.parks_after and (pivot or draw.random() < 0.25):
+            attempts[:0] = draw.choices((FAILS, FAILS, FAILS_LATE), k=kind.parks_after)
         undoing = [draw.choice((FAILS, FAILS_LATE)) for _ in range(draw.choice((0, 0, 0, 1, 2, 3)))]
         forgets = mode is StepMode.PLAIN and not pivot and not past and draw.random() < 0.3
         behaviour = Behaviour(tuple(attempts), (*undoing, SUCCEEDS), forgets)

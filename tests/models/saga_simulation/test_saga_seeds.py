@@ -28,6 +28,8 @@ MIN_COVERAGE = {
     "COMPENSATED": 1_000,
     "FAILED_TO_COMPENSATE": 10,
     "parked": 10,
+    "parked a step": 50,
+    "cancelled a parked pivot": 3,
     "taken over": 1_000,
     "cancelled": 100,
     "too late": 100,
@@ -66,11 +68,11 @@ def test_invariants_hold_and_coverage_is_reached(seeds: int) -> None:
 
 @pytest.mark.parametrize("seed", [1520, 9778, 11833])
 def test_skip_counts_although_the_compensation_has_just_ended(seed: int) -> None:
-    World(Options(seed, dropped=("unload", "backlog"))).run()
+    World(Options(seed, dropped=("unload", "backlog", "parking"))).run()
 
 
 def test_replay_applies_a_mark_that_follows_a_skip() -> None:
-    World(Options(713, dropped=("backlog",))).run()
+    World(Options(713, dropped=("backlog", "parking"))).run()
 
 
 def test_failing_world_prints_replay_command() -> None:

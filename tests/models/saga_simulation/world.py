@@ -66,7 +66,8 @@ class World:
         self.database = Database(self)
         self.services = Services(self)
         self.down_until = {"log": 0.0, "database": 0.0}
-        self.plan = Plan(Random(f"saga plan {options.seed}"), options.size)
+        parks = options.rate("parking", 1.0) > 0.5
+        self.plan = Plan(Random(f"saga plan {options.seed}"), options.size, parks=parks)
         self.checkers: dict[RunId, Checker] = {}
         self._unstarted: dict[RunId, Checker] = {}
         self.owners: dict[RunId, MemberId] = {}
@@ -180,6 +181,8 @@ class World:
                     self.owners[run] = member
                 case AttemptRetried():
                     self.coverage["repeated a step"] += 1
+                case SagaParked(reason) if "ran out of attempts" in reason:
+                    self.coverage["parked a step"] += 1
                 case SagaParked():
                     self.coverage["parked"] += 1
                 case CancelRequested(by):
@@ -236,6 +239,9 @@ class World:
             return correction
         parked = [step.id for step in state.steps_to_undo() if step.is_parked]
         roll = self.random()
+        if state.parked_steps:
+            action = interventions.compensate if roll < 0.4 else interventions.resume
+            return action(state, "ada", "the deploy was bad")
         if parked and roll < 0.5:
             return interventions.skip(state, parked[0], "ada", "refunded by hand")
         if state.parked and roll < 0.5:
