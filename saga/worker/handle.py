@@ -21,13 +21,14 @@ from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
     SagaCompensated,
+    SagaPurged,
     SagaTerminated,
     StepFailed,
     TransactionError,
 )
 from syncpoint.coordinator.log.base import RecordUnreadable
 from syncpoint.coordinator.log.journal import Journal, SagaRun
-from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.model import Outcome, RunId
 from syncpoint.coordinator.runtime.retry import Backoff
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -36,6 +37,7 @@ from syncpoint.coordinator.values.stored import to_plain
 from ..core import interventions
 from ..core.interventions import InterventionResult
 from ..core.model import CompensationCause, SagaFinished, SagaState
+from ..core.next_action import explain_parked_step
 from ..core.state import SagaJournalState
 from ..core.timeline import Timeline, read_timeline
 from ..definition.remote import RemoteSaga
@@ -150,7 +152,8 @@ class RunHandle:
             if done is not None:
                 return self._return_or_raise(done)
             driver = engine.drivers.get(self._run)
-            if driver is None:
+            # A driver may not yet have read that an operator has resumed its parked step.
+            if driver is None or driver.machine.journal_state.parked_steps:
                 state = await _read_when_available(self._sagas, partial(self._read_state, polled))
                 polled = state
             else:
@@ -166,6 +169,12 @@ class RunHandle:
                 ]
                 raise self._compensation_error(
                     state.cause, (*remaining, *state.children.blocked.values())
+                )
+            if is_durable and state.parked_steps and not _is_in_step():
+                raise TransactionError(
+                    f"saga {self._id} is parked, {explain_parked_step(state.parked_steps[0])}. Fix "
+                    f"the cause, run `syncpoint sagas resume {self._id}`, and ask for its result "
+                    "again"
                 )
             if driver is None and state.parked:  # the code of this process may continue it
                 await engine.takeovers.load(self._id)
@@ -253,11 +262,12 @@ class RunHandle:
         return state
 
     def _check_returns_none(self) -> None:
-        """Raise `TransactionError` for a purged result, unless the function returns None anyway."""
+        """Raise `SagaPurged` for a purged result, unless the function returns None anyway."""
         if self._saga is None or self._saga.resolve_hints()["return"] not in (None, type(None)):
-            raise TransactionError(
+            raise SagaPurged(
+                self._id,
                 f"saga {self._id} has ended, COMPLETED, and does not run again under this id; its "
-                "result was kept for saga_retention: keep it yourself, or raise that setting"
+                "result was kept for saga_retention: keep it yourself, or raise that setting",
             )
 
     def _blocked_error(self, reason: str) -> TransactionError:
@@ -267,10 +277,12 @@ class RunHandle:
         )
 
     def _purged_error(self) -> TransactionError:
-        return TransactionError(
+        message = (
             f"the log has no saga {self._id} of this call any more: it ended longer ago than "
             "saga_retention, or the transaction that was to start it aborted"
         )
+        has_started = self._transaction is None or self._transaction.outcome is Outcome.COMMITTED
+        return SagaPurged(self._id, message) if has_started else TransactionError(message)
 
     # Converting the outcome.
 
