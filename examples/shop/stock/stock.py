@@ -22,7 +22,7 @@ coordinator = Coordinator(
     cluster="shop",
     participants=[stock] if events is None else [stock, events],
 )
-sagas = Sagas(coordinator, service="stock")
+sagas = Sagas(coordinator, service="stock", exhausted="park")
 
 
 @asynccontextmanager
@@ -92,7 +92,8 @@ async def reserve(order_id: str, item: str) -> Reservation:
     return await take(order_id, item)
 
 
-@sagas.step(transactional=True, pivot=True)
+# The compensation that calls this repeats it after a failure, without an operator.
+@sagas.step(transactional=True, pivot=True, exhausted="compensate")
 async def put_back(reservation_id: str) -> None:
     conn = await stock.connection()
     await conn.execute(
