@@ -17,6 +17,7 @@ from tests.faults.torture.soak.checker import (
     MAX_WARNINGS,
     Clone,
     ProviderCall,
+    Resumption,
     Round,
     Series,
     Work,
@@ -125,6 +126,32 @@ PLANTED: dict[str, Callable[[Round], object]] = {
 def test_checker_detects_planted_bug(bug: str) -> None:
     evidence = correct_round()
     PLANTED[bug](evidence)
+    assert violated(evidence) == [bug.partition(":")[0]]
+
+
+PLANTED_IN_HELD_ORDERS: dict[str, Callable[[Round], object]] = {
+    "cancelled: a held order": lambda run: run.effects.append(("purchase/1", "cancelled")),
+    "lost: it stays parked": lambda run: run.effects.remove(("purchase/1", "confirmed")),
+    "evidence: there is no order": lambda run: run.held_orders.clear(),
+    "evidence: it begins after the fault": lambda run: run.held_effects.pop(),
+    "evidence: the fault spares it": lambda run: run.held_effects.append(
+        ("purchase/1", "confirmed")
+    ),
+    "resume: the command fails": lambda run: setattr(run.resumption, "error", "exit code 4"),
+    "resume: it misses an order": lambda run: run.resumption.sagas.remove("purchase/1"),
+}
+
+
+@pytest.mark.parametrize("bug", PLANTED_IN_HELD_ORDERS)
+def test_checker_detects_planted_bug_in_held_orders(bug: str) -> None:
+    evidence = replace(
+        correct_round(),
+        held_orders=["purchase/1", "saga-order/1"],
+        held_effects=[("purchase/1", "opened"), ("saga-order/1", "opened")],
+        resumption=Resumption(["purchase/1", "child"]),
+    )
+    assert violated(evidence) == []
+    PLANTED_IN_HELD_ORDERS[bug](evidence)
     assert violated(evidence) == [bug.partition(":")[0]]
 
 

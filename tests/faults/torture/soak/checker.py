@@ -24,6 +24,9 @@ from tests.faults.torture.soak.model import (
 
 RECOVERY_BOUND = 20.0
 """The time in which one healthy process finishes the work of others."""
+MAX_BACKOFF = 30
+"""The manual's longest delay before a failed step is retried."""
+RETRY_BOUND = MAX_BACKOFF + RECOVERY_BOUND
 REQUEST_BOUND = 10.0
 BOUNDS = {
     **dict.fromkeys(EFFECTS, RECOVERY_BOUND),
@@ -150,6 +153,13 @@ class Clone(msgspec.Struct):
     """Whether a branch of production stayed prepared throughout the clone's recovery."""
 
 
+class Resumption(msgspec.Struct):
+    """The result of `syncpoint sagas resume --error`."""
+
+    sagas: list[str] = []
+    error: str = ""
+
+
 class Round(msgspec.Struct):
     """The evidence of one scenario."""
 
@@ -160,7 +170,7 @@ class Round(msgspec.Struct):
     """The processes that were killed or could be presumed dead, whose steps may be repeated."""
     slowed: set[str] = set()
     has_log_outage: bool = False
-    """Whether the log's server was stopped. No other fault excuses an unknown outcome."""
+    """Whether the log was stopped or read-only. No other fault excuses an unknown outcome."""
     effects: list[tuple[str, str]] = []
     """The rows of each database, in the order of their insertion."""
     counter: int = 0
@@ -176,6 +186,11 @@ class Round(msgspec.Struct):
     """The warnings that each service logged."""
     prepared: list[str] = []
     """The branches that stayed prepared after all work had ended."""
+    held_orders: list[str] = []
+    """The orders that the fault must hold up between their first step and their last."""
+    held_effects: list[tuple[str, str]] | None = None
+    """The rows just before the end of such a fault."""
+    resumption: Resumption | None = None
 
     def note_response(self, response: Response) -> None:
         work = self.work[response.work]
@@ -245,6 +260,10 @@ def check_data(evidence: Round) -> Iterator[Violation]:
     yield from _check_order(evidence)
     yield from _check_repeated_steps(evidence)
     yield from _check_limit(evidence)
+    if evidence.held_effects is not None:
+        yield from _check_held_orders(evidence.held_orders, evidence.held_effects)
+    if evidence.resumption is not None:
+        yield from _check_resumption(evidence.held_orders, evidence.resumption)
     if evidence.clone is not None:
         yield from _check_clone(evidence.clone, evidence.calls)
     for death in evidence.deaths:
@@ -287,6 +306,26 @@ def _check_effects(evidence: Round) -> Iterator[Violation]:
     increments = sum(name == "increment" for _, name in evidence.effects)
     if evidence.counter != increments:
         yield Violation("lock", f"the counter is {evidence.counter} after {increments} increments")
+
+
+def _check_held_orders(
+    orders: Sequence[str], effects: Collection[tuple[str, str]]
+) -> Iterator[Violation]:
+    """Check that the fault hit orders that could have been cancelled."""
+    if not orders:
+        yield Violation("evidence", "no order ran into the fault")
+    for order in orders:
+        if (order, "opened") not in effects:
+            yield Violation("evidence", f"{order} had not begun when the fault ended")
+        if (order, "confirmed") in effects:
+            yield Violation("evidence", f"{order} was confirmed despite the fault")
+
+
+def _check_resumption(orders: Sequence[str], resumption: Resumption) -> Iterator[Violation]:
+    if resumption.error:
+        yield Violation("resume", resumption.error)
+    elif len(resumption.sagas) < len(orders):  # the id of a parked child does not name its order
+        yield Violation("resume", f"only {resumption.sagas} were resumed for {len(orders)} orders")
 
 
 def _check_order(evidence: Round) -> Iterator[Violation]:

@@ -213,6 +213,10 @@ class SoakEnvironment(ABC):
     def daemon_participants(self) -> list[str]:
         """Return the lines of the daemon's configuration that describe its participants."""
 
+    def write_operator_codec(self) -> list[str]:
+        """Put the payload codec, if any, in `folder`. Return its lines of a configuration."""
+        return []
+
     @abstractmethod
     async def _measure_servers(self) -> dict[str, dict[str, float]]:
         """Return the resources that the databases use, by owner."""

@@ -28,10 +28,12 @@ SETTINGS = {
 }
 """Retention is short, so that purges run. The settings that affect recovery have their defaults."""
 
-TABLES = """
+MIGRATION = "CREATE TABLE receipt (work text); GRANT INSERT ON receipt TO PUBLIC"
+TABLES = f"""
 CREATE TABLE effect (work text NOT NULL, name text NOT NULL, place bigserial);
 CREATE TABLE counter AS SELECT 0 AS value;
 CREATE SEQUENCE invoice_number;
+{MIGRATION};
 """
 
 ORDERS = "orders"
@@ -104,9 +106,26 @@ EFFECTS = {
     "delayed-saga": ("booked",),
     "checkout": ("booked",),
     "broken-checkout": (),
+    "purchase": ("opened", "charged", "confirmed"),
     **{kind: route.effects for kind, route in ROUTES.items()},
 }
 """The rows that each kind of work writes to the tables `effect`, exactly once."""
+
+
+class VersionedCodec:
+    """A payload codec that cannot read the payloads of a key that it has not received yet."""
+
+    def __init__(self, version: int) -> None:
+        self.version = version
+
+    def encode(self, data: bytes) -> bytes:
+        return b"%d:%b" % (self.version, data[::-1])
+
+    def decode(self, data: bytes) -> bytes:
+        version, _, payload = data.partition(b":")
+        if int(version) > self.version:
+            raise KeyError(version)
+        return payload[::-1]
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -122,6 +141,8 @@ class Plan(msgspec.Struct, frozen=True):
     loop: str
     """The loop that it runs beside its requests: `relay`, `consumer` or an empty string."""
     creates_tables: bool
+    can_park: bool
+    """Whether its version has the option `exhausted`."""
     extra_participant: str
     """The name of a participant that no other process has, or an empty string."""
 

@@ -127,6 +127,7 @@ class ReplicaSlot(SoakSlot):
         self.config: dict[str, object] = {
             "secret": stage.secret,
             "has_new_fields": False,
+            "writes_receipts": False,
             "urls": {name: stage.http_url(name) for name in SERVICES},
             "pool_size": POOL_SIZE,
             "settings": SETTINGS,
@@ -139,6 +140,7 @@ class ReplicaSlot(SoakSlot):
         database = stage.login_url(self.kind, stage.databases[self.kind])
         config = {
             **self.config,
+            "can_park": self.release is None,
             "log": self.networks[LOG].url(log),
             "database": self.networks[self.kind].url(database),
         }

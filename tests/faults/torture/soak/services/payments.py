@@ -20,7 +20,8 @@ database = PostgreSQL("db", config["database"], pool_size=config["pool_size"])
 coordinator = Coordinator(
     config["log"], cluster="shop", participants=[database], settings=Settings(**config["settings"])
 )
-sagas = Sagas(coordinator, service="payments")
+parking = {"exhausted": "park"} if config["can_park"] else {}
+sagas = Sagas(coordinator, service="payments", **parking)
 
 
 @asynccontextmanager
@@ -69,6 +70,9 @@ async def create_payment(payment: Payment) -> None:
 @sagas.step(transactional=True, pivot=True, errors=(Declined,))
 async def debit(payment: Payment) -> None:
     await create_payment(payment)
+    if config["writes_receipts"]:
+        connection = await database.connection()
+        await connection.execute("INSERT INTO receipt VALUES (%s)", (payment.order,))
 
 
 @sagas.saga

@@ -12,10 +12,16 @@ from typing import Any
 
 from tests.faults.timing import pace
 from tests.faults.torture.network import OnRequest, Rule
-from tests.faults.torture.soak.checker import RECOVERY_BOUND
+from tests.faults.torture.soak.checker import RECOVERY_BOUND, RETRY_BOUND
 from tests.faults.torture.soak.environment import disconnected
 from tests.faults.torture.soak.layout import Scenario
 from tests.faults.torture.soak.model import ORDERS, PAYMENTS, SERVICES, STOCK
+from tests.faults.torture.soak.order_faults import (
+    HELD_ORDERS,
+    PARKED_ORDERS,
+    missing_migration,
+    read_only,
+)
 from tests.faults.torture.soak.overview import Expectation
 from tests.faults.torture.soak.services.environment import ServicesEnvironment
 from tests.faults.torture.soak.services.workload import ServicesWorkload
@@ -25,8 +31,6 @@ from tests.support.waiting import until
 
 OUTAGE_SECONDS = RECOVERY_BOUND + 2
 """Long enough that a branch which waits for the outage in a healthy service exceeds its age."""
-MAX_BACKOFF = 30
-"""The manual's longest delay before a failed step is retried."""
 MAX_LOST_COMMITS = 100
 
 
@@ -100,6 +104,19 @@ async def rotate_secret(workload: ServicesWorkload) -> None:
             await deploy(stage, service, secret=secret)
 
 
+async def place_held_orders(service: str, workload: ServicesWorkload) -> None:
+    """Place orders that need a service which cannot write."""
+    workload.stage.note_outage(service)
+    workload.stage.round.held_orders = [workload.submit("saga-order") for _ in range(HELD_ORDERS)]
+    await pace(OUTAGE_SECONDS)
+
+
+async def deploy_before_migration(workload: ServicesWorkload) -> None:
+    workload.stage.note_outage(PAYMENTS)
+    await deploy(workload.stage, PAYMENTS, writes_receipts=True)
+    await place_held_orders(PAYMENTS, workload)
+
+
 def build_outage(
     fault: Callable[..., Any], service: str, overview: Expectation, **options: Any
 ) -> Scenario:
@@ -115,15 +132,23 @@ def build_outage(
 
 NO_STOCK_WORKER = Expectation(["no worker", "sagas overdue: .*reserve"])
 NO_DATABASE = Expectation(["member failing: .*cannot be reached"])
+READ_ONLY_STOCK = Expectation(lingering=["frequent aborts"])
 
 SCENARIOS = {
     "dead-stock": build_outage(dead_service, STOCK, NO_STOCK_WORKER),
     "dead-orders": build_outage(dead_service, ORDERS, Expectation(["no worker"])),
-    "lost-database": build_outage(
-        lost_database, PAYMENTS, NO_DATABASE, recovery_bound=MAX_BACKOFF + RECOVERY_BOUND
-    ),
+    "lost-database": build_outage(lost_database, PAYMENTS, NO_DATABASE, recovery_bound=RETRY_BOUND),
     "deploy-stock": Scenario(partial(new_fields, STOCK), partial(add_fields, STOCK)),
     "deploy-orders": Scenario(partial(new_fields, ORDERS), partial(add_fields, ORDERS)),
     "old-release": Scenario(event=partial(run_old_release, STOCK)),
     "secret-rotation": Scenario(event=rotate_secret),
+    "read-only-server": Scenario(
+        partial(read_only, STOCK),
+        partial(place_held_orders, STOCK),
+        overview=READ_ONLY_STOCK,
+        recovery_bound=RETRY_BOUND,
+    ),
+    "bad-deploy": Scenario(
+        partial(missing_migration, PAYMENTS), deploy_before_migration, overview=PARKED_ORDERS
+    ),
 }

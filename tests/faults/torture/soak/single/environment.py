@@ -29,6 +29,7 @@ from tests.faults.torture.soak.model import (
     Message,
     Plan,
     Response,
+    VersionedCodec,
     encode_message,
     kind_of,
 )
@@ -85,6 +86,7 @@ class ServiceSlot(SoakSlot):
             has_outbox=self.kind != "consumer" and self not in stage.oldest[1:3],
             loop=self.kind if self in stage.healthy else "",
             creates_tables=self is stage.oldest[0],
+            can_park=self.release is None,
             extra_participant=self.extra_participant,
         )
 
@@ -165,6 +167,13 @@ class SingleEnvironment(SoakEnvironment):
         lines += [f'outbox = "{ACCOUNTS}"']
         lines += [f'bootstrap_servers = "{self.brokers.bootstrap_servers}"']
         return lines
+
+    def write_operator_codec(self) -> list[str]:
+        (self.folder / "payload_keys.py").write_text(
+            f"from {VersionedCodec.__module__} import VersionedCodec\n"
+            f"codec = VersionedCodec({self.key_version})\n"
+        )
+        return ['payload_codec = "payload_keys:codec"']
 
     @asynccontextmanager
     async def log_stopped(self) -> AsyncIterator[None]:

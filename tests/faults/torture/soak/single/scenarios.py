@@ -7,16 +7,23 @@ import signal
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 
 from aiokafka import AIOKafkaProducer
 
 from tests.faults.timing import holds_within, pace
 from tests.faults.torture.brokers import find_leaders, wait_until_in_sync
 from tests.faults.torture.network import OnRequest, Rule
-from tests.faults.torture.soak.checker import RECOVERY_BOUND
+from tests.faults.torture.soak.checker import RECOVERY_BOUND, RETRY_BOUND
 from tests.faults.torture.soak.environment import LOG, disconnected
 from tests.faults.torture.soak.layout import Scenario
 from tests.faults.torture.soak.model import ACCOUNTS, LEDGER, TOPIC, Configure
+from tests.faults.torture.soak.order_faults import (
+    HELD_ORDERS,
+    PARKED_ORDERS,
+    missing_migration,
+    read_only,
+)
 from tests.faults.torture.soak.overview import Expectation
 from tests.faults.torture.soak.single.clone import restore_and_clone
 from tests.faults.torture.soak.single.environment import (
@@ -26,13 +33,14 @@ from tests.faults.torture.soak.single.environment import (
 )
 from tests.faults.torture.soak.single.workload import SingleWorkload
 from tests.faults.torture.soak.workload import CYCLE_SECONDS
-from tests.support.waiting import PATIENCE
+from tests.support.waiting import PATIENCE, until
 
 BACKLOG = 300
 LOGIN_SECONDS = 1.5
 PROXY_RESTART_SECONDS = 2.0
 LOG_RESTART_SECONDS = 8.0
 """Longer than a transaction's timeout, so that none can wait for the log to return."""
+HOLD_SECONDS = 12.0
 HELD_CLICKS = 5
 CHECKOUTS = 20
 BUSY_SECONDS = 0.15
@@ -282,6 +290,44 @@ async def break_step(workload: SingleWorkload) -> None:
     await workload.wait_for_work([workload.submit("checkout") for _ in range(CHECKOUTS)])
 
 
+async def open_purchases(workload: SingleWorkload) -> None:
+    """Start orders, and return while they sleep after their first step."""
+    stage = workload.stage
+    stage.round.held_orders = [workload.submit("purchase") for _ in range(HELD_ORDERS)]
+
+    async def are_open() -> bool:
+        rows = await stage.query("SELECT work FROM effect WHERE name = 'opened'")
+        return {work for (work,) in rows}.issuperset(stage.round.held_orders)
+
+    await until(are_open)
+
+
+async def make_read_only(database: str, workload: SingleWorkload) -> None:
+    """Reject writes while orders are open and a record arrives. Bounds count from the end."""
+    stage = workload.stage
+    stage.round.has_log_outage = database == ACCOUNTS and stage.etcd is None
+    await open_purchases(workload)
+    async with (
+        read_only(database, stage),
+        AIOKafkaProducer(bootstrap_servers=stage.brokers.bootstrap_servers, acks="all") as producer,
+    ):
+        await producer.send_and_wait(TOPIC, workload.expect("foreign-event").encode())
+        await pace(HOLD_SECONDS)
+        await workload.wait_for_cause()
+    workload.restart_bounds()
+
+
+async def migrate_late(workload: SingleWorkload) -> None:
+    """Run orders whose last step lacks a table. Only their bounds count from the fix."""
+    evidence = workload.stage.round
+    async with missing_migration(LEDGER, workload.stage):
+        await open_purchases(workload)
+        await pace(HOLD_SECONDS)
+        await workload.wait_for_cause()
+    for order in evidence.held_orders:
+        evidence.work[order].started = time.monotonic()
+
+
 def expect_failing_members(problem: str) -> Expectation:
     return Expectation([f"member failing: .*{problem}"])
 
@@ -308,6 +354,8 @@ LOG_OUTAGE = Expectation(
     ],
     lingering=["frequent aborts", "unknown outcomes"],
 )
+READ_ONLY = Expectation(lingering=["frequent aborts"])
+RETRIED_STEPS = dict.fromkeys(("purchase", "saga", "limit", "schedule"), RETRY_BOUND)
 
 SCENARIOS = {
     "outdated-password": Scenario(
@@ -343,5 +391,12 @@ SCENARIOS = {
     "dead-workers": Scenario(outage=stop_workers, seconds=5, overview=NO_WORKERS),
     "dead-relay": Scenario(outage=kill_relay, seconds=5, overview=LATE_OUTBOX),
     "step-bug": Scenario(outage=break_step, seconds=5, overview=STEP_BUG),
+    "read-only-server": Scenario(
+        event=partial(make_read_only, LEDGER), bounds={"purchase": RETRY_BOUND}, overview=READ_ONLY
+    ),
+    "read-only-outbox": Scenario(
+        event=partial(make_read_only, ACCOUNTS), bounds=RETRIED_STEPS, overview=READ_ONLY
+    ),
+    "bad-deploy": Scenario(event=migrate_late, overview=PARKED_ORDERS),
     "clone": Scenario(event=restore_and_clone, logs=["postgresql"]),
 }

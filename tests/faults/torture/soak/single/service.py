@@ -19,6 +19,7 @@ from datetime import datetime, timedelta
 import msgspec
 import psycopg
 from aiokafka import ConsumerRecord
+from psycopg.errors import ReadOnlySqlTransaction
 
 import syncpoint
 from syncpoint import Coordinator, LockLost, OutcomeUnknown, Sagas, Settings, TransactionError
@@ -44,6 +45,7 @@ from tests.faults.torture.soak.model import (
     Ready,
     Request,
     Response,
+    VersionedCodec,
     decode_message,
     encode_message,
     kind_of,
@@ -51,22 +53,6 @@ from tests.faults.torture.soak.model import (
 
 SAGA_DELAY = timedelta(seconds=4)
 RETRY_DELAY = 0.5
-
-
-class VersionedCodec:
-    """A payload codec that cannot read the payloads of a key that it has not received yet."""
-
-    def __init__(self, version: int) -> None:
-        self.version = version
-
-    def encode(self, data: bytes) -> bytes:
-        return b"%d:%b" % (self.version, data[::-1])
-
-    def decode(self, data: bytes) -> bytes:
-        version, _, payload = data.partition(b":")
-        if int(version) > self.version:
-            raise KeyError(version)
-        return payload[::-1]
 
 
 class Channel:
@@ -135,6 +121,7 @@ coordinator = Coordinator(
 )
 sagas = Sagas(coordinator, service="shop")
 payments = sagas.limit("payments", concurrency=PAYMENT_LIMIT)
+parking = {"exhausted": "park"} if plan.can_park else {}
 
 
 async def write_effect(database: PostgreSQL, work: str, name: str) -> None:
@@ -212,6 +199,36 @@ async def price(work: str) -> None:
         raise KeyError("currency")
 
 
+@sagas.step(transactional=True)
+async def open_purchase(work: str) -> None:
+    await write_effect(accounts, work, "opened")
+
+
+@open_purchase.compensation
+async def cancel_purchase(result: None, work: str) -> None:
+    await write_effect(accounts, work, "cancelled")
+
+
+@sagas.step(transactional=True, harmless=True)
+async def note_charge(work: str) -> None:
+    await write_effect(ledger, work, "charged")
+
+
+@sagas.step(transactional=True, pivot=True, **parking)
+async def confirm_purchase(work: str) -> None:
+    await write_effect(accounts, work, "confirmed")
+    connection = await ledger.connection()
+    await connection.execute("INSERT INTO receipt VALUES (%s)", (work,))
+
+
+@sagas.saga
+async def purchase(work: str) -> None:
+    await open_purchase(work)
+    await pace(SAGA_DELAY.total_seconds())
+    await note_charge(work)
+    await confirm_purchase(work)
+
+
 @sagas.saga
 async def checkout(work: str) -> None:
     await price(work)
@@ -271,6 +288,7 @@ HANDLERS: dict[str, Callable[[str], Awaitable[object]]] = {
     "delayed-saga": lambda work: order.with_id(work).at(SAGA_DELAY).enqueue(work),
     "checkout": lambda work: checkout.with_id(work).enqueue(work),
     "broken-checkout": lambda work: checkout.with_id(work).enqueue(work),
+    "purchase": lambda work: purchase.with_id(work).enqueue(work),
     "sweep": lambda _: coordinator.recover(),
 }
 NOT_IDEMPOTENT = (transfer, increment, publish)
@@ -282,7 +300,7 @@ async def respond(request: Request) -> None:
     while True:
         try:
             await handler(request.key or request.work)
-        except (TransactionError, psycopg.OperationalError) as error:
+        except (TransactionError, psycopg.OperationalError, ReadOnlySqlTransaction) as error:
             is_in_doubt = isinstance(error, OutcomeUnknown | LockLost) and handler in NOT_IDEMPOTENT
             channel.send(Response(request.work, repr(error), is_in_doubt))
             if is_in_doubt:
