@@ -149,6 +149,7 @@ _RETRYABLE_ERRORS = {
 _DISK_FULL_ERRORS = {"53100": "its disk is full: free some space"}
 _CONFIGURATION_ERRORS = {
     "42501": f"let its role use the log's schema: {ADMIN_FIX}",
+    READ_ONLY_SQLSTATE: "it takes no writes: name the primary in the log's URL, or several hosts",
     "42P01": "its tables are gone: restore them from a backup",
     "3F000": "its schema is gone: restore it from a backup",
 }
@@ -411,8 +412,6 @@ class StoreSession:
             return ConfigurationError(
                 f"{self._url} refused: {detail}: {_CONFIGURATION_ERRORS[code]}"
             )
-        if code == READ_ONLY_SQLSTATE:
-            detail += ": if this lasts, name the primary in the log's URL, or several hosts"
         return LogUnavailable(f"{self._url}: {detail}")
 
     def close(self) -> None:
