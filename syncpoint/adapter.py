@@ -67,7 +67,6 @@ from syncpoint.coordinator.transaction.adapter_view import (
     require_transaction,
 )
 from syncpoint.coordinator.transaction.context import current_reader
-from syncpoint.coordinator.transaction.retries import is_retryable
 from syncpoint.coordinator.transaction.unawaited import EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource, read_url
 
@@ -117,7 +116,6 @@ __all__ = [
     "check_name",
     "check_pool_size",
     "create_handle",
-    "is_retryable",
     "lend_slot",
     "log_event",
     "mask_passwords",

@@ -69,6 +69,12 @@ def mark_effect_of_abort(error: BaseException, abort: TransactionAborted | None)
         mark(error, get_mark(abort) or Fault.OUTAGE)
 
 
+def mark_failed_response(error: BaseException, status: int) -> None:
+    """Mark the error of `raise_for_status()` for a response that reported a temporary error."""
+    if get_http_status(error) == status:
+        mark(error, Fault.OUTAGE)
+
+
 async def mark_participant_outage(
     error: BaseException,
     participants: Iterable[object],

@@ -51,7 +51,7 @@ class Fault(Flag):
 RETRIED_BY_TRANSACTIONS = Fault.ABORT | Fault.OUTAGE | Fault.NO_RESPONSE | Fault.REFUSAL
 RETRIED_BY_CONSUMERS = RETRIED_BY_TRANSACTIONS | Fault.DISCONNECT
 RETRIED_BY_STEPS = Fault.ABORT | Fault.OUTAGE
-"""These use up no attempt. A step limits its retries for servers that are not participants."""
+"""A step without `attempts` waits for these. It limits its retries for other servers."""
 RETRIED_IN_PARTICIPANTS = RETRIED_BY_CONSUMERS | Fault.INTERRUPTION
 """For an error that is known to come from a participant, such as the reason for its vote."""
 
@@ -200,11 +200,11 @@ def classify(error: BaseException) -> Fault:
         if not (is_driver_error(each) and fault is Fault.DISCONNECT and is_permanent(each)):
             faults |= fault
         faults |= get_mark(each)
+    if any(isinstance(cause, _MAY_HAVE_COMMITTED) for cause in walk_causes(error)):
+        faults &= Fault.DISCONNECT
     for cause in walk_causes(error):
         # An application cannot handle a conflict, so its own exception does not hide one.
         faults |= _classify_database_error(cause) & Fault.ABORT
-        if isinstance(cause, _MAY_HAVE_COMMITTED):
-            faults &= Fault.ABORT | Fault.DISCONNECT
     return faults
 
 
@@ -219,7 +219,7 @@ def is_temporary_in_postgresql(error: BaseException) -> bool:
     """Return whether a participant's driver error, without its causes, may not recur."""
     if not _is_postgresql_error(error):
         return False
-    return bool((_classify_postgresql_error(error) | get_mark(error)) & RETRIED_IN_PARTICIPANTS)
+    return bool(_classify_postgresql_error(error) & RETRIED_IN_PARTICIPANTS)
 
 
 def is_network_error(error: BaseException) -> bool:
@@ -271,6 +271,8 @@ def _classify_mysql_error(error: BaseException) -> Fault:
 def _classify_postgresql_error(error: BaseException) -> Fault:
     if is_stale_plan_error(error):
         return Fault.ABORT
+    if _is_panic(error):  # as for a full WAL disk, possibly after the commit record was written
+        return Fault.DISCONNECT
     if sqlstate := get_sqlstate(error):
         return classify_sqlstate(sqlstate)
     if isinstance(error, OSError) or _has_class(error, "OperationalError"):
@@ -282,6 +284,13 @@ def _classify_postgresql_error(error: BaseException) -> Fault:
     if "connection already closed" in message or "released back to the pool" in message:
         return Fault.INTERRUPTION
     return Fault.NONE
+
+
+def _is_panic(error: BaseException) -> bool:
+    return "PANIC" in (
+        getattr(getattr(error, "diag", None), "severity_nonlocalized", None),
+        getattr(error, "severity_en", None),  # asyncpg
+    )
 
 
 def _is_postgresql_error(error: BaseException) -> bool:

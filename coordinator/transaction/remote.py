@@ -46,7 +46,8 @@ class CalleeVotes(msgspec.Struct, frozen=True):
     Attributes:
         branches: The prepared branches, with their tokens.
         refusal: If set, why the transaction must abort. Nothing is prepared then.
-        retryable: True if running the aborted transaction again may succeed.
+        retryable: True if running the transaction again may succeed. Without a refusal, the call
+            has failed before it began any work, and the caller may still commit.
     """
 
     branches: tuple[Branch, ...] = ()
@@ -93,6 +94,8 @@ class CalleeTransaction(GlobalTransaction):
         headers: The request's trace headers.
     """
 
+    handled_error: BaseException | None = None
+    """The exception that the web framework has turned into a response, if it is known."""
     _is_callee = True
     _unclaimed_downstream: tuple[BranchId, ...] | None = None
 

@@ -55,7 +55,7 @@ from ..participant import Participant
 from ..runtime import asyncio_compat
 from ..runtime.log_setup import describe_error_type
 from ..runtime.loop_thread import run_on_loop
-from ..runtime.outages import mark_effect_of_abort, mark_participant_outage
+from ..runtime.outages import mark_effect_of_abort, mark_failed_response, mark_participant_outage
 from ..runtime.scheduling import Mutex
 from ..sanitize import get_error_message
 from .diagnosis import (
@@ -98,6 +98,8 @@ class GlobalTransaction:
         outer: The enclosing transaction, if any.
     """
 
+    _callee_outage_status: int | None = None
+    """The status of the latest call, if it failed for a temporary reason before any work."""
     _is_callee = False
     _has_called = False
     """True once it has called a service."""
@@ -752,6 +754,8 @@ class GlobalTransaction:
         if self._deadlock is not None or not isinstance(error, Exception):
             return
         mark_effect_of_abort(error, self._abort_cause)
+        if self._abort_cause is None and self._callee_outage_status is not None:
+            mark_failed_response(error, self._callee_outage_status)
         driver = self._driver
         names = {branch.participant for branch in driver.core.branches}
         participants = map(self._engine.participants.get, names)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from typing import Any
 
@@ -133,6 +134,9 @@ class _BufferedASGIResponse:
             await self._send(message)
         elif message["type"] == "http.response.start":
             self._start = message
+            if self._transaction.handled_error is None:
+                # Starlette sends an exception handler's response from its `except` block.
+                self._transaction.handled_error = sys.exception()
         elif message["type"] == "http.response.body":
             self._body.append(message.get("body", b""))
             self._length += len(self._body[-1])

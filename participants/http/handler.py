@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from collections.abc import Iterable, Sequence
 from typing import Generic, TypeVar
@@ -22,7 +23,12 @@ import msgspec
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import CycleMember
 from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, one_line
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    LogUnavailable,
+    TransactionAborted,
+    one_line,
+)
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
@@ -37,6 +43,7 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import emit, get_sqlstate, log_transaction
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.runtime.temporary_errors import walk_causes
+from syncpoint.coordinator.transaction.context import current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction, CalleeVotes
 
 from .messages import (
@@ -92,6 +99,7 @@ class CallHandler:
             )
         self.coordinator = coordinator
         self._signer = MessageSigner(secret)
+        _subscribe_to_framework_errors()
         self._running: dict[str, tuple[TransactionId, CalleeTransaction]] = {}
         self._end_tasks: set[asyncio.Task[str]] = set()
         # Keyed by call or branch id, and local to this process. Work that another process of the
@@ -111,7 +119,11 @@ class CallHandler:
         except ValueError as error:
             raise _reject(400, f"header {FENCE_HEADER} refused: {error}") from error
         engine = self.coordinator.engine()
-        if lost := await find_lost_lock(engine.log, engine.identity.id, fences):
+        try:
+            lost = await find_lost_lock(engine.log, engine.identity.id, fences)
+        except LogUnavailable as error:
+            raise reject_for_log_outage() from error
+        if lost:
             raise _reject(409, f"lock {lost!r} has been released or has another holder")
 
     def begin(
@@ -172,17 +184,20 @@ class CallHandler:
         if error is None and status >= 400 and transaction.has_branches:
             error = TransactionAborted(f"the service answered {status} after it had begun to work")
         unknown = await transaction.hooks.check_outside_work()
+        is_temporary = unknown is None and await _is_temporary_response(transaction, status)
         error = unknown or transaction.abort_cause or error
         if error is not None:
             hint = SELF_DEADLOCK_HINT if any(map(_is_lock_timeout, walk_causes(error))) else ""
             # A retry would repeat any work that has committed outside the transaction.
             retryable = unknown is None and (bool(hint) or await transaction.is_retryable(error))
             reason = str(error) or type(error).__name__
-            error = TransactionAborted(reason + hint, retryable=retryable)
+            error = TransactionAborted(reason + hint, retryable=retryable or is_temporary)
         try:
             votes = await transaction.vote(error)
         finally:
             del self._running[call]
+        if is_temporary and not votes.refusal:
+            votes = msgspec.structs.replace(votes, retryable=True)
         for branch, service in transaction.remote_branches.items():
             self._downstream.put(branch, service)
         self._prepared.put(call, votes.branches)
@@ -298,6 +313,31 @@ def _reject(status: int, reason: str) -> CallRejected:
     """Log a rejected call, which points to an untrusted caller or a misconfigured service."""
     emit(logger, logging.WARNING, "call-refused", "a call was refused: {reason}", reason=reason)
     return CallRejected(status, reason)
+
+
+def reject_for_log_outage() -> CallRejected:
+    """Return the rejection of a request that cannot start without the log. Callers retry it."""
+    return _reject(503, "the service cannot reach the decision log")
+
+
+def _subscribe_to_framework_errors() -> None:
+    """Flask and Django turn exceptions into responses before the middleware sees them."""
+    for name in ("flask", "django.core.signals"):
+        if (module := sys.modules.get(name)) is not None:
+            module.got_request_exception.connect(_record_framework_error)
+
+
+def _record_framework_error(sender: object, **_: object) -> None:
+    if isinstance(transaction := current(), CalleeTransaction):
+        transaction.handled_error = sys.exception()
+
+
+async def _is_temporary_response(transaction: CalleeTransaction, status: int) -> bool:
+    """Return whether the response is the framework's error page for a temporary error."""
+    error = transaction.handled_error
+    if error is None or status < 500 or transaction.abort_cause is not None:
+        return False
+    return await transaction.is_retryable(error)
 
 
 def _is_lock_timeout(error: BaseException) -> bool:

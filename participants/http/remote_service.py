@@ -206,6 +206,7 @@ class RemoteService:
                 transaction.hooks.unknown_outcomes[call.call] = unknown
                 raise unknown
             return
+        transaction._callee_outage_status = status if votes.retryable else None
         branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
             enlist_votes(transaction, branches, self)

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import json
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from http import HTTPStatus
-from typing import Any
+from typing import Any, TypeVar
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.transaction.context import enter_blocking, reset_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
-from .handler import MAX_RESPONSE_BYTES, RESPONSE_TOO_LONG, CallHandler, CallRejected
+from .handler import (
+    MAX_RESPONSE_BYTES,
+    RESPONSE_TOO_LONG,
+    CallHandler,
+    CallRejected,
+    reject_for_log_outage,
+)
 from .messages import (
     CALL_HEADER,
     FENCE_HEADER,
@@ -22,6 +28,8 @@ from .messages import (
     SECOND_PHASE_PATH,
     VOTES_HEADER,
 )
+
+_T = TypeVar("_T")
 
 Headers = list[tuple[str, str]]
 StartResponse = Callable[..., Any]
@@ -64,16 +72,23 @@ class WSGITransactionMiddleware:
                 headers = [("Content-Type", "text/plain"), (VOTES_HEADER, PROBE)]
                 return _respond(start_response, 200, headers, self._runner.run(response).encode())
             if _FENCE in environ:
-                self._runner.run(self._handler.check_fences(environ[_FENCE]))
+                self._admit(self._handler.check_fences(environ[_FENCE]))
             header = environ.get(_CALL)
             if header is None:
                 return self._app(environ, start_response)
             trace = environ.get("HTTP_TRACEPARENT")
-            transaction, call = self._runner.run(self._begin(header, trace))
+            transaction, call = self._admit(self._begin(header, trace))
         except CallRejected as rejected:
             headers = [(REFUSED_HEADER, str(rejected).encode("ascii", "replace").decode())]
             return _respond_with_error(start_response, rejected.status, headers, str(rejected))
         return self._run_in_transaction(transaction, call, environ, start_response)
+
+    def _admit(self, check: Coroutine[Any, Any, _T]) -> _T:
+        """Run a check that precedes the application. The first one opens the coordinator."""
+        try:
+            return self._runner.run(check)
+        except LogUnavailable as error:
+            raise reject_for_log_outage() from error
 
     async def _begin(self, header: str, trace: str | None) -> tuple[CalleeTransaction, str]:
         return self._handler.begin(header, trace, blocking=True)

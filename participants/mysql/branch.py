@@ -38,9 +38,9 @@ from syncpoint.adapter import (
     Vote,
     VoteKind,
     Xid,
-    is_retryable,
 )
 
+from ..orm import is_retryable
 from .database import MySQLDatabase
 from .drivers import AsyncServerSession, BlockingServerSession, Rows, ServerSession
 from .errors import (

@@ -6,6 +6,9 @@ import sys
 from typing import Any
 
 from syncpoint.adapter import ConfigurationError
+from syncpoint.coordinator.transaction.retries import is_retryable
+
+__all__ = ["check_flush_option", "enlist_django", "is_from_package", "is_retryable"]
 
 
 def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = None) -> bool:

@@ -42,6 +42,8 @@ from syncpoint.coordinator.runtime.temporary_errors import (
     RETRIED_BY_STEPS,
     Fault,
     classify,
+    find_read_only_errors,
+    get_mark,
     is_network_error,
 )
 
@@ -225,7 +227,9 @@ class StepExecutor:
                 return CallDeferred(call.started.step, call.operation)
             kind = classify_error(error)
             parks = kind is ErrorKind.CONFIGURATION and call.operation is OperationKind.STEP
-            is_condition = kind is ErrorKind.CONDITION or await self._is_outage(call, error, start)
+            is_condition = kind is ErrorKind.CONDITION or await self._is_outage(
+                call, step, error, start
+            )
             is_temporary = context.not_before_ms > 0 or is_network_error(error)
             counts = not (parks or is_condition or (is_temporary and _has_free_retry(call, step)))
             is_final = isinstance(error, PERMANENT_ERRORS)
@@ -420,20 +424,26 @@ class StepExecutor:
             raise TransactionAborted(f"{name} cannot be reached yet", retryable=True)
         raise no_barriers_error(name)
 
-    async def _is_outage(self, call: CallStep, error: BaseException, start: float) -> bool:
-        """Return whether the error reports a retryable abort, or a participant's outage."""
+    async def _is_outage(
+        self, call: CallStep, step: StepFunction[..., Any, Any], error: BaseException, start: float
+    ) -> bool:
+        """Return whether the error is a retryable abort or an outage that uses up no attempt."""
         faults = classify(error)
-        is_transactional = call.started.kind.mode is StepMode.TRANSACTIONAL
-        if faults & RETRIED_BY_STEPS or (is_transactional and Fault.REFUSAL in faults):
-            return True
         participants = self._coordinator.engine().participants.values()
-        if not is_transactional:  # a transaction has asked its own participants
-            await mark_participant_outage(error, participants, start)
-        return any(
+        if Fault.ABORT in faults or any(
             participant.barriers.is_outage(error)
             for participant in participants
             if isinstance(participant, BarrierProvider)
-        )
+        ):
+            return True
+        if _has_attempt_limit(call, step):
+            return False
+        is_transactional = call.started.kind.mode is StepMode.TRANSACTIONAL
+        if faults & RETRIED_BY_STEPS or (is_transactional and Fault.REFUSAL in faults):
+            return True
+        if not is_transactional:  # a transaction has asked its own participants
+            await mark_participant_outage(error, participants, start)
+        return any(map(get_mark, find_read_only_errors(error)))
 
 
 class RetryObserver(ABC):
@@ -454,6 +464,13 @@ class RetryObserver(ABC):
     @abstractmethod
     def on_function_parked(self, name: str, error: BaseException) -> None:
         """Handle a configuration error in the saga function `name`, which has parked its saga."""
+
+
+def _has_attempt_limit(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:
+    """Return whether the application has set the number of attempts of this operation."""
+    if call.operation is OperationKind.STEP:
+        return step.options.attempts is not None
+    return step.options.compensation_attempts is not None
 
 
 def _has_free_retry(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:

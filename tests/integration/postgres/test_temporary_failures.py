@@ -5,24 +5,31 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from functools import partial
 
+import flask
+import httpx
 import psycopg
 import pytest
+from fastapi import Response
 
-from syncpoint import Coordinator, SagaCompensated, Sagas
-from syncpoint.adapter import is_retryable
+from syncpoint import ConfigurationError, Coordinator, SagaCompensated, Sagas
+from syncpoint.coordinator.stores.postgresql.session import StoreSession
+from syncpoint.coordinator.stores.postgresql.url import PostgresURL
+from syncpoint.coordinator.transaction.retries import is_retryable
+from syncpoint.http import WSGITransactionMiddleware
 from syncpoint.participants.kafka.consumer import _should_retry
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long_except
-from tests.support.participants.http.services import open_shop
+from tests.support.participants.http.services import SECRET, Payments, Shop, open_shop, serving_wsgi
 from tests.support.participants.postgres.bank import TAKE, Bank
 from tests.support.participants.postgres.drivers import KINDS, Client
 from tests.support.participants.postgres.private_server import PrivateServer
+from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import DATABASE, clean_database, query
 from tests.support.servers.replicas import Standby
-from tests.support.waiting import until, until_blocking
+from tests.support.waiting import PATIENCE, until, until_blocking
 
 SETTING = "default_transaction_read_only"
 SLOTS = 16
@@ -218,6 +225,122 @@ async def test_step_waits_for_the_database_of_a_called_service(fault, url, datab
         assert await shop.settled() == (70, 130)
 
 
+@pytest.mark.parametrize("writer", ["called service", "transactional step", "plain step"])
+async def test_explicit_attempts_limit_the_wait(writer, url, tmp_path, database):
+    databases = (database, url) if writer == "called service" else (url, database)
+    async with open_shop(tmp_path, databases) as shop:
+
+        async def pay():
+            assert len(calls) <= 2
+            if writer == "plain step":
+                query(url, TAKE)
+            await shop.take()
+            (await shop.call()).raise_for_status()
+
+        sagas = Sagas(shop.coordinator, attempts=2)
+        order, calls = define_order(sagas, pay, transactional=writer != "plain step")
+        with read_only(url), pytest.raises(SagaCompensated):
+            await order()
+        assert len(calls) == 2
+
+
+@asynccontextmanager
+async def open_flask_shop(folder, databases, view, callee_log=None):
+    """Yield a shop whose called service runs `view` outside a transactional function."""
+    log = f"sqlite:///{folder / 'syncpoint.db'}"
+    payments = Payments(callee_log or log, databases[1])
+    app = flask.Flask(__name__)
+    app.post("/give")(view)
+    wsgi = WSGITransactionMiddleware(app, coordinator=payments.coordinator, secret=SECRET)
+    with serving_wsgi(wsgi) as address:
+        shop = Shop(log, databases, payments, address)
+        try:
+            async with shop.coordinator, shop.client:
+                yield shop
+        finally:
+            await asyncio.to_thread(payments.coordinator.blocking.close)
+
+
+@pytest.mark.parametrize("fault", ["read-only", "lost connection"])
+async def test_step_waits_despite_the_error_page_of_flask(fault, url, database, tmp_path):
+    def view():
+        shop.payments.ledger.blocking.connection().execute(TAKE)
+        return "taken"
+
+    async def pay():
+        if len(calls) > 2:
+            outage.close()
+        (await shop.call()).raise_for_status()
+
+    async with open_flask_shop(tmp_path, (database, url), view) as shop:
+        order, calls = define_order(Sagas(shop.coordinator), pay, transactional=True)
+        with ExitStack() as outage:
+            outage.enter_context(FAULTS[fault](url))
+            await order()
+        assert await shop.settled() == (100, 99)
+
+
+async def is_call_retryable(shop, path="/give"):
+    with pytest.raises(httpx.HTTPStatusError) as failed:
+        async with shop.coordinator.transaction():
+            (await shop.client.post(path)).raise_for_status()
+    return is_retryable(failed.value)
+
+
+@pytest.mark.parametrize("error", [psycopg.errors.TooManyConnections, KeyError])
+async def test_error_page_before_any_work_lets_the_caller_choose(error, url, database, tmp_path):
+    def view():
+        raise error
+
+    async with open_flask_shop(tmp_path, (database, url), view) as shop:
+        assert await is_call_retryable(shop) is (error is not KeyError)
+        async with shop.coordinator.transaction():
+            await shop.take()
+            await shop.call()
+        assert await shop.settled() == (70, 100)
+
+
+async def test_call_is_retryable_if_the_service_cannot_open_its_log(url, database, tmp_path):
+    log = f"postgresql:///log?host={tmp_path}"
+    async with open_flask_shop(tmp_path, (database, url), lambda: "", log) as shop:
+        assert await is_call_retryable(shop)
+
+
+@pytest.mark.parametrize("status", [409, 500])
+async def test_exception_handler_of_fastapi_decides_by_its_status(status, url, database, tmp_path):
+    async with open_shop(tmp_path, (database, url)) as shop:
+        shop.payments.app.post("/plain")(shop.payments.give)
+        shop.payments.app.add_exception_handler(psycopg.Error, lambda *_: Response("", status))
+        with read_only(url):
+            assert await is_call_retryable(shop, "/plain?amount=1") is (status == 500)
+
+
+async def test_read_only_server_is_recognized_behind_pgbouncer(url, database):
+    async def is_write_retryable(*statements):
+        with pytest.raises(psycopg.errors.ReadOnlySqlTransaction) as refused:
+            async with bank.coordinator.transaction():
+                for statement in statements:
+                    await (await bank.accounts.connection()).execute(statement)
+        return is_retryable(refused.value)
+
+    with Pgbouncer([url]) as pooler:
+        bank = Bank((url, database), (pooler.urls[0], database))
+        async with bank.coordinator:
+            assert not await is_write_retryable("SET TRANSACTION READ ONLY", TAKE)
+            with read_only(url):
+                assert await is_write_retryable(TAKE)
+
+
+async def test_write_of_a_read_only_role_is_not_retried(url, database):
+    bank = Bank((url, database))
+    with read_only(url, "ROLE CURRENT_USER"):
+        async with bank.coordinator:
+            with pytest.raises(psycopg.errors.ReadOnlySqlTransaction) as refused:
+                async with bank.coordinator.transaction():
+                    await (await bank.accounts.connection()).execute(TAKE)
+    assert not is_retryable(refused.value)
+
+
 @pytest.mark.parametrize("mode", ["transactional", "plain"])
 async def test_step_waits_while_the_server_of_the_log_is_read_only(mode, url):
     accounts = PostgreSQL("accounts", url)
@@ -240,6 +363,13 @@ async def test_step_waits_while_the_server_of_the_log_is_read_only(mode, url):
         statement = TAKE
         await complete_despite(read_only(url), order, calls)
     assert query(url, "SELECT min(balance) FROM account") == [(99,)]
+
+
+async def test_log_that_refuses_a_read_write_transaction_is_misconfigured(url):
+    refuse_writes = failing_updates("RAISE read_only_sql_transaction", url)
+    session = await StoreSession.open(PostgresURL.parse(url), PATIENCE)
+    with closing(session), refuse_writes, pytest.raises(ConfigurationError, match="no writes"):
+        await session.query(f"BEGIN READ WRITE; {TAKE}", PATIENCE)
 
 
 async def test_write_is_retried_if_the_server_became_writable_after_it_began(url, database):

@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from syncpoint import Coordinator
+from syncpoint import Coordinator, TransactionAborted
 from syncpoint.coordinator.embedded.process import free_ports
 from syncpoint.http import Services
 from tests.support.participants.http.services import SECRET, SETTINGS
@@ -63,3 +63,18 @@ async def test_django_view_joins_transaction(
                     assert len(gids(database)) == 1
                 await until(lambda: gids(database) == [])
                 assert query(database, BALANCE) == [(100 + 30 * number,)]
+
+
+@pytest.mark.parametrize("kind", ["asgi", "wsgi"])
+async def test_error_page_reports_a_temporary_error(kind, tmp_path, database):
+    log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
+    async with django(kind, log, database) as url:
+        services = Services("services", url, secret=SECRET)
+        coordinator = Coordinator(log, cluster="shop", participants=[services], settings=SETTINGS)
+        client = httpx.AsyncClient(transport=services.transport(), timeout=60)
+        async with coordinator, client:
+            for error in "disk_full", "check_violation":
+                with pytest.raises(TransactionAborted) as aborted:
+                    async with coordinator.transaction():
+                        await client.get(f"{url}/fail", params={"error": error})
+                assert aborted.value.retryable is (error == "disk_full")

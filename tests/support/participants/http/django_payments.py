@@ -49,7 +49,13 @@ async def give_async(request: HttpRequest) -> HttpResponse:
     return HttpResponse(f"given {amount}")
 
 
-urlpatterns = [path("give", give), path("give_async", give_async)]
+def fail(request: HttpRequest) -> HttpResponse:
+    """A view without the decorator, whose exception only Django sees."""
+    ledger.blocking.connection().execute(f"DO $$ BEGIN RAISE {request.GET['error']}; END $$")
+    return HttpResponse()
+
+
+urlpatterns = [path("give", give), path("give_async", give_async), path("fail", fail)]
 
 
 async def serve_asgi(port: int) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import asyncmy.errors
 import asyncpg
 import django.db.utils
@@ -12,8 +14,9 @@ import pytest
 import sqlalchemy.exc
 
 from syncpoint import Coordinator, OutcomeUnknown, SagaCompensated, Sagas, TransactionAborted
-from syncpoint.adapter import TransactionId, is_retryable
+from syncpoint.adapter import TransactionId
 from syncpoint.coordinator.runtime.outages import mark_service_outage
+from syncpoint.coordinator.transaction.retries import is_retryable
 from syncpoint.participants.kafka.client.failures import is_temporary
 from syncpoint.participants.kafka.consumer import _should_retry
 from syncpoint.participants.postgres.sql.responses import PostgresReply
@@ -106,6 +109,41 @@ def test_error_beside_an_unknown_outcome_is_not_retried(state):
     assert not is_retryable(ExceptionGroup("tasks", [psycopg.errors.lookup(state)(), unknown]))
 
 
+def test_abort_beside_a_wrapped_unknown_outcome_is_not_retried():
+    unknown = OutcomeUnknown("lost", transaction_id=TransactionId("0" * 36))
+    errors = [TransactionAborted("busy", retryable=True), caused_by(RuntimeError(), unknown)]
+    assert not is_retryable(ExceptionGroup("tasks", errors))
+
+
+def test_crash_on_a_full_disk_counts_as_a_lost_connection():
+    error = asyncpg.PostgresError.new({"C": "53100", "V": "PANIC", "M": "could not fdatasync"})
+    assert find_callers(error) == POSTGRESQL["08006"]
+
+
+@virtual_clock
+@pytest.mark.parametrize(("fault", "seconds"), [("stopped service", 15), ("full disk", 600)])
+async def test_step_without_attempts_outlasts_an_outage(fault, seconds):
+    coordinator = Coordinator("memory:", cluster="shop")
+    sagas = Sagas(coordinator)
+    clock = asyncio.get_running_loop().time
+    end = clock() + seconds
+
+    @sagas.step(transactional=True, pivot=True)
+    async def book() -> str:
+        if clock() > end:
+            return "booked"
+        if fault == "full disk":
+            raise pymysql.OperationalError(1114, "The table is full")
+        raise create_unanswered_call()
+
+    @sagas.saga
+    async def order() -> str:
+        return await book()
+
+    async with coordinator:
+        assert await order() == "booked"
+
+
 def create_unanswered_call():
     error = ConnectionRefusedError()
     mark_service_outage(error)
@@ -116,7 +154,7 @@ def create_unanswered_call():
 @pytest.mark.parametrize(
     ("error", "transactional", "is_counted"),
     [
-        (pymysql.OperationalError(1114, "The table is full"), True, False),
+        (pymysql.OperationalError(1114, "The table is full"), True, True),
         (pymysql.OperationalError(1412, "Table definition has changed"), True, False),
         (ExceptionGroup("tasks", [TransactionAborted("busy", retryable=True)]), True, False),
         (pymysql.OperationalError(1205, "Lock wait timeout exceeded"), True, True),
