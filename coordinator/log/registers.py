@@ -91,6 +91,14 @@ async def open_existing_log(url: str) -> AsyncIterator[Log | None]:
         await log.close()
 
 
+async def read_sealed_register(url: str, space: str, name: str) -> RegisterValue | None:
+    """Read a register of a log that has raised `LogSealed`."""
+    log, _ = open_log(url)
+    assert isinstance(log, KeyValueLog)
+    attempt = await log._peek_attempt(Claim(space, name))
+    return None if attempt is None else _to_value(attempt)
+
+
 def _to_value(attempt: KeyAttempt) -> RegisterValue:
     return RegisterValue(attempt.transaction, attempt.member)
 

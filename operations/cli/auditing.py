@@ -217,13 +217,18 @@ def _authorize(
             else "the token in --token or SYNCPOINT_CLI_TOKEN is wrong, has expired or was "
             "revoked; other machines know a daemon's tokens only if it has a `shared_secret`"
         )
-    if not token.role.includes(action.role):
+    principal = Principal(token.name, token.role, "token", command_source(), token.may_start)
+    require_role(principal, action.role)
+    return principal
+
+
+def require_role(principal: Principal, role: Role) -> None:
+    """Raise `ConfigurationError` unless the caller of a command has this role."""
+    if not principal.role.includes(role):
         raise ConfigurationError(
-            f"this needs the role {action.role}, and {token.name} has {token.role}: ask an "
-            f"administrator for a token with that role: `syncpoint token create NAME --role "
-            f"{action.role}`"
+            f"this needs the role {role}, and {principal.name} has {principal.role}: ask an "
+            f"administrator for a token with that role: `syncpoint token create NAME --role {role}`"
         )
-    return Principal(token.name, token.role, "token", command_source(), token.may_start)
 
 
 class _Recorder:

@@ -32,7 +32,8 @@ from ..admin.collect import take_snapshot
 from ..admin.log_contents import LogContents, read_log_contents
 from ..admin.roles import Role
 from ..admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState
-from .auditing import Recording, audited, set_outcome
+from .auditing import Recording, audited, require_role, set_outcome
+from .identity import terminal_principal
 from .loader import open_coordinator
 from .log import require_sealable_log
 from .options import CommonOptions, command
@@ -80,6 +81,8 @@ def drain(
     Unfinished sagas and LRAs count if the decision log is in a participant's database. A dump
     cannot move the log: use `log copy`.
     """
+    if seal_log:
+        require_role(terminal_principal(), Role.ADMIN)  # as for removing the seal
     return run_drain(
         options.load_with_existing_log(),
         timeout=timeout,
@@ -149,6 +152,8 @@ def run_drain(
             print_line(line)
     for line in _describe_remaining(status):
         notify(line)
+    if seal_log and not status.seal:
+        notify("the decision log was not sealed: repeat `syncpoint drain --seal-log` to seal it")
     return code
 
 

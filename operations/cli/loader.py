@@ -30,6 +30,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log import get_log_file, open_log, require_log_file
 from syncpoint.coordinator.log.base import Log
+from syncpoint.coordinator.log.kv.bootstrap import LogSealed
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.members.base import Membership
 from syncpoint.coordinator.passwords import is_secret_address
@@ -38,7 +39,7 @@ from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.export import open_journal
 
 from ..admin.sagas import SagaReader
-from ..server.access.replication import SharedAccess, read_shared_access
+from ..server.access.replication import SharedAccess, read_sealed_access, read_shared_access
 from ..server.access.state_dir import StateDirectory
 from ..server.access.tokens import AccessToken
 
@@ -325,8 +326,12 @@ def run_with_log(url: str, operation: LogOperation, timeout: float | None = None
 
 def try_with_log(url: str, operation: LogOperation, timeout: float = DEFAULT_TIMEOUT) -> str:
     """Like `run_with_log`, but return the log's error as text, or an empty string."""
+    return _catch_log_error(lambda: run_with_log(url, operation, timeout), timeout)
+
+
+def _catch_log_error(action: Callable[[], None], timeout: float) -> str:
     try:
-        run_with_log(url, operation, timeout)
+        action()
     except TimeoutError:
         return f"the decision log did not respond within {timeout:g} s"
     except (TransactionError, OSError) as error:
@@ -341,7 +346,13 @@ def try_read_shared_access(url: str) -> tuple[SharedAccess, str]:
     async def read(log: Log) -> None:
         states.append(await read_shared_access(log))
 
-    problem = try_with_log(url, read)
+    def load() -> None:
+        try:
+            run_with_log(url, read, DEFAULT_TIMEOUT)
+        except LogSealed:  # the command that removes the seal may need a token
+            states.append(asyncio.run(read_sealed_access(url)))
+
+    problem = _catch_log_error(load, DEFAULT_TIMEOUT)
     return states[-1], problem
 
 

@@ -66,6 +66,10 @@ UNKNOWN_RESTORE_COUNTER = -(1 << 62)
 """A counter below any real one, so that every release compares only the cluster id."""
 
 
+class LogSealed(ConfigurationError):
+    """The log cannot be opened until its seal is removed."""
+
+
 class LogLabel(msgspec.Struct, frozen=True):
     """The JSON value of the key `log`: the identity of the log and of its store."""
 
@@ -312,7 +316,7 @@ def read_label(label_pair: KeyValue, location: object, *, may_be_sealed: bool = 
     if label.format == SEALED_FORMAT:
         if may_be_sealed:
             return label
-        raise ConfigurationError(
+        raise LogSealed(
             f"the decision log {location} is sealed for an upgrade of its server: afterwards, run "
             "`syncpoint log restored --seal ID` with the id that `syncpoint drain --seal-log` "
             "printed. Leave out --seal if the id is lost, or if another copy has been used since"

@@ -13,6 +13,7 @@ import msgspec
 
 from ...errors import ProtocolError
 from ...model import Claim, MemberId, TransactionId
+from ...stores.base import KeyValueStore
 from ...stores.operations import Delete, Get, KeyValue, KVTransaction, Put
 from ..base import KEY_SPACE, PERMANENT_TIMEOUT_MS, KeyAttempt, KeyState
 from ..codec import TRANSACTION_BYTES, unpack_transaction
@@ -21,6 +22,7 @@ from ..rows import pack_id
 from .store import (
     UNRESOLVED,
     KeyRange,
+    Keyspace,
     LogStore,
     begins_with,
     claim_name,
@@ -74,6 +76,12 @@ async def read_key(store: LogStore, claim: Claim) -> KeyState:
         return KeyState(attempt=_decode_optional_attempt(attempt))
     attachment = held.value[1 + TRANSACTION_BYTES :]
     return KeyState(parse_claim_holder(held), True, attachment, _decode_optional_attempt(attempt))
+
+
+async def peek_attempt(client: KeyValueStore, layout: Keyspace, claim: Claim) -> KeyAttempt | None:
+    """Read a claim's most recent attempt from a log that is not open."""
+    found = await client.get(Get(layout.attempts.key(_checked_claim_name(claim))))
+    return _decode_optional_attempt(found.first)
 
 
 async def name_attempt(

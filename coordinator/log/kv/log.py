@@ -220,6 +220,11 @@ class KeyValueLog(ABC):
             pairs = (await client.get(Get(self._layout.metadata.key(name.encode())))).pairs
             return pairs[0].value.decode(errors="replace") if pairs else ""
 
+    async def _peek_attempt(self, claim: Claim) -> KeyAttempt | None:
+        """Read a claim's most recent attempt without opening the log."""
+        async with opened(self._connect()) as client:
+            return await claims.peek_attempt(client, self._layout, claim)
+
     async def mark_restored(self) -> None:
         """Raise the horizon, and record an incident."""
         cause = f"the decision log {self.location} was marked as restored"

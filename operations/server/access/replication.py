@@ -27,7 +27,7 @@ import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.log.base import Log
-from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue
+from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue, read_sealed_register
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.runtime.posix import exclusive_file_lock, replace_file
 from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job
@@ -110,6 +110,11 @@ def find_revocations(known: Mapping[str, int], present: Collection[str]) -> dict
 async def read_shared_access(log: Log) -> SharedAccess:
     """Read the shared state, or raise `LogUnavailable` or `ConfigurationError`."""
     return _decode(await RegisterSpace(log, SPACE).read(NAME))
+
+
+async def read_sealed_access(url: str) -> SharedAccess:
+    """Like `read_shared_access`, for a log that is sealed for an upgrade of its server."""
+    return _decode(await read_sealed_register(url, SPACE, NAME))
 
 
 async def update_shared_access(

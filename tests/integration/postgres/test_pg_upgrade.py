@@ -32,6 +32,7 @@ class Operator:
         self._config = directory / "syncpoint.toml"
         self._capsys = capsys
         self._section = Section("moving", "Upgrade PostgreSQL")
+        self.serve = ""
 
     def deploy(self, log, accounts, ledger):
         self.log = log
@@ -52,7 +53,7 @@ class Operator:
         if not log_only:
             for name, url in self._databases.items():
                 config += f'[participants.{name}]\nkind = "postgresql"\nurl = "{url}"\n'
-        self._config.write_text(config)
+        self._config.write_text(f"{config}[serve]\n{self.serve}")
         arguments = [*command.removeprefix("syncpoint").split(), "--config", str(self._config)]
         self._capsys.readouterr()
         result = await run_in_thread(*arguments)
@@ -192,7 +193,9 @@ async def test_drain_reports_a_restored_participant_and_does_not_seal(
     backup.take()
     await operator.transfer()
     restore(server, backup)
-    assert "needs attention" in await operator.run("drain --seal-log --timeout 0", 3)
+    output = await operator.run("drain --seal-log --timeout 0", 3)
+    assert "needs attention" in output
+    assert "was not sealed" in output
     assert await operator.list_incidents(4)
 
 
@@ -220,6 +223,38 @@ async def test_seal_used_twice_cannot_reverse_a_decision(operator, server, backu
     async with operator.create_bank().coordinator as coordinator:
         result = await coordinator.engine().log.propose(Proposal(lost, ABORT))
     assert isinstance(result, BelowHorizon)
+
+
+@pytest.mark.parametrize("has_id", [True, False])
+async def test_sealed_log_still_checks_its_shared_tokens(
+    operator, postgres_server, database, second_database, monkeypatch, has_id
+):
+    operator.deploy(new_log(postgres_server), database, second_database)
+    await operator.drain()
+    serve = f'require_cli_token = true\nshared_secret = "{"ab12" * 16}"\n'
+    operator.serve = f'{serve}folder = "daemon"'
+    ann = json.loads(await operator.run("token create ann --role admin --json"))["token"]
+    monkeypatch.setenv("SYNCPOINT_CLI_TOKEN", ann)
+    eve = json.loads(await operator.run("token create eve --role admin --json"))["token"]
+    operator.serve = f'{serve}folder = "laptop"'
+    await operator.run("token revoke eve")
+    seal = await operator.seal()
+    command = f"log restored --seal {seal}" if has_id else "log restored"
+
+    operator.serve = f'{serve}folder = "daemon"'  # has not seen the revocation
+    assert "revoked" in await operator.run(f"{command} --token {eve}", 2)
+    operator.serve = f'{serve}folder = "new-pod"'
+    await operator.run(command)
+    assert await operator.list_incidents(0 if has_id else 4) == ([] if has_id else ["restored"])
+
+
+async def test_seal_needs_the_role_that_can_remove_it(
+    operator, postgres_server, database, second_database
+):
+    operator.deploy(new_log(postgres_server), database, second_database)
+    token = json.loads(await operator.run("token create bob --role operator --json"))["token"]
+    assert "needs the role admin" in await operator.run(f"drain --seal-log --token {token}", 2)
+    await operator.run(f"drain --token {token}")
 
 
 async def test_seal_is_refused_for_live_members_and_fences_other_writers(operator, server):
