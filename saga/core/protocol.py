@@ -306,8 +306,7 @@ class SagaStateMachine:
         """The time before which only an entry or a child's end gives it work; 0 if it has work."""
         state = self.journal_state
         if state.has_only_parked_steps:
-            # Monitors take a saga that is unloaded until a time for a sleeping one.
-            is_idle = not self._started_timers
+            is_idle = True
         elif self.phase is SagaPhase.FORWARD:
             is_idle = self._outcome is None and all(s.is_calling_child for s in state.open.values())
         else:

@@ -163,13 +163,13 @@ def _to_stored_entry(entry: JournalEntry) -> _StoredEntry:
 def _to_stored_event(event: JournalEvent) -> JournalEvent:
     if not isinstance(event, StepStarted):
         return event
-    if not event.kind.parks_after:  # `omit_defaults` ignores arrays
-        event = replace(event, kind=msgspec.structs.astuple(event.kind)[:-1])
+    # `omit_defaults` ignores arrays.
+    kind = event.kind if event.kind.parks_after else msgspec.structs.astuple(event.kind)[:-1]
     if not event.key:
-        return event
+        return replace(event, kind=kind)
     is_child_call = event.name.startswith(CHILD_STEP_PREFIX)
     placeholder = _MOVED_CHILD_ARGUMENTS if is_child_call else _MOVED_ARGUMENTS
-    return replace(event, arguments=placeholder, moved_arguments=event.arguments)
+    return replace(event, kind=kind, arguments=placeholder, moved_arguments=event.arguments)
 
 
 def _restore_arguments(event: JournalEvent) -> JournalEvent:

@@ -24,7 +24,7 @@ from ..core.failing import FailingOperation, FailureThreshold
 from ..core.status import SagaActivity, SagaStatus
 from ..core.timeline import Timeline
 from .codec import is_lra
-from .store import BACKLOG_MARKS, DUE_AT_EVENT, get_service, note_enqueued
+from .store import BACKLOG_MARKS, DUE_AT_EVENT, PARKED_MARKS, get_service, note_enqueued
 from .workers import WorkerDirectory
 
 RUN_PAGE_SIZE = 500
@@ -165,7 +165,8 @@ class SagaMonitor:
                     entries = -1 if run.due_ms in BACKLOG_MARKS else known[0]
                     known = entries, msgspec.structs.replace(known[1], mark_ms=run.due_ms)
                 cache[run.start.run] = known
-                is_asleep = run.entries and now_ms < run.due_ms <= DUE_AT_EVENT
+                is_waiting = run.entries and now_ms < run.due_ms <= DUE_AT_EVENT
+                is_asleep = is_waiting and run.due_ms not in PARKED_MARKS
                 # A saga is marked after its last entry, and may have been read in between.
                 if known[0] == run.entries and not (is_asleep and known[1].is_unloaded):
                     cache[run.start.run] = known[0], _note_wakeup(known[1], run, now_ms)

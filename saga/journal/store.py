@@ -67,11 +67,27 @@ A saga waits for an event, is parked in its function, which new code may fix, or
 step or compensation.
 """
 
+PARKED_MARKS = range(2**62, DUE_AT_EVENT)
+"""The due times of sagas with a parked step and a timer: the range's start plus the timer's time.
+
+Monitors would take a saga with an ordinary due time for a sleeping one, and not read its journal.
+"""
+
 PASSED_ON = 1
 """The due time of a saga that a scan has passed on. It precedes all new work."""
 
 BACKLOG_MARKS = range(2, 2**32)
 """The due times of sagas that wait for a limit, one per key; see `saga/worker/backlog.py`."""
+
+
+def choose_idle_mark(state: SagaJournalState, until_ms: float) -> int:
+    """Return the due time with which to unload a saga whose next timer is at `until_ms`."""
+    has_timer = until_ms < PARKED_MARKS.stop - PARKED_MARKS.start
+    if state.cause is not None:
+        return DUE_AT_INTERVENTION
+    if state.parked_steps:
+        return PARKED_MARKS.start + int(until_ms) if has_timer else DUE_AT_INTERVENTION
+    return int(until_ms) if has_timer else DUE_AT_EVENT
 
 
 async def iter_due_pages(

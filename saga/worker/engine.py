@@ -40,7 +40,7 @@ from ..journal import codec
 from ..journal.envelopes import with_payload_codec
 from ..journal.retention import build_tombstone, purge_sagas
 from ..journal.starts import get_arguments, unconfirmed_start_error, write_start
-from ..journal.store import DUE_AT_EVENT, DUE_AT_INTERVENTION, append_events
+from ..journal.store import append_events, choose_idle_mark
 from ..journal.workers import describe_worker
 from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
@@ -55,7 +55,7 @@ from .queue import MAX_BATCH, WorkQueue
 from .scanner import SagaScanner
 from .scheduler import Scheduler
 from .stats import SagaCensus
-from .takeovers import SagaTakeovers
+from .takeovers import WAKE_PARKED_INTERVAL, SagaTakeovers
 from .thread_pool import SagaThreadPool
 from .watch_list import Block, Handover, WatchList
 
@@ -135,6 +135,7 @@ class SagaEngine:
             ),
             run_job("saga-unload", self._unload_idle, UNLOAD_INTERVAL),
             run_job("saga-parked", partial(self.takeovers.retry_parked, set()), interval),
+            run_job("saga-parked-timers", self.takeovers.wake_parked, WAKE_PARKED_INTERVAL),
             run_job("saga-purge", self._purge, self._wait_for_purge, report=_report_failed_purge),
             SagaCensus(self, self._sagas.functions).run(),
         ]
@@ -370,10 +371,7 @@ class SagaEngine:
     async def _unload(self, driver: SagaDriver) -> None:
         if not self._should_unload(driver):
             return  # it got work while earlier batches were written
-        due_ms = int(min(driver.machine.idle_until_ms, DUE_AT_EVENT))
-        state = driver.machine.journal_state
-        if state.cause is not None or state.parked_steps:
-            due_ms = DUE_AT_INTERVENTION
+        due_ms = choose_idle_mark(driver.machine.journal_state, driver.machine.idle_until_ms)
         await self._give_up(driver, due_ms)
 
     async def _move_to_backlog(self, run: RunId) -> None:

@@ -153,7 +153,7 @@ class RunHandle:
                 return self._return_or_raise(done)
             driver = engine.drivers.get(self._run)
             # A driver may not yet have read that an operator has resumed its parked step.
-            if driver is None or driver.machine.journal_state.parked_steps:
+            if driver is None or (driver.machine.journal_state.parked_steps and not _is_in_step()):
                 state = await _read_when_available(self._sagas, partial(self._read_state, polled))
                 polled = state
             else:

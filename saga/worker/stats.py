@@ -48,6 +48,7 @@ from ..journal.store import (
     DUE_AT_DEPLOY,
     DUE_AT_EVENT,
     DUE_AT_INTERVENTION,
+    PARKED_MARKS,
     PASSED_ON,
     iter_due_pages,
     read_summary,
@@ -236,18 +237,21 @@ class SagaCensus:
         elif not is_helping:
             self._stats.censuses.pop(self._monitor, None)
 
+    async def _iter_marked(self, *ranges: tuple[int, int]) -> AsyncIterator[Sequence[SagaRun]]:
+        for bounds in ranges:
+            async for page in iter_due_pages(self._host.journal, *bounds, self._functions):
+                yield page
+
     async def _iter_runnable(self, at_ms: int) -> AsyncIterator[Sequence[SagaRun]]:
         """Yield the unmarked and due sagas. While there are none, skip other services' queues."""
-        pages = partial(iter_due_pages, self._host.journal, functions=self._functions)
         began = self._clock()
         first_ms = self._cursor.get_first_ms(began)
         ranges = [(0, at_ms)] if first_ms == PASSED_ON else [(0, 0), (first_ms, at_ms)]
         next_ms = at_ms - LATE_WRITE_MS
-        for bounds in ranges:
-            async for page in pages(*bounds):
-                if page:
-                    next_ms = PASSED_ON
-                yield page
+        async for page in self._iter_marked(*ranges):
+            if page:
+                next_ms = PASSED_ON
+            yield page
         self._cursor.advance(first_ms, next_ms, self._clock() - began, self._clock())
 
     async def _count(self) -> None:
@@ -255,15 +259,18 @@ class SagaCensus:
         monitor = self._monitor
         clock = self._clock
         read = partial(read_status, read_timeline=partial(read_summary, host.journal))
-        pages = partial(iter_due_pages, host.journal, functions=self._functions)
         at_ms = host.clock.now_ms()
         if self._started_at >= self._recount_at:
-            later = pages(at_ms + 1, DUE_AT_EVENT)
+            later = self._iter_marked(
+                (at_ms + 1, PARKED_MARKS[0] - 1), (DUE_AT_EVENT, DUE_AT_EVENT)
+            )
             self._waiting = await count_unloaded(later, SagaActivity.WAITING)
             self._recount_at = clock() + (clock() - self._started_at) * RECOUNT_DELAY_FACTOR
             self._started_at = clock()
         await monitor.track(self._iter_runnable(at_ms), read, at_ms)
-        stopped = pages(DUE_AT_DEPLOY, DUE_AT_INTERVENTION)
+        stopped = self._iter_marked(
+            (PARKED_MARKS[0], PARKED_MARKS[-1]), (DUE_AT_DEPLOY, DUE_AT_INTERVENTION)
+        )
         unloaded = self._waiting + await count_unloaded(stopped, SagaActivity.PARKED)
         statuses = monitor.statuses
         at_ms = host.clock.now_ms()

@@ -21,7 +21,14 @@ from syncpoint.coordinator.model import RunId
 from ..core.model import JournalEntry, SagaParked, TakeoverNoted, TakeoverStage, WriterToken
 from ..core.state import SagaJournalState
 from ..journal.retention import read_start_record
-from ..journal.store import DUE_AT_DEPLOY, PASSED_ON, append_events, iter_due_pages, read_entries
+from ..journal.store import (
+    DUE_AT_DEPLOY,
+    PARKED_MARKS,
+    PASSED_ON,
+    append_events,
+    iter_due_pages,
+    read_entries,
+)
 from ..log_records import log_saga
 from .driver import PARKED_REASON
 from .ownership import Crashes, explain_newer_step, find_crashes, find_owner
@@ -35,6 +42,10 @@ if TYPE_CHECKING:
 
 CLOSE_NOTE_TIMEOUT = 3.0
 """Seconds for noting a clean shutdown in the journals of sagas that were taken over."""
+
+WAKE_PARKED_INTERVAL = 15.0
+WAKE_PARKED_AHEAD_MS = 30_000
+"""How long before its timer a parked saga is loaded. It is then too late to unload it again."""
 
 _suspects: WeakKeyDictionary[object, dict[RunId, _Suspect]] = WeakKeyDictionary()
 """The suspects of each coordinator. Its engines share their trials, since they crash together."""
@@ -163,6 +174,17 @@ class SagaTakeovers:
             ):
                 await run_in_batches(self._load, page)
             tried.update(names)
+
+    async def wake_parked(self) -> None:
+        """If elected, enqueue the sagas with a parked step whose timer is nearly due."""
+        host = self._host
+        if not host.is_elected("sagas"):
+            return
+        now_ms = host.clock.now_ms()
+        last_ms = PARKED_MARKS.start + now_ms + WAKE_PARKED_AHEAD_MS
+        names = self._sagas.functions.keys()
+        async for page in iter_due_pages(host.journal, PARKED_MARKS.start, last_ms, names):
+            await run_in_batches(partial(host.queue.put, due_ms=now_ms), page)
 
     async def continue_claimed(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
         """Continue a saga from the queue. One that may crash processes is left to a scan."""

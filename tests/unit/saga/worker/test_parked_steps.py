@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from contextlib import AsyncExitStack, suppress
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -57,7 +58,7 @@ class Payments:
         async def release(result: object, seconds: int) -> None:
             calls.append("release")
 
-        @sagas.step(errors=(Declined,), attempts=2, timeout=5, **KINDS[kind], **options)
+        @sagas.step(errors=(Declined,), timeout=5, **{"attempts": 2, **KINDS[kind], **options})
         async def charge() -> None:
             calls.append("charge")
             if self.error is TimeoutError:
@@ -81,6 +82,15 @@ class Payments:
                     return "paid"
             return "late"
 
+        @sagas.step(harmless=True)
+        async def await_payment() -> str:
+            return await self.pay()
+
+        @sagas.saga
+        async def pay_in_step() -> str:
+            return await await_payment()
+
+        self.pay_in_step = pay_in_step
         self.pay = pay.with_id("payment")
         self.pay_concurrently = pay_concurrently.with_id("payment")
 
@@ -190,11 +200,65 @@ async def test_saga_is_listed_by_its_error_and_resumes_long_after_a_restart(laun
     second = await launch(deadline=deadline)
     second.error = None
     await asyncio.sleep(90)  # long enough to be unloaded
-    assert bool(second.sagas.engine().drivers) == bool(deadline)
+    assert not second.sagas.engine().drivers
     (group,) = await second.list_stuck()
     assert (group.kind, group.failure.error) == ("parked saga", "KeyError")
     await second.act(interventions.resume)
     assert await second.pay() == "paid"
+
+
+@pytest.mark.parametrize(("kind", "downtime"), [("plain", None), ("pivot", 1), ("pivot", 100)])
+async def test_deadline_compensates_an_unloaded_saga(launch, calls, kind, downtime):
+    process = await launch(kind=kind, deadline=80)
+    deadline = asyncio.create_task(asyncio.sleep(81))
+    await expect_parked(process.pay)
+    await asyncio.sleep(10)
+    assert not process.sagas.engine().drivers
+    if downtime:
+        await process.coordinator.close()
+        await asyncio.sleep(downtime)
+        await launch(kind=kind, deadline=80)
+    await asyncio.sleep(20)
+    assert ("release" in calls) == deadline.done()
+    await deadline
+    assert calls == ["hold", "charge", "charge", "release"]
+
+
+@pytest.mark.parametrize("deadline", [None, 3600])
+async def test_census_counts_an_unloaded_saga_as_parked(launch, deadline):
+    process = await launch(deadline=deadline)
+    await expect_parked(process.pay)
+    stats = process.coordinator.engine().stats.sagas
+    stats.is_exported = True
+    await asyncio.sleep(20)
+    assert not process.sagas.engine().drivers
+    (census,) = stats.censuses.values()
+    counts = census.functions["pay"].counts
+    assert (counts["parked"], counts["waiting"]) == (1, 0)
+
+
+async def test_step_that_awaits_a_parked_saga_does_not_poll_the_log(launch):
+    process = await launch()
+    parent = await process.pay_in_step.start()
+    await asyncio.sleep(3)
+    journal = process.sagas.engine().journal
+    with patch.object(journal, "find_saga", wraps=journal.find_saga) as find_saga:
+        await asyncio.sleep(3)
+    find_saga.assert_not_called()
+    process.error = None
+    await process.act(interventions.resume)
+    assert await parent.result() == "paid"
+
+
+@pytest.mark.parametrize("change", [{"default": "compensate"}, {"attempts": 1}, {"attempts": 5}])
+async def test_step_keeps_its_options_across_a_deploy(launch, calls, change):
+    first = await launch()
+    await expect_parked(first.pay)
+    await first.coordinator.close()
+    second = await launch(**change)
+    await second.act(interventions.resume)
+    await expect_parked(second.pay)
+    assert calls == ["hold", *["charge"] * 4]
 
 
 async def test_concurrent_step_and_timeout_continue(launch, calls):
