@@ -419,7 +419,7 @@ BUGS = (
         "raise-before-undone",
         "a failed step is undone before its exception is raised",
         _replace_next_action(_ends_before_undone(protocol.StepFailure)),
-        first_seed=46,
+        first_seed=85,
     ),
     Bug(
         "given-up-is-left",
