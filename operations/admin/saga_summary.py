@@ -117,7 +117,7 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
         cause = ""
         if steps := [step.name for step in line.steps if step.state == WorkState.PARKED]:
             status = f"It stopped{since}, because {_join(steps)} ran out of attempts."
-            next_step = "Fix the cause and resume it, or compensate it. Its timeouts still apply."
+            next_step = "Fix the cause and resume it, or compensate it. Its deadline still applies."
             return SagaSummary(status, next_step, "error")
         if names:
             cause = f", because the compensation of {_join(names)} used up its attempts"

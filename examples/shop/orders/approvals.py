@@ -8,7 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from fastapi import HTTPException
 from orders import Order, app, place, sagas
+from sqlalchemy.exc import IntegrityError
 
 from syncpoint import SagaPurged
 
@@ -21,9 +23,18 @@ class Approval:
     granted: bool
 
 
-@sagas.step(transactional=True, pivot=True)
+class Refused(Exception):
+    """The order was not placed. An undeclared error would park it instead."""
+
+
+@sagas.step(transactional=True, pivot=True, errors=(Refused,))
 async def place_approved(order: Order) -> None:
-    await place(order)  # orders, payments and stock commit atomically with this step
+    try:
+        await place(order)  # orders, payments and stock commit atomically with this step
+    except HTTPException as error:  # declined, or out of stock
+        raise Refused(error.detail) from error
+    except IntegrityError as error:
+        raise Refused("an order with this id exists") from error
 
 
 @sagas.saga

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from importlib import import_module
+from unittest.mock import patch
 
 import httpx
 import pytest
+from fastapi import HTTPException
+from sqlalchemy.exc import IntegrityError
 
 from syncpoint import ConfigurationError, SagaCompensated, TransactionError
 from syncpoint.saga.journal.retention import build_tombstone
@@ -55,3 +58,13 @@ async def test_status_pages_describe_purged_and_parked_orders():
             }
             assert (await get("/checkouts/parked"))["state"] == "RUNNING"
             assert (await get("/requests/large"))["result"] == "archived"
+
+
+@pytest.mark.parametrize("error", [HTTPException(409), IntegrityError("INSERT", (), Exception())])
+async def test_refusal_ends_an_approved_order(error):
+    async with orders.coordinator:
+        with patch.object(approvals, "place", side_effect=error):
+            request = await approvals.order_with_approval.start(ORDER)
+            await request.send("approved", approvals.Approval("bob", granted=True))
+            with pytest.raises(SagaCompensated, match="Refused"):
+                await request.result()

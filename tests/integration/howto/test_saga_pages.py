@@ -91,6 +91,14 @@ async def test_states_example_describes_outcomes(shop_example) -> None:
         assert await shop_example["describe_order"]("valid") == "archived: COMPLETED"
 
 
+async def test_states_example_describes_parked_order(shop_example) -> None:
+    run_example("guides/sagas.md", "def describe_order", shop_example)
+    async with shop_example["coordinator"]:
+        with mock_step(shop_example["reserve"], side_effect=KeyError):
+            await shop_example["place_order"].with_id("parked").start("chair", "valid")
+            assert await shop_example["describe_order"]("parked") == "delayed: RUNNING"
+
+
 async def test_deploy_examples_pass_replay_check(tmp_path: Path) -> None:
     read = partial(read_example, "guides/saga-deploys.md")
     log = write_config(tmp_path)

@@ -147,7 +147,7 @@ async def test_unit_tests_of_orders_pass_without_servers_or_other_services(tmp_p
 async def test_status_pages_describe_purged_and_parked_orders(tmp_path: Path) -> None:
     directory = shutil.copytree(EXAMPLES / "shop/orders", tmp_path / "orders")
     shutil.copy(Path(__file__).with_name("shop_status_cases.py"), directory)
-    assert "1 passed" in await Shell(directory).run("pytest shop_status_cases.py")
+    assert "3 passed" in await Shell(directory).run("pytest shop_status_cases.py")
 
 
 def test_role_cannot_connect_to_another_database(deployment: Deployment) -> None:
