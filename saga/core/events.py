@@ -212,6 +212,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
         result_schema: After a step's failure, the JSON schema of its result.
         parks: The step's failure is a configuration error, which parks the saga.
         not_before_ms: After a failure, the earliest time for the next attempt.
+        is_outage: The failure leaves the step even its attempts for network errors.
     """
 
     step: StepId
@@ -225,6 +226,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
     result_schema: bytes = b""
     parks: bool = False
     not_before_ms: int = 0
+    is_outage: bool = False
 
 
 class CallDeferred(msgspec.Struct, frozen=True, gc=False):
@@ -370,6 +372,7 @@ class CallStep(msgspec.Struct, frozen=True, gc=False):
         skip_backoff: An operator has asked for an immediate retry.
         first_attempt: After a failure, the first transaction, whose age counts in a deadlock.
         not_before_ms: The earliest time for the attempt, from `sagas.retry_after`.
+        outages: The number of `failures` that this owner has seen to be outages.
     """
 
     started: StepStarted
@@ -380,6 +383,7 @@ class CallStep(msgspec.Struct, frozen=True, gc=False):
     skip_backoff: bool = False
     first_attempt: TransactionId | None = None
     not_before_ms: int = 0
+    outages: int = 0
 
 
 class BeginCall(msgspec.Struct, frozen=True, gc=False):

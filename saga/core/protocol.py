@@ -681,6 +681,7 @@ class SagaStateMachine:
         if operation_state.wait is not None and will_retry(self.journal_state, step):
             self._record_end_of_wait(operation_state)  # the next call may be admitted directly
         operation_state.wait = None
+        operation_state.outages += event.is_outage
         self._clock_ms = max(self._clock_ms, event.clock_ms)
         if not step.undone:  # otherwise an operator has skipped its compensation
             self._apply_call_outcome(step, event)
@@ -1256,6 +1257,7 @@ class SagaStateMachine:
             skip_backoff=operation_state.is_urgent,
             first_attempt=operation_state.first_attempt if operation_state.failures else None,
             not_before_ms=operation_state.not_before_ms,
+            outages=operation_state.outages,
         )
         operation_state.is_urgent = False
         self._emit(operation_state.in_flight)

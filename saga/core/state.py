@@ -434,12 +434,12 @@ class SagaJournalState:
         for step in self.steps.values():
             if not step.keeps_mark:
                 if step.is_parked and step.started.kind.parks_after:
-                    step.forward.failures = step.forward.counted_failures = 0
+                    step.forward.reset_failures()
                 step.is_parked = False
                 step.current.set_mark(None)
                 step.current.is_urgent |= is_retry and step.current.failures > 0
             if step.compensation is not None:
-                step.compensation.failures = step.compensation.counted_failures = 0
+                step.compensation.reset_failures()
 
 
 class ChildSagaState:
@@ -546,6 +546,7 @@ class StepOperation:
         fenced: The current attempt has not taken effect and no longer can.
         failures: The number of failures since an operator last resumed the saga.
         counted_failures: The number of those failures that use up an attempt.
+        outages: The number of those failures that this owner has seen to be outages.
         in_flight: The action that this owner's engine is performing for the operation.
         wait: Set while the call in flight has not begun.
         call_after: The number of events that must be durable before a call begins.
@@ -571,12 +572,12 @@ class StepOperation:
         "mark_error",
         "marked_result",
         "not_before_ms",
+        "outages",
         "wait",
     )
 
     def __init__(self, attempt: TransactionId | None, *, durable: bool) -> None:
-        self.failures = 0
-        self.counted_failures = 0
+        self.reset_failures()
         self.in_flight: SagaAction | None = None
         self.wait: CallWait | None = None
         self.call_after = 0
@@ -585,6 +586,12 @@ class StepOperation:
         self.first_attempt = attempt
         self.set_mark(None)
         self.start_attempt(attempt, durable=durable)
+
+    def reset_failures(self) -> None:
+        """Give the operation all its attempts."""
+        self.failures = 0
+        self.counted_failures = 0
+        self.outages = 0
 
     def set_mark(self, mark: StepMarked | None) -> None:
         """Replace or remove the operator's mark."""

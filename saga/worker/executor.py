@@ -250,6 +250,7 @@ class StepExecutor:
                 result_schema=step.result.schema if call.operation is OperationKind.STEP else b"",
                 parks=parks,
                 not_before_ms=not_before_ms,
+                is_outage=is_condition,
             )
 
     def report_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
@@ -476,7 +477,7 @@ def _has_attempt_limit(call: CallStep, step: StepFunction[..., Any, Any]) -> boo
 def _has_free_retry(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:
     """Return whether a temporary error is retried for free, as for steps without `attempts`."""
     uses_default_retries = call.operation is OperationKind.STEP and step.options.attempts is None
-    return uses_default_retries and call.failures + 1 < NETWORK_ATTEMPTS
+    return uses_default_retries and call.failures - call.outages + 1 < NETWORK_ATTEMPTS
 
 
 def backoff_delay(backoff: float, failures: int) -> float:

@@ -144,6 +144,30 @@ async def test_step_without_attempts_outlasts_an_outage(fault, seconds):
         assert await order() == "booked"
 
 
+@virtual_clock
+@pytest.mark.parametrize("outages", [0, 12])
+async def test_outage_leaves_a_step_all_its_attempts_for_network_errors(outages):
+    coordinator = Coordinator("memory:", cluster="shop")
+    sagas = Sagas(coordinator)
+    calls = []
+
+    @sagas.step(harmless=True)
+    async def book() -> None:
+        calls.append(1)
+        if len(calls) <= outages:
+            raise TransactionAborted("the database is away", retryable=True)
+        raise ConnectionRefusedError
+
+    @sagas.saga
+    async def order() -> None:
+        await book()
+
+    async with coordinator:
+        with pytest.raises(SagaCompensated):
+            await order()
+    assert len(calls) == outages + 8
+
+
 def create_unanswered_call():
     error = ConnectionRefusedError()
     mark_service_outage(error)
