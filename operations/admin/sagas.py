@@ -71,6 +71,7 @@ from ..lra.timeline import read_lra_timeline
 from .due import measure_sagas
 from .interventions import SagaChoice, list_choices
 from .locks import list_held_locks
+from .saga_labels import label_saga
 from .saga_summary import (
     SagaExplainer,
     SagaSummary,
@@ -159,6 +160,8 @@ class SagaView(msgspec.Struct, frozen=True):
     """The cause of its compensation, which those filters test if ended sagas are included."""
     activity: str = ""
     """Queued, running, sleeping, compensating or parked. Empty once it has ended."""
+    label: str = ""
+    """For a child with a generated id, a name such as `reserve in stock, for ORD-400`."""
 
 
 class UnreadableSaga(TransactionError):
@@ -247,6 +250,7 @@ async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
         undone_by=timeline.undone_by,
         failures=classify_failures(timeline.parked, timeline.retrying),
         error=next((operation.error for operation in timeline.retrying), ""),
+        label=await label_saga(reader.journal, run),
     )
 
 

@@ -35,6 +35,7 @@ from syncpoint.saga.core.status import ACTIVITIES
 from syncpoint.saga.journal.listing import PARKED
 
 from ...admin.bulk import BulkResult
+from ...admin.saga_labels import apply_labels, label_step
 from ...admin.saga_summary import find_last_failure, name_operation
 from ...admin.saga_values import format_arguments, format_indented, format_inline, parse_step_result
 from ...admin.snapshot import TransactionViewState
@@ -79,6 +80,8 @@ class Dashboard:
             "words": lambda value: value if isinstance(value, str) else format_value(value),
             "typed_result": format_typed_result,
             "line": one_line,
+            "labelled": apply_labels,
+            "step_label": label_step,
             "segment": lambda text: quote(text, safe=""),
         }
         self._templates.globals |= {

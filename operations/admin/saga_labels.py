@@ -1,0 +1,83 @@
+"""Name child sagas for people: "reserve in stock, for ORD-400" instead of a generated id.
+
+JSON fields keep the ids and step names. A response carries their labels, and the dashboard and the
+command line apply them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Mapping
+
+from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.saga.core.model import CHILD_STEP_PREFIX, REMOTE_STEP_PREFIX
+from syncpoint.saga.core.timeline import StepLine
+from syncpoint.saga.journal.relatives import get_parent_link
+from syncpoint.saga.journal.store import find_run, get_service_name
+
+MAX_LOOKUPS = 20
+
+_GENERATED_ID = re.compile(r"[-0-9a-f]{16}.*/(step|compensation)\b")
+"""Matches the idempotency key of a step, from which the ids of its children are derived."""
+_MENTIONED_ID = re.compile(r"\bsaga (\S*\w)")
+
+
+async def label_saga(journal: Journal, run: SagaRun) -> str:
+    """Return the label of a child with a generated id, and an empty string for any other saga.
+
+    The label names the closest ancestor whose id the application chose, or else the root. The log
+    is read only if that is not the parent. Raises `LogUnavailable`.
+    """
+    start = run.start
+    if not is_generated(start.saga, start.run) or (link := get_parent_link(run)) is None:
+        return ""
+    for _ in range(MAX_LOOKUPS):
+        parent = await find_run(journal, link.saga) if is_generated(link.saga, link.run) else None
+        if parent is None or (above := get_parent_link(parent)) is None:
+            break
+        link = above
+    return f"{label_function(start.definition, get_service_name(run))}, for {link.saga}"
+
+
+def is_generated(saga: str, run: str = "") -> bool:
+    """Return whether a saga id is its run id or derives from an idempotency key."""
+    return saga == run or _GENERATED_ID.search(saga) is not None
+
+
+def label_function(function: str, service: str) -> str:
+    """Return a phrase such as `reserve in stock`; only the function if the service has no name."""
+    return f"{function} in {service}" if service else function
+
+
+def label_step(name: str) -> str:
+    """Return the called function for a step that calls a child saga, and otherwise its name."""
+    if name.startswith(REMOTE_STEP_PREFIX):
+        service, _, function = name.removeprefix(REMOTE_STEP_PREFIX).partition("/")
+        return label_function(function, service)
+    return name.removeprefix(CHILD_STEP_PREFIX)
+
+
+def label_steps(steps: Iterable[StepLine]) -> dict[str, str]:
+    """Return the labels of the steps that call child sagas, by step name."""
+    return {step.name: label for step in steps if (label := label_step(step.name)) != step.name}
+
+
+async def find_labels(journal: Journal, messages: Iterable[str]) -> dict[str, str]:
+    """Return the function and service of the children that messages mention, by generated id."""
+    mentioned = dict.fromkeys(saga for text in messages for saga in _MENTIONED_ID.findall(text))
+    generated = list(filter(is_generated, mentioned))[:MAX_LOOKUPS]
+    runs = await asyncio.gather(*(find_run(journal, saga) for saga in generated))
+    return {
+        run.start.saga: label_function(run.start.definition, get_service_name(run))
+        for run in filter(None, runs)
+    }
+
+
+def apply_labels(text: str, labels: Mapping[str, str]) -> str:
+    """Replace the ids and step names in a message, except within a longer id."""
+    found = sorted((name for name in labels if name in text), key=len, reverse=True)
+    if not found:
+        return text
+    names = "|".join(map(re.escape, found))
+    return re.sub(rf"(?<![\w/])(?:{names})(?![\w/]|:\w)", lambda match: labels[match[0]], text)
