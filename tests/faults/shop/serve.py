@@ -67,8 +67,10 @@ def serve(module: str, port: int, parent_pipe: int) -> None:
 
     threading.Thread(target=exit_with_parent, daemon=True).start()
     failpoint.install(KillSwitch())
-    app = import_module(module).app
+    service = import_module(module)
+    app = service.app
     if hasattr(app, "wsgi_app"):
+        service.coordinator.blocking.open()  # as in gunicorn.conf.py: recovery needs no request
         make_server("127.0.0.1", port, app, threaded=True, request_handler=Handler).serve_forever()
     else:
         uvicorn.run(app, port=port, log_level="error")
