@@ -178,6 +178,14 @@ def _oldest_in_doubt_age(state: MetricsSnapshot) -> MetricValues:
     }
 
 
+def _oldest_overdue_age(state: MetricsSnapshot) -> MetricValues:
+    now = now_ms()
+    return {
+        place: max(now - id_time_ms(min(transactions)), 0) / 1000
+        for place, transactions in state.sweep._overdue.items()
+    }
+
+
 def _incidents(state: MetricsSnapshot) -> MetricValues:
     return Counter(
         (incident.participant, incident_kind(incident))
@@ -296,6 +304,14 @@ FAMILIES = (
         "Age of the oldest in-doubt transaction, or 0; normally below a second or two",
         ("participant",),
         _oldest_in_doubt_age,
+    ),
+    MetricDefinition(
+        _GAUGE,
+        "in_doubt_decided_oldest_seconds",
+        "Age of the oldest decided transaction that stays unfinished, by the service of the branch "
+        "that it waits for; absent below ten seconds",
+        ("branch_service", "participant"),
+        _oldest_overdue_age,
     ),
     MetricDefinition(
         _COUNTER,

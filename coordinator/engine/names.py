@@ -210,6 +210,22 @@ class TransactionNames:
         ]
         return min(entries, key=lambda entry: entry.kind == NameKind.CALLED, default=None)
 
+    def get_service(self, xid: Xid, alive: Mapping[MemberId, Heartbeat]) -> str:
+        """Return the service that prepared a branch, or "" if it is unknown."""
+        heartbeat = alive.get(xid.member)
+        return find_service(self._catalog, xid) or (heartbeat.service if heartbeat else "")
+
+    def is_called(self, xid: Xid) -> bool:
+        """Return whether a called service is known to have prepared a branch."""
+        entry = self.find_entry([xid])
+        return entry is not None and entry.kind == NameKind.CALLED
+
+    async def load(self, xids: Iterable[Xid]) -> None:
+        """Read the catalog if it lacks the name of a branch. Log errors are ignored."""
+        if any(self.find_entry([xid]) is None for xid in xids):
+            with suppress(TransactionError):
+                await self._refresh_catalog()
+
     def recall(
         self, transaction: TransactionId, xids: Iterable[Xid], record: DecisionRecord | None = None
     ) -> TransactionDescription:

@@ -41,7 +41,16 @@ from ..log.base import (
 )
 from ..members.base import Heartbeat, drop_disconnected
 from ..members.duties import LOG_PROBLEM, JobTurns
-from ..model import Branch, BranchOutcomeKind, MemberId, Outcome, Phase, TransactionId, Xid
+from ..model import (
+    Branch,
+    BranchOutcomeKind,
+    MemberId,
+    Outcome,
+    Phase,
+    TransactionId,
+    Xid,
+    id_floor,
+)
 from ..participant import Participant
 from ..runtime.log_setup import emit, log_branch, log_event, log_transaction
 from ..runtime.scheduling import now_ms, run_background_job, run_concurrently
@@ -49,10 +58,13 @@ from .circuit_breaker import UnlistedParticipant
 from .driver import TransactionDriver
 from .engine import TransactionEngine
 from .recovery_rules import (
+    IN_DOUBT_AFTER_MS,
     InDoubtTracker,
     RecoveryAssignment,
     RecoveryCase,
     can_advance,
+    can_sweep,
+    find_completing,
     find_duplicated,
     find_owned,
     get_owners,
@@ -60,6 +72,7 @@ from .recovery_rules import (
     horizon_candidate,
     is_overdue_commit,
     list_pending,
+    list_rollbacks,
     low_watermark,
     smallest_clock_ms,
 )
@@ -110,6 +123,7 @@ class RecoveryLoop:
         self._is_elected = True
         self._left_in_turn: Set[TransactionId] = set()
         self._left_to_others: Set[TransactionId] = set()
+        self._completing: Set[TransactionId] = set()
         self._failed_scans: Set[str] = set()
         self._failed_sweeps: Mapping[TransactionId, int] = {}
         """The sweeps since each transaction first failed. An attempt that hangs spans several."""
@@ -422,9 +436,36 @@ class RecoveryLoop:
             report.incidents = list(await engine.log.incidents())
         report.orphaned = report.in_doubt - find_owned(seen, records, alive)
         report.places = group_by_participant(report.in_doubt, seen, records)
+        await self._report_overdue(report, seen, records, alive)
         self._logger.retain_failures(report.in_doubt | report.unreadable.keys())
         report.tries = self._logger.failed_attempts
         return report
+
+    async def _report_overdue(
+        self,
+        report: SweepResult,
+        seen: list[Branch],
+        records: Mapping[TransactionId, DecisionRecord],
+        alive: Mapping[MemberId, Heartbeat],
+    ) -> None:
+        """Add the old, decided transactions that the previous sweep also found unfinished."""
+        completing = find_completing((branch.xid.transaction for branch in seen), records, alive)
+        youngest = id_floor(now_ms() - IN_DOUBT_AFTER_MS)
+        overdue = {each for each in completing & self._completing if each < youngest}
+        self._completing = completing
+        left = overdue & report.in_doubt
+        branches = [branch for branch in seen if branch.xid.transaction in left]
+        branches += [branch for each in left for branch in list_pending(records.get(each))]
+        names = self._engine.names
+        await names.load(branch.xid for branch in branches)
+        for branch in branches:
+            place = names.get_service(branch.xid, alive), branch.participant
+            report._overdue.setdefault(place, set()).add(branch.xid.transaction)
+        for heartbeat, flight in list_rollbacks(alive):
+            if flight.transaction in overdue and flight.transaction not in left:
+                for name in filter(partial(can_sweep, heartbeat), flight.branches):
+                    place = heartbeat.service, name
+                    report._overdue.setdefault(place, set()).add(flight.transaction)
 
     def _drop_foreign(
         self, cases: list[RecoveryCase], alive: Mapping[MemberId, Heartbeat], kind: SweepKind
@@ -764,6 +805,8 @@ class SweepResult(msgspec.Struct):
     """Unacknowledged promotions, as of the last housekeeping."""
     orphaned: set[TransactionId] = msgspec.field(default_factory=set)
     """The part of `in_doubt` that has no live owner."""
+    _overdue: dict[tuple[str, str], set[TransactionId]] = msgspec.field(default_factory=dict)
+    """The decided transactions that stay unfinished, by service and participant."""
 
     @property
     def clean(self) -> bool:

@@ -33,7 +33,7 @@ from hashlib import sha256
 import msgspec
 
 from ..log.base import DecisionRecord, RegisteredResource
-from ..members.base import Heartbeat
+from ..members.base import Heartbeat, InFlightTransaction
 from ..model import Branch, BranchId, MemberId, Phase, TransactionId, Verdict, Xid, id_floor
 
 
@@ -169,6 +169,45 @@ def list_pending(record: DecisionRecord | None) -> list[Branch]:
     if record.unresolved and record.decision.last_resource is not None:
         return [record.decision.last_resource]
     return [branch for branch in record.decision.branches if branch.id not in record.ended]
+
+
+IN_DOUBT_AFTER_MS = 10_000
+"""The age from which a decided transaction that stays unfinished is in doubt despite its owner."""
+
+
+def find_completing(
+    prepared: Iterable[TransactionId],
+    records: Mapping[TransactionId, DecisionRecord],
+    alive: Mapping[MemberId, Heartbeat],
+) -> set[TransactionId]:
+    """Return the transactions that are decided, and have a branch that is not known to have ended.
+
+    An abort record names no branches, so only a participant or the owner can report them.
+    """
+    completing = {transaction for transaction, record in records.items() if not record.finished}
+    completing.update(transaction for transaction in prepared if transaction in records)
+    completing.update(flight.transaction for _, flight in list_rollbacks(alive))
+    return completing
+
+
+def list_rollbacks(
+    alive: Mapping[MemberId, Heartbeat],
+) -> list[tuple[Heartbeat, InFlightTransaction]]:
+    """Return the transactions that members are rolling back, each with its member's heartbeat."""
+    return [
+        (heartbeat, flight)
+        for heartbeat in alive.values()
+        for flight in heartbeat.in_flight
+        if flight.phase == Phase.ROLLING_BACK
+    ]
+
+
+def can_sweep(heartbeat: Heartbeat, participant: str) -> bool:
+    """Return whether a member runs recovery for a participant of this name, elected or not."""
+    return participant in heartbeat.sweeps or any(
+        duty.startswith("sweep") and duty.partition("/")[2].startswith(f"{participant}/")
+        for duty in heartbeat.offers
+    )
 
 
 def can_advance(case: RecoveryCase, is_local: Callable[[Branch], bool]) -> bool:

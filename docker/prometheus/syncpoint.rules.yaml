@@ -6,12 +6,16 @@ groups:
   - name: syncpoint
     rules:
       - alert: SyncpointInDoubt
-        expr: max by (job, participant) (syncpoint_in_doubt_oldest_seconds) > 60
+        expr: >-
+          max by (job, participant, branch_service) (syncpoint_in_doubt_decided_oldest_seconds) > 60
+          or on (job, participant) max by (job, participant) (syncpoint_in_doubt_oldest_seconds) > 60
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.participant }}: a transaction has been in doubt for {{ $value | humanizeDuration }}"
-          description: It may hold locks there. `syncpoint list` names it.
+          description: >-
+            It may hold locks there. `syncpoint list` names it.
+            {{- with $labels.branch_service }} Restart the service {{ . }} if it is down.{{ end }}
           runbook: docs/operations/troubleshooting.md#syncpointindoubt
           runbook_url: '{{ or $externalLabels.syncpoint_manual "http://127.0.0.1:8000" }}/operations/troubleshooting/#syncpointindoubt'
 

@@ -20,12 +20,18 @@ from syncpoint.coordinator.description import TransactionDescription, decode_des
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.names import NameKind
 from syncpoint.coordinator.engine.recovery import read_record, scan_participants
+from syncpoint.coordinator.engine.recovery_rules import (
+    IN_DOUBT_AFTER_MS,
+    find_completing,
+    list_pending,
+)
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.base import Log, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.log.incidents import is_restore, pending_promotions
 from syncpoint.coordinator.log.journal import Journal, SagaRun
-from syncpoint.coordinator.model import Branch, TransactionId, Xid
+from syncpoint.coordinator.model import Branch, TransactionId, Xid, id_floor
 from syncpoint.coordinator.participant import BranchStateReporter
+from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.model import AttemptRetried, CompensationStarted, StepStarted
 from syncpoint.saga.journal import store
 from syncpoint.saga.journal.envelopes import with_payload_codec
@@ -38,6 +44,8 @@ RECHECK_BATCH_SIZE = 200
 """Number of transactions whose missing log record is checked again per snapshot."""
 MAX_SAGAS_SEARCHED = 500
 """The unfinished sagas whose journals are searched for a step's transaction, oldest first."""
+CONFIRM_SECONDS = 1.0
+"""How long a decided transaction must be seen unfinished. Completion records and heartbeats lag."""
 
 _ATTEMPT_EVENTS = StepStarted, AttemptRetried, CompensationStarted
 
@@ -53,6 +61,9 @@ async def take_snapshot(
 ) -> ClusterSnapshot:
     """Query the participants, the log and the members, and return transactions oldest first.
 
+    A decision has no timestamp, so one reading cannot tell a stuck transaction from a long one that
+    is just ending. In that case, this waits up to `CONFIRM_SECONDS` and reads again.
+
     Args:
         coordinator: An open coordinator, with or without a sweep.
         include_finished: Keep finished transactions that a source other than the log's records
@@ -64,8 +75,37 @@ async def take_snapshot(
     Raises:
         LogUnavailable: The log did not respond.
     """
+    first = await _collect(coordinator, include_finished, only, previous or ClusterSnapshot())
+    youngest = id_floor(now_ms() - IN_DOUBT_AFTER_MS)
+    unconfirmed = [
+        first.completing[transaction]
+        for transaction in first.completing.keys() - first.overdue
+        if transaction < youngest and not _is_reported(transaction, first)
+    ]
+    if not unconfirmed:
+        return first
+    confirm_at = max(unconfirmed) + CONFIRM_SECONDS
+    await asyncio.sleep(confirm_at - coordinator.engine().loop.time())
+    second = await _collect(coordinator, include_finished, only, first, confirm_at)
+    second.changed |= first.changed
+    return second
+
+
+def _is_reported(transaction: TransactionId, snapshot: ClusterSnapshot) -> bool:
+    view = snapshot.view(transaction)
+    problems = TransactionViewState.IN_DOUBT, TransactionViewState.NEEDS_PERSON
+    return view is not None and view.state in problems
+
+
+async def _collect(
+    coordinator: Coordinator,
+    include_finished: bool,
+    only: TransactionId | None,
+    previous: ClusterSnapshot,
+    started_at: float | None = None,
+) -> ClusterSnapshot:
     engine = coordinator.engine()
-    previous = previous or ClusterSnapshot()
+    started_at = started_at or engine.loop.time()
     snapshot = ClusterSnapshot(
         {item.name for item in coordinator.participants},
         coordinator.unreachable,
@@ -75,6 +115,7 @@ async def take_snapshot(
             if isinstance(item, BranchStateReporter)
         },
         generation=previous.generation + 1,
+        names=engine.names,
     )
     # The order matters: branches are evaluated against records read after them, and an owner that
     # is missing in the last step is dead rather than still starting.
@@ -95,6 +136,8 @@ async def take_snapshot(
     else:
         changed = {only}
         await _read_records(engine.log, snapshot, changed)
+    _track_completing(snapshot, previous, only, started_at, engine.loop.time())
+    changed |= snapshot.overdue ^ previous.overdue
     snapshot.foreign = await _find_foreign(engine, snapshot)
     snapshot.views = [item for item in previous.views if item.transaction not in changed]
     known = list(filter(snapshot.knows, changed))
@@ -109,6 +152,25 @@ async def take_snapshot(
     snapshot.changed = changed
     snapshot.services = len(snapshot.members.keys() - {engine.member}) + engine.runs_recovery
     return snapshot
+
+
+def _track_completing(
+    snapshot: ClusterSnapshot,
+    previous: ClusterSnapshot,
+    only: TransactionId | None,
+    started_at: float,
+    now: float,
+) -> None:
+    completing = find_completing(snapshot.held, snapshot.records, snapshot.members)
+    if only is not None:
+        completing &= {only}
+    snapshot.completing = {each: previous.completing.get(each, now) for each in completing}
+    youngest = id_floor(now_ms() - IN_DOUBT_AFTER_MS)
+    snapshot.overdue = {
+        transaction
+        for transaction, since in snapshot.completing.items()
+        if transaction < youngest and since + CONFIRM_SECONDS <= started_at
+    }
 
 
 def strip_unreachable_prefix(name: str, reason: str) -> str:
@@ -163,6 +225,10 @@ async def _find_foreign(engine: TransactionEngine, snapshot: ClusterSnapshot) ->
     # No service has a replaced resource any more, so its successor answers for its incidents.
     reported = [b for b in reported if (resource := locator.find_resource(b)) and resource.key]
     foreign: set[str] = {b.id for b in (*recorded, *reported, *running) if locator.is_foreign(b)}
+    # An earlier release's branch that is missing here may be in another resource of that name.
+    for transaction in snapshot.records.keys() - snapshot.incidents.keys():
+        pending = list_pending(snapshot.records[transaction])
+        foreign.update(branch.id for branch in pending if locator.is_uncertain(branch))
     return foreign and foreign - {branch.id for branch in snapshot.scanned}
 
 
@@ -197,9 +263,10 @@ async def _read_members(engine: TransactionEngine, snapshot: ClusterSnapshot) ->
     snapshot.members = await engine.members.alive()
     engine.names.observe(snapshot.members)
     for member, heartbeat in snapshot.members.items():
-        snapshot.in_flight.update(
-            {flight.transaction: (member, flight) for flight in heartbeat.in_flight}
-        )
+        for flight in heartbeat.in_flight:
+            # A called service also lists the transaction, but without its branches or phase.
+            if flight.branches or flight.transaction not in snapshot.in_flight:
+                snapshot.in_flight[flight.transaction] = member, flight
 
 
 def _lacks_record(transaction: TransactionId, snapshot: ClusterSnapshot) -> bool:

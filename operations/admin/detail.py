@@ -46,6 +46,7 @@ from .snapshot import (
     BranchView,
     BranchViewState,
     ClusterSnapshot,
+    ObservedPhase,
     TransactionView,
     TransactionViewState,
 )
@@ -288,7 +289,8 @@ def _list_unchecked(
 class BranchDetail(msgspec.Struct, frozen=True):
     """One branch: `recorded` is its state in the log, and `holds` its state at the participant.
 
-    `details` is further resource-specific information; see `ResourceBranchState`.
+    `details` is further resource-specific information; see `ResourceBranchState`. `service` and
+    `member` began the branch, and are empty if unknown.
     """
 
     participant: str
@@ -297,6 +299,8 @@ class BranchDetail(msgspec.Struct, frozen=True):
     holds: str
     evidence: str
     details: dict[str, str]
+    service: str = ""
+    member: str = ""
 
 
 class BranchStateReport(msgspec.Struct):
@@ -343,10 +347,14 @@ class TransactionLookup(msgspec.Struct, frozen=True):
 
 
 async def describe_transaction(
-    coordinator: Coordinator, transaction: TransactionId
+    coordinator: Coordinator, transaction: TransactionId, earlier: ClusterSnapshot | None = None
 ) -> TransactionLookup:
-    """Collect a transaction's details from an open coordinator, or raise `LogUnavailable`."""
-    snapshot = await take_snapshot(coordinator, only=transaction)
+    """Collect a transaction's details from an open coordinator, or raise `LogUnavailable`.
+
+    An `earlier` snapshot saves the wait to confirm that a decided transaction is in doubt.
+    """
+    previous = ClusterSnapshot(completing=earlier.completing) if earlier else None
+    snapshot = await take_snapshot(coordinator, only=transaction, previous=previous)
     view = snapshot.view(transaction)
     if view is None:
         return TransactionLookup(snapshot, None, await coordinator.status(transaction))
@@ -367,8 +375,17 @@ async def describe_transaction(
         and not view.why_unreadable
         and await coordinator.status(transaction) is Status.FORGOTTEN
     )
+    has_other_resources = view.phase == ObservedPhase.ABORTED and any(
+        resource.name not in engine.locator.keys.values()
+        for resource in await engine.log.resources()
+    )
     next_action = predict_next_action(
-        view, record, snapshot, coordinator.settings, forgotten=forgotten
+        view,
+        record,
+        snapshot,
+        coordinator.settings,
+        forgotten=forgotten,
+        has_other_resources=has_other_resources,
     )
     return TransactionLookup(snapshot, _build_detail(view, snapshot, reports, next_action))
 
@@ -444,6 +461,8 @@ def _build_detail(
                 else holding.state,
                 branch.evidence,
                 {} if holding is None else dict(holding.details),
+                branch.service,
+                branch.member,
             )
         )
     fallback = "unreadable" if view.why_unreadable else "nothing"

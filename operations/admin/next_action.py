@@ -15,6 +15,7 @@ from syncpoint.coordinator.log.base import DecisionRecord, Incident, OperatorDec
 from syncpoint.coordinator.model import MemberId, TransactionId, Verdict, Xid
 
 from .snapshot import (
+    AwaitedService,
     BranchViewState,
     ClusterSnapshot,
     ObservedPhase,
@@ -69,10 +70,12 @@ def predict_next_action(
     settings: Settings,
     *,
     forgotten: bool = False,
+    has_other_resources: bool = False,
 ) -> NextTransactionAction:
     """Describe what will happen to a transaction.
 
     `forgotten` means that it has no record and is older than the log's horizon.
+    `has_other_resources` means that the log has participants which are not configured here.
     """
     if view.why_unreadable:
         return NextTransactionAction(
@@ -84,7 +87,11 @@ def predict_next_action(
         return _next_for_incidents(view, snapshot)
     verdict = None if record is None else record.answer or record.decision.verdict
     if view.state is TransactionViewState.FINISHED:
-        return NextTransactionAction(_describe_finished(view, verdict, snapshot), NextActor.NOBODY)
+        text = _describe_finished(view, verdict, snapshot, has_other_resources)
+        return NextTransactionAction(text, NextActor.NOBODY)
+    is_overdue = view.transaction in snapshot.overdue
+    if verdict is None and is_overdue:  # an owner needs no record to roll back
+        verdict = Verdict.ABORT
     outcome = {
         None: "is rolled back, unless a commit is recorded first",
         Verdict.ABORT: "is rolled back",
@@ -100,12 +107,13 @@ def predict_next_action(
         for branch in view.branches
         if branch.state == BranchViewState.NOT_CONFIGURED
     )
-    if missing:
-        return _next_for_unconfigured(missing, outcome)
+    awaited = [each for each in snapshot.awaited_services if view in each.transactions]
+    if missing or awaited:
+        return _next_for_unconfigured(missing, awaited, outcome)
     unreachable = sorted(
         {branch.participant for branch in view.branches} & snapshot.unreachable.keys()
     )
-    if view.state is TransactionViewState.IN_FLIGHT:
+    if view.state is TransactionViewState.IN_FLIGHT or (is_overdue and view.owner_alive):
         return _next_for_in_flight(
             view, verdict, outcome + _once_reachable(unreachable), snapshot, settings
         )
@@ -181,7 +189,10 @@ def _next_for_incidents(view: TransactionView, snapshot: ClusterSnapshot) -> Nex
 
 
 def _describe_finished(
-    view: TransactionView, verdict: Verdict | None, snapshot: ClusterSnapshot
+    view: TransactionView,
+    verdict: Verdict | None,
+    snapshot: ClusterSnapshot,
+    has_other_resources: bool,
 ) -> str:
     if verdict is None:
         return "nothing: it has finished, and only the operator's decision is retained"
@@ -197,16 +208,24 @@ def _describe_finished(
             "nothing: it has rolled back in every participant that could be reached; recovery "
             f"rolls back any branch in {' and '.join(sorted(snapshot.unreachable))}"
         )
+    if has_other_resources and not where:
+        return (
+            "nothing: it has rolled back in the participants that are configured here. A service "
+            "that is down rolls back its own branch when it restarts"
+        )
     where = f", except perhaps {where}" if where else " everywhere"
     return f"nothing: it has {ended}{where}, and its record is kept for a while"
 
 
-def _next_for_unconfigured(missing: list[str], outcome: str) -> NextTransactionAction:
-    names = " and ".join(missing)
+def _next_for_unconfigured(
+    missing: list[str], awaited: Sequence[AwaitedService], outcome: str
+) -> NextTransactionAction:
+    names = " and ".join(dict.fromkeys(missing or (each.participant for each in awaited)))
+    advice = "; ".join(dict.fromkeys(each.advice for each in awaited))
+    subject = f"{advice}. The transaction" if advice else "it"
     return NextTransactionAction(
-        f"it {outcome} by a process that has {names}, which is not configured here: if no "
-        "process has "
-        "it any more, put it back into the configuration and recover",
+        f"{subject} {outcome} by a process that has {names}, which is not configured here: if no "
+        "process has it any more, put it back into the configuration and recover",
         NextActor.SWEEP,
         commands=["syncpoint recover"],
     )

@@ -9,6 +9,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence, Set
 from enum import StrEnum
+from functools import cached_property
 from hashlib import blake2s
 from operator import attrgetter
 from typing import Any
@@ -23,6 +24,8 @@ from syncpoint.coordinator.description import (
     decode_description,
 )
 from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS
+from syncpoint.coordinator.engine.names import TransactionNames
+from syncpoint.coordinator.engine.recovery_rules import can_sweep
 from syncpoint.coordinator.log.base import (
     PAGE_SIZE,
     DecisionRecord,
@@ -45,10 +48,14 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.transaction.remote import CALLED_NAME
 
 
 class TransactionViewState(StrEnum):
-    """A transaction's state, by who must act next: its owner, recovery, an operator or no one."""
+    """A transaction's state.
+
+    It is in doubt if its owner is dead, or if it is decided and stays unfinished.
+    """
 
     IN_FLIGHT = "in-flight"
     IN_DOUBT = "in-doubt"
@@ -93,13 +100,16 @@ class BranchView(msgspec.Struct, frozen=True, gc=False):
     `state` is one of: working (according to its owner), prepared (held by the participant), open
     (held, but not known to have voted), ended (according to the record), gone (no longer held, but
     not yet recorded as ended), unreachable, not configured, undecided (a last resource),
-    quarantined, or a heuristic outcome.
+    quarantined, or a heuristic outcome. `service` and `member` began the branch, and are empty if
+    unknown.
     """
 
     participant: str
     state: str
     branch: str = ""
     evidence: str = ""
+    service: str = ""
+    member: str = ""
 
 
 class TransactionView(msgspec.Struct, frozen=True, gc=False):
@@ -135,6 +145,11 @@ class TransactionView(msgspec.Struct, frozen=True, gc=False):
         return sum(branch.state in COMPLETED_BRANCH_STATES for branch in self.branches)
 
     @property
+    def began_by(self) -> str:
+        """The service that began it. Empty if unknown, as when only a callee's branch is left."""
+        return "" if self.description.name == CALLED_NAME else self.description.service
+
+    @property
     def unresolved_participants(self) -> Set[str]:
         """The participants with unresolved branches, if the transaction is in doubt."""
         if self.state is not TransactionViewState.IN_DOUBT:
@@ -157,7 +172,10 @@ class TransactionView(msgspec.Struct, frozen=True, gc=False):
     @property
     def version(self) -> str:
         """A hash of `state_key`, with which actions detect concurrent changes."""
-        encoded = repr((self.transaction, *self.state_key)).encode()
+        state, *rest = self.state_key
+        if state is TransactionViewState.IN_DOUBT and self.owner_alive:
+            state = TransactionViewState.IN_FLIGHT  # only time has passed
+        encoded = repr((self.transaction, state, *rest)).encode()
         return blake2s(encoded, digest_size=6).hexdigest()
 
     @property
@@ -171,10 +189,33 @@ class TransactionView(msgspec.Struct, frozen=True, gc=False):
     def as_plain(self) -> dict[str, Any]:
         """Return a JSON-compatible dict that includes the derived fields."""
         plain: dict[str, Any] = msgspec.to_builtins(self)
-        return plain | {"age_seconds": self.age_seconds, "ended": self.ended}
+        return plain | {
+            "age_seconds": self.age_seconds,
+            "ended": self.ended,
+            "began_by": self.began_by,
+        }
 
 
-class ClusterSnapshot(msgspec.Struct):
+class AwaitedService(msgspec.Struct):
+    """A service that must finish its branches in `participant`, which is not configured here.
+
+    `transactions` are in doubt, oldest first. `is_running` is true if it has a live process.
+    """
+
+    service: str
+    participant: str
+    is_running: bool
+    transactions: list[TransactionView]
+
+    @property
+    def advice(self) -> str:
+        """What an operator should do, and why."""
+        if self.is_running:
+            return f"check that {self.service}, which is running, can reach {self.participant}"
+        return f"restart {self.service}, which has no live process"
+
+
+class ClusterSnapshot(msgspec.Struct, dict=True):
     """The data collected from the participants, the log and the members.
 
     Attributes:
@@ -189,6 +230,9 @@ class ClusterSnapshot(msgspec.Struct):
         server_incidents: Unacknowledged restores and promotions.
         decisions: Operator decisions by transaction.
         foreign: The ids of branches in other services' resources that have a configured name.
+        completing: When each decided and unfinished transaction was first seen so, in loop time.
+        overdue: The part of `completing` that is in doubt even if its owner is alive.
+        names: The catalog of the services that prepared branches.
     """
 
     configured: Collection[str] = frozenset()
@@ -210,6 +254,39 @@ class ClusterSnapshot(msgspec.Struct):
     )
     views: list[TransactionView] = msgspec.field(default_factory=list)
     foreign: Set[str] = frozenset()
+    completing: Mapping[TransactionId, float] = msgspec.field(default_factory=dict)
+    overdue: Set[TransactionId] = frozenset()
+    names: TransactionNames | None = None
+
+    @cached_property
+    def awaited_services(self) -> list[AwaitedService]:
+        """The services that the transactions in doubt wait for, the longest wait first."""
+        awaited: dict[tuple[str, str], AwaitedService] = {}
+        for view in self.views:
+            if view.state is not TransactionViewState.IN_DOUBT:
+                continue
+            # The other branches cannot end before an undecided last resource.
+            undecided = [b for b in view.branches if b.state == BranchViewState.UNDECIDED]
+            members = {
+                (branch.service, branch.participant): branch.member
+                for branch in undecided or view.branches
+                if branch.service
+                and branch.state not in COMPLETED_BRANCH_STATES
+                and not self.is_configured(branch.participant, branch.branch)
+            }
+            for place, member in members.items():
+                if place not in awaited:
+                    awaited[place] = AwaitedService(*place, self._has_sweeper(*place), [])
+                awaited[place].is_running |= member in self.members
+                awaited[place].transactions.append(view)
+        return list(awaited.values())
+
+    def _has_sweeper(self, service: str, participant: str) -> bool:
+        # The name is not enough: a command or a daemon may run under it.
+        return any(
+            heartbeat.service == service and can_sweep(heartbeat, participant)
+            for heartbeat in self.members.values()
+        )
 
     def is_configured(self, participant: str, branch: str) -> bool:
         """Return whether the resource of the branch with this id is in the configuration."""
@@ -268,9 +345,10 @@ def view_from_record(
     configured: Collection[str],
     members: Mapping[MemberId, Heartbeat],
     payloads: Payloads | None = None,
+    names: TransactionNames | None = None,
 ) -> TransactionView:
     """Build a view from a finished record alone. Abort records have no owner or branches."""
-    snapshot = ClusterSnapshot(configured, members=members)
+    snapshot = ClusterSnapshot(configured, members=members, names=names)
     if isinstance(record, UndecodableRecord):
         snapshot.unreadable[record.transaction] = record.reason
         return build_view(record.transaction, snapshot)
@@ -290,9 +368,9 @@ def build_view(
     driver, flight = snapshot.in_flight.get(transaction, (None, None))
     recorded = () if record is None else record.decision.named
     held = snapshot.held.get(transaction, ())
-    members = [branch.xid.member for branch in (*recorded, *held)]
-    members += [xid.member for xid in map(Xid.parse, incidents) if xid is not None]
-    owner = members[0] if members else driver
+    xids = [branch.xid for branch in (*recorded, *held)]
+    xids += [xid for xid in map(Xid.parse, incidents) if xid is not None]
+    owner = _find_owner(xids, driver, description, snapshot)
     owner_alive = owner in snapshot.members
     # A transaction known only from an operator decision finished long ago.
     ended = record.finished if record else not (held or incidents or flight)
@@ -301,6 +379,8 @@ def build_view(
     remaining = [item for item in held if not ended or item.id not in recorded_ids]
     if incidents or transaction in snapshot.unreadable:
         state = TransactionViewState.NEEDS_PERSON
+    elif transaction in snapshot.overdue:
+        state = TransactionViewState.IN_DOUBT
     elif ended and not remaining and not _is_running_after_abort(record, flight):
         state = TransactionViewState.FINISHED
     else:
@@ -313,7 +393,7 @@ def build_view(
         transaction,
         state,
         _phase(transaction, snapshot, remaining),
-        _branch_views(record, remaining, incidents, flight, snapshot),
+        _branch_views(transaction, remaining, incidents, snapshot),
         owner or "",
         owner_alive,
         None if flight is None else flight.seconds_left,
@@ -321,6 +401,21 @@ def build_view(
         () if flight is None else flight.locks,
         _match_outcome(description, record),
     )
+
+
+def _find_owner(
+    xids: Sequence[Xid],
+    driver: MemberId | None,
+    description: TransactionDescription,
+    snapshot: ClusterSnapshot,
+) -> MemberId | None:
+    """Return the member that began a transaction or, if that has left no trace, one it called."""
+    for xid in xids:
+        if not (snapshot.names and snapshot.names.is_called(xid)):
+            return xid.member
+    if not xids or (driver and snapshot.members[driver].service == description.service):
+        return driver
+    return xids[0].member
 
 
 def _match_outcome(
@@ -366,46 +461,66 @@ def _phase(
     if verdict is Verdict.COMMIT:
         is_complete = record.finished and not remaining
         return ObservedPhase.COMMITTED if is_complete else ObservedPhase.COMMITTING
-    return ObservedPhase.ROLLING_BACK if remaining else ObservedPhase.ABORTED
+    is_complete = not remaining and transaction not in snapshot.overdue
+    return ObservedPhase.ABORTED if is_complete else ObservedPhase.ROLLING_BACK
 
 
 def _branch_views(
-    record: DecisionRecord | None,
+    transaction: TransactionId,
     held: Sequence[Branch],
     incidents: dict[str, Incident],
-    flight: InFlightTransaction | None,
     snapshot: ClusterSnapshot,
 ) -> tuple[BranchView, ...]:
+    def build(participant: str, state: str, xid: Xid | None, evidence: str = "") -> BranchView:
+        if xid is None:
+            return BranchView(participant, state, evidence=evidence)
+        service = snapshot.names.get_service(xid, snapshot.members) if snapshot.names else ""
+        return BranchView(participant, state, xid.branch, evidence, service, xid.member)
+
+    record = snapshot.records.get(transaction)
     # By branch id, because an incident keeps the id that the log had before a restore.
     views: dict[str, BranchView] = {}
     for branch in () if record is None else record.decision.named:
         assert record is not None
         state: str = _recorded_branch_state(branch, record, snapshot)
-        views[branch.id] = BranchView(branch.participant, state, branch.id)
+        views[branch.id] = build(branch.participant, state, branch.xid)
     last = None if record is None or record.answer else record.decision.last_resource
     for branch in held:
         if last is not None and branch.id == last.id:
             continue  # a last resource is open and undecided, but never prepared
         voted = branch.participant not in snapshot.unclear or branch.id in views
         state = BranchViewState.PREPARED if voted else BranchViewState.OPEN
-        views[branch.id] = BranchView(branch.participant, state, branch.id)
+        views[branch.id] = build(branch.participant, state, branch.xid)
     for gid, incident in incidents.items():
         xid = Xid.parse(gid)
         state = BranchViewState.QUARANTINED if incident.kind is None else str(incident.kind)
-        branch_id = "" if xid is None else xid.branch
-        views[branch_id or gid] = BranchView(
-            incident.participant, state, branch_id, incident.evidence
-        )
+        view = build(incident.participant, state, xid, incident.evidence)
+        views[view.branch or gid] = view
     known = {view.participant for view in views.values()}
-    working = [] if flight is None else [name for name in flight.branches if name not in known]
-    # A branch missing from an existing record was read-only and ended when it voted.
-    default_state = (
-        BranchViewState.WORKING
-        if record is None or _is_running_after_abort(record, flight)
-        else BranchViewState.ENDED
-    )
-    all_views = [*views.values(), *(BranchView(name, default_state) for name in working)]
+    published = _published_branch_views(transaction, snapshot)
+    all_views = [*views.values(), *(view for view in published if view.participant not in known)]
     return tuple(sorted(all_views, key=lambda view: (view.participant, view.branch)))
+
+
+def _published_branch_views(
+    transaction: TransactionId, snapshot: ClusterSnapshot
+) -> list[BranchView]:
+    """Return the branches as a heartbeat lists them, which is by participant name only."""
+    if transaction not in snapshot.in_flight:
+        return []
+    member, flight = snapshot.in_flight[transaction]
+    heartbeat = snapshot.members[member]
+    record = snapshot.records.get(transaction)
+    is_rolling_back = flight.phase == Phase.ROLLING_BACK and transaction in snapshot.overdue
+    is_working = record is None or is_rolling_back or _is_running_after_abort(record, flight)
+    # A branch missing from an existing record was read-only and ended when it voted.
+    state = BranchViewState.WORKING if is_working else BranchViewState.ENDED
+    return [
+        BranchView(name, state, service=heartbeat.service, member=member)
+        if can_sweep(heartbeat, name) and flight.branches.count(name) == 1
+        else BranchView(name, state)  # it may be a called service's
+        for name in flight.branches
+    ]
 
 
 def _recorded_branch_state(
@@ -483,7 +598,9 @@ async def iter_all_views(
             yield pending.popleft()
         is_in_snapshot = bool(pending) and pending[0].transaction == id
         if not is_in_snapshot and (isinstance(record, UndecodableRecord) or record.finished):
-            yield view_from_record(record, snapshot.configured, snapshot.members, payloads)
+            yield view_from_record(
+                record, snapshot.configured, snapshot.members, payloads, snapshot.names
+            )
     for view in pending:
         yield view
 

@@ -158,6 +158,8 @@ async def _print_transactions(
         else:
             others = "older" if newest_first else "younger"
             await _print_first_page(views, matches, others, is_long=finished_too)
+            if state in (None, StateFilter.IN_DOUBT):
+                _print_awaited_services(snapshot, stdout_console())
             if snapshot.unreachable:
                 stdout_console().print("This covers only the log and the reachable participants.")
             for incident in snapshot.server_incidents:
@@ -255,8 +257,18 @@ def _format_description_cells(description: TransactionDescription) -> list[str]:
 
 
 def _format_branches(view: TransactionView) -> list[str]:
-    lines = [f"{branch.participant} {branch.state}" for branch in view.branches]
-    return [*lines, f"{view.ended} of {len(lines)} ended"] if lines else ["none known"]
+    lines = []
+    for branch in view.branches:
+        lines.append(f"{branch.participant} {branch.state}")
+        if branch.service not in ("", view.began_by):
+            lines.append(f"  in {branch.service}")
+    return [*lines, f"{view.ended} of {len(view.branches)} ended"] if lines else ["none known"]
+
+
+def _print_awaited_services(snapshot: ClusterSnapshot, console: Console) -> None:
+    for each in snapshot.awaited_services:
+        line = f"{len(each.transactions):,} in doubt in {each.participant}: {each.advice}."
+        console.print(line, soft_wrap=True)
 
 
 def print_server_incident(incident: Incident, console: Console) -> None:
@@ -402,9 +414,11 @@ def report_not_found(
 
 def _print_transaction(detail: TransactionDetail, console: Console) -> None:
     view = detail.view
+    spans_services = any(branch.service not in ("", view.began_by) for branch in view.branches)
     fields = {
         "transaction": view.transaction,
         **_format_description(view.description),
+        **({"begun by": view.began_by or "an unknown service"} if spans_services else {}),
         "started": f"{format_age(view.age_seconds)} ago",
         "state": f"{view.state}, {view.phase}",
         "owner": format_owner(view).removeprefix("owner "),
@@ -428,7 +442,7 @@ def _print_transaction(detail: TransactionDetail, console: Console) -> None:
     lines += [f"{'operator':13} {format_decision(decision)}" for decision in decisions]
     for line in lines:
         console.print(line, soft_wrap=True)
-    _print_branches(detail.branches, console)
+    _print_branches(detail.branches, console, with_services=spans_services)
     _print_details(detail, console)
     _print_blocked_sessions(detail, console)
 
@@ -448,14 +462,16 @@ def _format_description(description: TransactionDescription) -> dict[str, str]:
     return {name: value for name, value in fields.items() if value}
 
 
-def _print_branches(branches: list[BranchDetail], console: Console) -> None:
+def _print_branches(branches: list[BranchDetail], console: Console, *, with_services: bool) -> None:
     if not branches:
         return
     table = Table(
         "participant", "branch", "recorded state", "actual state", box=box.SIMPLE, pad_edge=False
     )
     for branch in branches:
-        table.add_row(branch.participant, branch.branch, branch.recorded, branch.holds)
+        service = [f"  in {branch.service}"] if with_services and branch.service else []
+        name = Group(branch.participant, *service)
+        table.add_row(name, branch.branch, branch.recorded, branch.holds)
     print_table(console, table)
     for branch in branches:
         if branch.evidence:

@@ -47,6 +47,7 @@ from .transactions import summarize_transaction
 SLOT_USAGE_THRESHOLD = 0.8
 SLOW_LOG_SECONDS = 0.5
 IN_DOUBT_ALERT_SECONDS = 60.0
+MAX_AWAITED_SERVICES = 5
 MAX_LONGEST_WAITING = 6
 MAX_FAILING_SAGAS = 5
 MAX_POLL_AGE_SECONDS = 30.0
@@ -200,8 +201,25 @@ def _transaction_alerts(poll: PollResult) -> Iterator[Alert]:
         if count < (stuck := len(poll.survey.stuck)):
             text = f"{stuck:,} sagas need attention, {count:,} of them parked"
         yield Alert("needs a person", text, "/needs", grave=True)
+    yield from _in_doubt_alerts(poll)
+
+
+def _in_doubt_alerts(poll: PollResult) -> Iterator[Alert]:
     oldest = poll.oldest_in_doubt
-    if oldest is not None and oldest.age_seconds > IN_DOUBT_ALERT_SECONDS:
+    if poll.snapshot is None or oldest is None or oldest.age_seconds <= IN_DOUBT_ALERT_SECONDS:
+        return
+    awaited = poll.snapshot.awaited_services[:MAX_AWAITED_SERVICES]
+    for each in awaited:
+        first = each.transactions[0]
+        if first.age_seconds > IN_DOUBT_ALERT_SECONDS:
+            count = len(each.transactions)
+            text = (
+                f"{count:,} transaction{'s are' if count > 1 else ' is'} in doubt in "
+                f"{each.participant}: {each.advice}"
+            )
+            page = f"/transactions/{first.transaction}"
+            yield Alert("in doubt for long", text, page, grave=not each.is_running)
+    if not awaited or awaited[0].transactions[0] != oldest:
         text = f"The oldest transaction in doubt began {format_age(oldest.age_seconds)} ago"
         yield Alert("in doubt for long", text, f"/transactions/{oldest.transaction}")
 

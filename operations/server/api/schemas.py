@@ -41,7 +41,8 @@ class TransactionBase(msgspec.Struct, frozen=True, kw_only=True):
     """Fields common to all representations of a transaction.
 
     `version` changes with the transaction's state, and actions must send the version that the
-    caller saw. `ended` is the number of completed branches.
+    caller saw. `ended` is the number of completed branches. `began_by` is the service that began
+    it, or empty if unknown.
     """
 
     transaction: str
@@ -55,6 +56,7 @@ class TransactionBase(msgspec.Struct, frozen=True, kw_only=True):
     owner_alive: bool
     seconds_left: float | None
     description: TransactionDescription = UNNAMED
+    began_by: str = ""
 
 
 class TransactionSummary(TransactionBase, frozen=True, kw_only=True):

@@ -130,7 +130,7 @@ async def list_finished(
             break
         scanned = scanned + 1
         after = record.transaction
-        view = view_from_record(record, configured, alive, coordinator.payloads)
+        view = view_from_record(record, configured, alive, coordinator.payloads, engine.names)
         page += query.select(PollResult(views=[view]))
     else:
         after = None
@@ -162,6 +162,7 @@ def _common_fields(view: TransactionView) -> dict[str, Any]:
         "owner_alive": view.owner_alive,
         "seconds_left": view.seconds_left,
         "description": view.description,
+        "began_by": view.began_by,
     }
 
 
@@ -178,7 +179,7 @@ async def show_transaction(
 ) -> TransactionResponse:
     """Return a transaction's log record and the current state of each of its branches."""
     transaction = parse_path_id(text)
-    lookup = await describe_transaction(coordinator, transaction)
+    lookup = await describe_transaction(coordinator, transaction, poller.latest.snapshot)
     if lookup.detail is None:
         raise HTTPProblem(
             404,

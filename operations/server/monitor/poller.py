@@ -202,8 +202,8 @@ class ClusterPoller:
         try:
             members = await self._coordinator.engine().read_members()
             stuck = len((await self._survey_sagas(members)).stuck)
-            latest_round = self._coordinator.latest_round
-            in_doubt = len(latest_round.orphaned) if latest_round else 0
+            sweep = self._coordinator.latest_round
+            in_doubt = len(sweep.orphaned.union(*sweep._overdue.values())) if sweep else 0
             self._record_sample(members, in_doubt, stuck)
             self._sample_seconds = time.monotonic() - started
         except Exception as error:  # the next poll reports the details
