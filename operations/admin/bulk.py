@@ -54,6 +54,8 @@ class BulkItemResult(msgspec.Struct, frozen=True):
     said: str
     refused: bool = False
     needless: bool = False
+    label: str = ""
+    """The readable name of a child saga with a generated id."""
 
 
 class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -280,4 +282,4 @@ async def _intervene(
     result = result or InterventionResult("has ended", is_rejected=True)
     said = f"saga {saga} {result.proposal if result.event and not previewed else result.summary}"
     needless = not (result.event or result.is_rejected)
-    return BulkItemResult(saga, said, result.is_rejected, needless), digest
+    return BulkItemResult(saga, said, result.is_rejected, needless, view.label), digest

@@ -11,6 +11,7 @@ from syncpoint.coordinator.time_format import format_moment, format_span
 from syncpoint.saga.core.model import LOCK_STEP, SagaState
 from syncpoint.saga.core.status import UNOWNED_AFTER_MS
 from syncpoint.saga.core.timeline import (
+    DeliveryState,
     StepLine,
     Timeline,
     WaitKind,
@@ -229,6 +230,20 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
                 "Then its own steps are compensated.",
             )
         return SagaSummary(f"It has been sleeping since {since}.", f"It wakes {until}.")
+
+
+def list_held_events(timeline: Timeline) -> list[str]:
+    """Return the names of the unreceived events of a saga that waits for events of other names."""
+    waits = (wait for wait in timeline.waits if wait.ended_ms is None)
+    awaited = {*timeline.awaits, *(wait.name for wait in waits if wait.kind == WaitKind.EVENT)}
+    held = {event.name for event in timeline.events if event.state == DeliveryState.WAITING}
+    return sorted(held) if awaited and held.isdisjoint(awaited) else []
+
+
+def describe_held_events(names: Sequence[str]) -> str:
+    """Return a phrase such as `holds the event "payed"`. The quotes reveal stray spaces."""
+    quoted = [f'"{name}"' for name in names]
+    return f"holds the event{'s' * (len(names) > 1)} {_join(quoted)}"
 
 
 def iter_operations(timeline: Timeline) -> Iterator[tuple[StepLine, Work]]:

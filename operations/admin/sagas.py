@@ -6,12 +6,14 @@ is *parked*, that is, stopped until an operator acts. Only the decision log is r
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.stats import DueWork, SagaCensus
@@ -20,6 +22,7 @@ from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import MemberId, TransactionId, id_time_ms
+from syncpoint.coordinator.passwords import SecretMasker
 from syncpoint.coordinator.runtime.payloads import is_encoded
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.core.failing import (
@@ -28,10 +31,10 @@ from syncpoint.saga.core.failing import (
     FailureThreshold,
     classify_failures,
 )
-from syncpoint.saga.core.model import JournalEntry
+from syncpoint.saga.core.model import JournalEntry, SagaState
 from syncpoint.saga.core.service import ServiceIdentity
 from syncpoint.saga.core.state import SagaJournalState
-from syncpoint.saga.core.status import SagaStatus
+from syncpoint.saga.core.status import QUEUED, SLEEPING, SagaStatus
 from syncpoint.saga.core.timeline import (
     ENCODED_NOTICE,
     Timeline,
@@ -61,7 +64,7 @@ from syncpoint.saga.journal.monitor import (
     read_status,
     take_census,
 )
-from syncpoint.saga.journal.relatives import Relative, find_children, find_parent
+from syncpoint.saga.journal.relatives import CONCURRENT_READS, Relative, find_children, find_parent
 from syncpoint.saga.journal.store import outline_timeline
 from syncpoint.saga.worker.locks import list_saga_locks
 
@@ -71,14 +74,28 @@ from ..lra.timeline import read_lra_timeline
 from .due import measure_sagas
 from .interventions import SagaChoice, list_choices
 from .locks import list_held_locks
-from .saga_labels import label_saga
+from .saga_blockers import Blocker, BlockerSearch, list_awaited, list_failed
+from .saga_labels import (
+    apply_labels,
+    find_labels,
+    is_generated,
+    label_function,
+    label_saga,
+    label_steps,
+)
 from .saga_summary import (
     SagaExplainer,
     SagaSummary,
+    describe_held_events,
+    iter_operations,
+    list_held_events,
 )
 
 MAX_CHILDREN = 200
 """The details of a saga describe only its latest children, since each needs its journal read."""
+MAX_DESCENDANTS = 30
+MAX_DESCENDANTS_PER_ROW = 5
+"""The sagas that the search for a blocker reads for a saga's details, and for a row of a list."""
 
 
 class SagaReader(msgspec.Struct, frozen=True):
@@ -94,7 +111,18 @@ class SagaReader(msgspec.Struct, frozen=True):
 
     async def line(self, run: SagaRun) -> Timeline:
         """Return the masked timeline of a saga or an LRA; raise `ValueError` if unreadable."""
-        return mask_timeline(*await self.read_unmasked(run), _get_arguments(run))
+        timeline, entries = await self.read_unmasked(run)
+        mask_timeline(timeline, entries, _get_arguments(run))
+        return timeline
+
+    async def read_detailed(self, run: SagaRun) -> tuple[Timeline, SagaJournalState, SecretMasker]:
+        """Return the masked timeline with waits and tracebacks, the state, and the masker used."""
+        timeline, entries = await self.read_unmasked(run)
+        if is_lra(run.start) and not timeline.encoded:
+            entries = await self.entries(run)
+        state = SagaJournalState.from_entries(entries)
+        add_details(timeline, entries, state, id_time_ms(TransactionId(run.start.run)))
+        return timeline, state, mask_timeline(timeline, entries, _get_arguments(run))
 
     async def read_unmasked(self, run: SagaRun) -> tuple[Timeline, list[JournalEntry]]:
         """Return a timeline with its secrets, and its entries unless it is an LRA's or encoded."""
@@ -162,6 +190,24 @@ class SagaView(msgspec.Struct, frozen=True):
     """Queued, running, sleeping, compensating or parked. Empty once it has ended."""
     label: str = ""
     """For a child with a generated id, a name such as `reserve in stock, for ORD-400`."""
+    labels: dict[str, str] = {}
+    """Readable names for the generated ids and the step names of children in the other fields."""
+    pending_children: list[str] = []
+    """The ids of up to five children of its operations in progress."""
+    blocked_by: str = ""
+    """The descendant that it waits for, such as `reserve in stock, which has no worker`."""
+    held_events: list[str] = []
+    """While it waits for an event, the names of the other events that it has not received."""
+
+    def describe_work(self) -> list[str]:
+        """Return `doing` for display, with labels, its blocker and its held events."""
+        work = [apply_labels(text, self.labels) for text in self.doing]
+        if self.blocked_by:
+            is_only_waiting = self.activity == SLEEPING and not self.awaits
+            work = [*([] if is_only_waiting else work), f"waits for {self.blocked_by}"]
+        if self.held_events:
+            work.append(describe_held_events(self.held_events))
+        return work
 
 
 class UnreadableSaga(TransactionError):
@@ -190,6 +236,10 @@ class SagaDetail(msgspec.Struct, frozen=True):
     locks: list[str] = []
     """The names of the locks that the saga holds."""
     activity: str = ""
+    label: str = ""
+    labels: dict[str, str] = {}
+    blocker: Blocker | None = None
+    blocker_choices: list[SagaChoice] = []
 
     @property
     def began_ms(self) -> int:
@@ -205,6 +255,17 @@ class SagaDetail(msgspec.Struct, frozen=True):
             service=self.waits_for,
             is_lra=is_lra(self.run.start),
         ).summarize()
+
+    def explain(self) -> SagaSummary:
+        """Return the summary for display, with labels, its blocker and its held events."""
+        summary = self.summarize()
+        if self.blocker is not None:
+            summary = self.blocker.explain(summary)
+        if held := list_held_events(self.line):
+            status = f"{summary.status} It {describe_held_events(held)} instead."
+            advice = "If a name is wrong, send the event again under the awaited name."
+            summary = replace(summary, status=status, next=f"{summary.next} {advice}")
+        return replace(summary, status=apply_labels(summary.status, self.labels))
 
 
 def _get_arguments(run: SagaRun) -> bytes:
@@ -251,7 +312,27 @@ async def build_saga_view(reader: SagaReader, run: SagaRun) -> SagaView:
         failures=classify_failures(timeline.parked, timeline.retrying),
         error=next((operation.error for operation in timeline.retrying), ""),
         label=await label_saga(reader.journal, run),
+        labels=label_steps(timeline.steps),
+        pending_children=list_awaited(timeline)[:MAX_DESCENDANTS_PER_ROW],
+        held_events=list_held_events(timeline),
     )
+
+
+async def explain_views(reader: SagaReader, views: Sequence[SagaView]) -> list[SagaView]:
+    """Add what only the children's records tell. Call this just for the views that are shown."""
+
+    async def explain(view: SagaView) -> SagaView:
+        if view.pending_children:
+            search = BlockerSearch(reader, MAX_DESCENDANTS_PER_ROW)
+            if blocker := await search.find(view.run, view.pending_children):
+                view = replace(view, blocked_by=blocker.describe())
+        messages = view.parked, view.cause, view.error, *view.doing
+        return replace(view, labels=view.labels | await find_labels(reader.journal, messages))
+
+    explained: list[SagaView] = []
+    for first in range(0, len(views), CONCURRENT_READS):
+        explained += await asyncio.gather(*map(explain, views[first : first + CONCURRENT_READS]))
+    return explained
 
 
 def _awaited_service(reader: SagaReader, run: SagaRun, timeline: Timeline) -> str:
@@ -268,14 +349,10 @@ async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
     if run is None:
         return None
     try:
-        timeline, entries = await reader.read_unmasked(run)
-        if is_lra(run.start) and not timeline.encoded:
-            entries = await reader.entries(run)
-        state = SagaJournalState.from_entries(entries)
+        timeline, state, masker = await reader.read_detailed(run)
     except (ValueError, ProtocolError) as error:
         raise UnreadableSaga(run, error) from error
-    add_details(timeline, entries, state, id_time_ms(TransactionId(run.start.run)))
-    add_failure_groups(mask_timeline(timeline, entries, _get_arguments(run)))
+    add_failure_groups(timeline)
     choices = await list_choices(reader.journal, run)
     service = store.get_service(run)
     is_alive = timeline.owner in reader.alive
@@ -287,6 +364,15 @@ async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
     )
     omitted = max(len(links) - MAX_CHILDREN, 0)
     locks = await list_saga_locks(cast(Log, without_payload_codec(reader.journal)), run.start.run)
+    labels = {link.saga: link.function for link in links if is_generated(link.saga, link.run)}
+    for relative in filter(None, (parent, *children)):
+        if relative.function and (relative.saga in labels or is_generated(relative.saga)):
+            labels[relative.saga] = label_function(relative.function, relative.service)
+    labels |= label_steps(timeline.steps)
+    errors = [work.failures[-1].error for _, work in iter_operations(timeline) if work.failures]
+    messages = timeline.cause, timeline.parked, *errors
+    labels |= await find_labels(reader.journal, (apply_labels(text, labels) for text in messages))
+    blocker = await _find_blocker(reader, run, timeline, children)
     return SagaDetail(
         run,
         is_alive,
@@ -299,7 +385,30 @@ async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
         omitted,
         locks,
         classify_activity(run, timeline, now_ms(), reader.alive),
+        label=await label_saga(reader.journal, run),
+        labels=labels,
+        blocker=blocker and blocker.mask(masker),
+        blocker_choices=await _list_blocker_choices(reader.journal, blocker) if blocker else [],
     )
+
+
+async def _find_blocker(
+    reader: SagaReader, run: SagaRun, timeline: Timeline, children: Sequence[Relative]
+) -> Blocker | None:
+    """Search the likeliest children first, since there may be too many to read them all again."""
+    ranks = {PARKED: 0, QUEUED: 2, SLEEPING: 3, "": 4}
+    known = {child.saga: ranks.get(child.activity, 1) for child in children}
+    awaited = sorted(list_awaited(timeline), key=lambda saga: known.get(saga, ranks[SLEEPING]))
+    completed = {child.saga for child in children if child.state == SagaState.COMPLETED}
+    failed = [saga for saga in list_failed(timeline) if saga not in completed]
+    return await BlockerSearch(reader, MAX_DESCENDANTS).find(run.start.run, awaited, failed)
+
+
+async def _list_blocker_choices(journal: Journal, blocker: Blocker) -> list[SagaChoice]:
+    """Return the action that helps, if the blocker's journal permits it."""
+    run = await journal.find_saga(blocker.saga) if blocker.action else None
+    choices = await list_choices(journal, run) if run else []
+    return [choice for choice in choices if choice.verb == blocker.action]
 
 
 async def iter_selected_sagas(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
 import msgspec
@@ -27,16 +27,30 @@ from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.sanitize import shell_quote
 from syncpoint.coordinator.time_format import format_age, format_clock
+from syncpoint.saga.core.model import CHILD_STEP_PREFIX
 from syncpoint.saga.core.protocol import DEADLINE
 from syncpoint.saga.core.status import QUEUED, SLEEPING
 from syncpoint.saga.core.timeline import DeliveryState, FailureGroup, StepLine, Work, WorkState
 from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, PARKED, SagaSelection
-from syncpoint.saga.journal.relatives import Relative
+from syncpoint.saga.journal.relatives import CONCURRENT_READS, Relative
 
 from ..admin.interventions import SagaChoice
-from ..admin.saga_summary import find_last_failure, iter_operations, name_operation
+from ..admin.saga_labels import apply_labels, label_step
+from ..admin.saga_summary import (
+    find_last_failure,
+    iter_operations,
+    list_held_events,
+    name_operation,
+)
 from ..admin.saga_values import format_arguments, format_inline
-from ..admin.sagas import SagaDetail, SagaReader, SagaView, describe_saga, iter_selected_sagas
+from ..admin.sagas import (
+    SagaDetail,
+    SagaReader,
+    SagaView,
+    describe_saga,
+    explain_views,
+    iter_selected_sagas,
+)
 from ..lra.journal import extract_lra_id
 from .loader import open_journals
 
@@ -86,6 +100,15 @@ def _list_commands(detail: SagaDetail) -> list[str]:
     return [_format_command(detail.run.start.saga, choice) for choice in detail.choices]
 
 
+def _list_blocker_commands(detail: SagaDetail) -> list[str]:
+    """Return the commands that help the saga's blocker, or else the one that shows it."""
+    if detail.blocker is None:
+        return []
+    saga = detail.blocker.saga
+    commands = [_format_command(saga, choice) for choice in detail.blocker_choices]
+    return commands or [f"syncpoint sagas show {shell_quote(saga)}"]
+
+
 def _format_command(saga: str, choice: SagaChoice) -> str:
     step = f" {shell_quote(choice.step)}" if choice.step else ""
     result = " --result JSON" if (choice.verb, choice.operation) == ("succeed", "step") else ""
@@ -100,7 +123,12 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
     state += f" {'after' if timeline.ended_ms else 'for'} {format_age(duration / 1000)}"
     if detail.activity in (QUEUED, SLEEPING):
         state += f", now {detail.activity}"
-    summary = detail.summarize()
+    summary = detail.explain()
+    labels = detail.labels
+    blocker = detail.blocker
+    cause = timeline.cause
+    if blocker and blocker.is_named_in(cause):
+        cause = blocker.describe()
     no_owner = "none while it waits" if timeline.unloaded else "none yet"
     is_waiting = (
         timeline.awaits
@@ -110,7 +138,8 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
         or any(work.awaited_limit for _, work in iter_operations(timeline))
     )
     fields = {
-        "saga": detail.run.start.saga,
+        "saga": detail.label or detail.run.start.saga,
+        "id": detail.run.start.saga if detail.label else "",
         "function": detail.run.start.definition,
         "run": detail.run.start.run,
         "state": state,
@@ -120,29 +149,35 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
         "arguments": format_arguments(timeline.arguments, 5 * MAX_VALUE_LENGTH),
         "owner": f"{timeline.owner or no_owner}{_format_liveness(detail)}",
         "service": detail.service.display_name if detail.service else "",
-        "parent": _describe_relative(detail.parent) if detail.parent else "",
+        "parent": _describe_relative(detail.parent, labels) if detail.parent else "",
         "locks": ", ".join(detail.locks),
         "waiting for": _describe_missing_service(detail),
-        "now": ", ".join(timeline.doing()) if is_waiting else "",
+        "now": apply_labels(", ".join(timeline.doing()), labels) if is_waiting else "",
         "progress": "" if timeline.progress is None else format_progress(timeline.progress),
-        "parked": one_line(timeline.parked),
-        "undo reason": one_line(timeline.cause),
+        "parked": one_line(apply_labels(timeline.parked, labels)),
+        "undo reason": one_line(apply_labels(cause, labels)),
         "result": _truncate(timeline.result) if timeline.result is not None else "",
     }
     for name, value in fields.items():
         if value:
             console.print(f"{name:13} {value}", soft_wrap=True)
     for child in detail.children:
-        console.print(f"{'child':13} {_describe_relative(child)}", soft_wrap=True)
+        console.print(f"{'child':13} {_describe_relative(child, labels)}", soft_wrap=True)
     if detail.omitted_children:
         console.print(f"{'child':13} ... and {detail.omitted_children} earlier ones")
+    for command in _list_blocker_commands(detail):
+        console.print(f"{'child command':13} {command}", soft_wrap=True)
     _print_inputs(detail, console)
     for command in _list_commands(detail):
         console.print(f"{'command':13} {command}", soft_wrap=True)
     console.print(_build_tree(detail))
     if failed := find_last_failure(timeline):
-        _print_traceback(console, name_operation(*failed), failed[1].traceback)
+        _print_traceback(
+            console, apply_labels(name_operation(*failed), labels), failed[1].traceback
+        )
     _print_traceback(console, "the saga function", timeline.traceback)
+    if blocker is not None:
+        _print_traceback(console, blocker.place, blocker.traceback or blocker.error)
 
 
 def _build_tree(detail: SagaDetail) -> Tree:
@@ -160,7 +195,7 @@ def _build_tree(detail: SagaDetail) -> Tree:
     for index in sorted(shown):
         if omitted := index - previous - 1:
             tree.add(f"... {omitted} more steps; --json shows them all")
-        _add_step(tree, steps[index], detail.began_ms)
+        _add_step(tree, steps[index], detail.began_ms, detail.labels)
         previous = index
     return tree
 
@@ -172,12 +207,17 @@ def _print_traceback(console: Console, subject: str, traceback: str) -> None:
             console.print(f"  {line}", soft_wrap=True)
 
 
-def _describe_relative(relative: Relative) -> str:
+def _describe_relative(relative: Relative, labels: Mapping[str, str]) -> str:
     activity = relative.activity if relative.activity in (QUEUED, SLEEPING, PARKED) else ""
+    label = labels.get(relative.saga)
     details = [relative.function, relative.state, activity, f"step {relative.step}"]
+    if label:
+        details = [relative.state, activity, f"run {relative.run}"]
+    elif relative.step.startswith(CHILD_STEP_PREFIX):
+        details.pop()
     if relative.detached:
         details.append("detached")
-    return f"{relative.saga} ({', '.join(filter(None, details))})"
+    return f"{label or relative.saga} ({', '.join(filter(None, details))})"
 
 
 def _print_inputs(detail: SagaDetail, console: Console) -> None:
@@ -209,24 +249,24 @@ def _describe_missing_service(detail: SagaDetail) -> str:
     )
 
 
-def _add_step(tree: Tree, step: StepLine, started_ms: int) -> None:
-    call = f"{step.name}({format_arguments(step.arguments, MAX_VALUE_LENGTH)})"
+def _add_step(tree: Tree, step: StepLine, started_ms: int, labels: Mapping[str, str]) -> None:
+    call = f"{label_step(step.name)}({format_arguments(step.arguments, MAX_VALUE_LENGTH)})"
     branch = tree.add(f"{call}  {_format_timing(step, started_ms)}{', pivot' * step.pivot}")
-    _add_failures(branch, step)
+    _add_failures(branch, step, labels)
     if step.state == WorkState.SUCCEEDED:
         branch.add(f"returned {_truncate(step.result)}")
     elif step.error:
-        branch.add(one_line(step.error))
+        branch.add(one_line(apply_labels(step.error, labels)))
     if step.compensation is not None:
         compensation_node = branch.add(
             f"compensation  {_format_timing(step.compensation, started_ms)}"
         )
-        _add_failures(compensation_node, step.compensation)
+        _add_failures(compensation_node, step.compensation, labels)
 
 
-def _add_failures(tree: Tree, operation: Work) -> None:
+def _add_failures(tree: Tree, operation: Work, labels: Mapping[str, str]) -> None:
     for group in operation.failure_groups:
-        tree.add(f"{_describe_attempts(group)}: {one_line(group.error)}")
+        tree.add(f"{_describe_attempts(group)}: {one_line(apply_labels(group.error, labels))}")
 
 
 def _describe_attempts(group: FailureGroup) -> str:
@@ -284,6 +324,12 @@ def _to_json(detail: SagaDetail) -> dict[str, object]:
         "locks": detail.locks,
         "activity": detail.activity,
         "commands": _list_commands(detail),
+        "label": detail.label,
+        "labels": detail.labels,
+        "held_events": list_held_events(detail.line),
+        "explanation": msgspec.to_builtins(detail.explain()),
+        "blocker": msgspec.to_builtins(detail.blocker),
+        "blocker_commands": _list_blocker_commands(detail),
         **document,
     }
 
@@ -328,11 +374,18 @@ async def _iter_views(
 ) -> AsyncIterator[SagaView]:
     """Yield the first `limit` views, or all if it is None, reading journals lazily."""
     count = 0
+    batch: list[SagaView] = []
     async for _, view in iter_selected_sagas(sagas, selection):
-        yield view
+        batch.append(view)
         count += 1
         if count == limit:
-            return
+            break
+        if len(batch) == CONCURRENT_READS:
+            for explained in await explain_views(sagas, batch):
+                yield explained
+            batch.clear()
+    for explained in await explain_views(sagas, batch):
+        yield explained
 
 
 async def list_unfinished_lras(coordinator: Coordinator, limit: int | None) -> list[SagaView]:
@@ -357,10 +410,10 @@ def print_sagas(
     )
     for view in views[:limit]:
         table.add_row(
-            Group(view.saga, view.function),
+            Group(view.run, view.label) if view.label else Group(view.saga, view.function),
             format_age(view.age_seconds),
             Group(_describe_state(view), *_describe_owner(view)),
-            Group(*_describe_activity(view)),
+            Group(*(apply_labels(text, view.labels) for text in _describe_activity(view))),
             end_section=True,
         )
     print_table(console, table, wrap_last=True)
@@ -375,6 +428,8 @@ def print_sagas(
             f"... and {'older' if newest_first else 'younger'} ones; --json shows them all"
         )
         console.print(f"Next page: --after {views[limit - 1].run}", soft_wrap=True)
+    if any(view.label for view in views[:limit]):
+        console.print("Children are listed by run: `syncpoint sagas show RUN` prints their ids.")
     if any(view.parked for view in views):
         console.print("A parked saga needs attention: `syncpoint sagas show ID` shows what to run.")
 
@@ -394,7 +449,7 @@ def _describe_state(view: SagaView) -> str:
 def _describe_activity(view: SagaView) -> list[str]:
     waits = [f"waiting for a process of {view.waits_for}"] if view.waits_for else []
     progress = [] if view.progress is None else [format_progress(view.progress)]
-    doing = [*(view.doing or [view.cause]), *filter(None, [one_line(view.error)[:200]])]
+    doing = [*(view.describe_work() or [view.cause]), *filter(None, [one_line(view.error)[:200]])]
     return [view.parked] if view.parked else waits + doing + progress
 
 

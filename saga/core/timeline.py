@@ -574,13 +574,16 @@ def _explain_forward_mark(step: StepState, mark: StepMarked) -> str:
 
 def mask_timeline(
     timeline: Timeline, entries: Sequence[JournalEntry], arguments: bytes
-) -> Timeline:
+) -> SecretMasker:
     """Mask the secrets in a timeline, in place, before it is shown to an operator.
 
     Args:
         timeline: The timeline of a saga or an LRA.
         entries: Its journal, in which values are marked as secrets by their type.
         arguments: The stored arguments of the saga function, which are added to the timeline.
+
+    Returns:
+        A masker that knows the saga's secrets.
     """
     with suppress(ValueError):
         timeline.arguments = to_plain(arguments)
@@ -608,7 +611,7 @@ def mask_timeline(
             replace(item, error=message(item.error)) for item in timeline.failing_operations
         ]
     timeline.said = [replace(item, outcome=message(item.outcome)) for item in timeline.said]
-    return timeline
+    return masker
 
 
 def _create_masker(

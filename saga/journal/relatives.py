@@ -16,7 +16,7 @@ from ..core.model import ChildLinked, ParentLink
 from ..core.timeline import read_timeline
 from .monitor import classify_activity
 from .retention import get_purged_outcome, read_start_record
-from .store import find_run, note_enqueued, read_entries
+from .store import find_run, get_service_name, note_enqueued, read_entries
 
 CONCURRENT_READS = 20
 UNKNOWN_STATE = "UNKNOWN"
@@ -33,6 +33,8 @@ class Relative(msgspec.Struct, frozen=True):
         detached: True if the child continues when the parent is compensated.
         has_journal: False once its journal has been deleted.
         activity: Queued, running, sleeping, compensating or parked. Empty if ended or unknown.
+        service: The name of its service, if that has one.
+        run: Its run id, or empty if the log no longer has it.
     """
 
     saga: str
@@ -42,6 +44,8 @@ class Relative(msgspec.Struct, frozen=True):
     detached: bool
     has_journal: bool
     activity: str = ""
+    service: str = ""
+    run: str = ""
 
 
 def get_parent_link(run: SagaRun) -> ParentLink | None:
@@ -108,5 +112,13 @@ async def _describe(
         state = UNKNOWN_STATE
     start = run.start
     return Relative(
-        start.saga, start.definition, state, step, detached, not run.is_forgotten, activity
+        start.saga,
+        start.definition,
+        state,
+        step,
+        detached,
+        not run.is_forgotten,
+        activity,
+        get_service_name(run),
+        start.run,
     )

@@ -34,6 +34,8 @@ from syncpoint.saga.journal.listing import PARKED, SagaSelection, count_matching
 from ...admin.bulk import BulkTarget, format_filter, iter_run_targets, iter_saga_targets
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
 from ...admin.roles import SAGA_RULES
+from ...admin.saga_labels import find_labels, label_saga
+from ...admin.saga_summary import list_held_events
 from ...admin.saga_values import InvalidResult, parse_step_result
 from ...admin.sagas import (
     SagaDetail,
@@ -41,6 +43,7 @@ from ...admin.sagas import (
     SagaView,
     UnreadableSaga,
     describe_saga,
+    explain_views,
     iter_selected_sagas,
 )
 from ...lra.journal import select_journal
@@ -149,6 +152,12 @@ async def show_saga(coordinator: Coordinator, saga: str) -> SagaResponse:
         is_lra=is_lra(detail.run.start),
         locks=detail.locks,
         activity=detail.activity,
+        label=detail.label,
+        labels=detail.labels,
+        held_events=list_held_events(detail.line),
+        explanation=detail.explain(),
+        blocker=detail.blocker,
+        blocker_options=[describe_choice(choice, detail.line) for choice in detail.blocker_choices],
         failing=FailureThreshold.from_settings(coordinator.settings).select(
             detail.line.retrying, now_ms()
         ),
@@ -215,6 +224,7 @@ async def list_sagas(
             after = views[-1].run
             break
         views.append(view)
+    views = await explain_views(reader, views)
     if not (after or query.after):
         return SagaListResponse(views, None, len(views))
     total = count_matching(
@@ -290,6 +300,9 @@ async def intervene(
         raise HTTPProblem(404, f"there is no saga {saga}", "check the list of sagas")
     result = await _apply(journal, run, intervention, confirmed=None)
     version = _compute_version(run, result)
+    labels = await find_labels(journal, result.consequences)
+    if label := await label_saga(journal, run):
+        labels[saga] = f'"{label}"'
     if request.version in ("", version):
         request.check_version(f"saga {saga}", version)
     else:
@@ -306,6 +319,7 @@ async def intervene(
         said=f"saga {saga} {message}",
         needless=needless,
         consequences=result.consequences,
+        labels=labels,
         version=version,
     )
 

@@ -27,6 +27,7 @@ from syncpoint.saga.journal.relatives import Relative
 from ...admin.detail import BlockedSessionDetail, BranchDetail, WaitDetail
 from ...admin.locks import LockView
 from ...admin.next_action import NextTransactionAction
+from ...admin.saga_blockers import Blocker
 from ...admin.saga_summary import SagaSummary
 from ...admin.sagas import SagaView
 from ...admin.snapshot import BranchView, TransactionViewState
@@ -341,7 +342,10 @@ class SagaResponse(msgspec.Struct, frozen=True, kw_only=True):
     """Full details of a saga. `version` changes with every journal entry.
 
     `service` is the owning service. `waits_for` names that service while none of its processes is
-    running the saga. `activity` is as in the list of sagas.
+    running the saga. `activity`, `label`, `labels` and `held_events` are as in the list of sagas.
+
+    `explanation` is `summary` as the dashboard shows it, which also covers `blocker` and
+    `held_events`. `blocker_options` are the actions on the blocker that can help this saga.
     """
 
     saga: str
@@ -362,6 +366,12 @@ class SagaResponse(msgspec.Struct, frozen=True, kw_only=True):
     locks: Sequence[str] = ()
     failing: Sequence[FailingOperation] = ()
     activity: str = ""
+    label: str = ""
+    labels: Mapping[str, str] = {}
+    held_events: Sequence[str] = ()
+    explanation: SagaSummary = SagaSummary()
+    blocker: Blocker | None = None
+    blocker_options: Sequence[AvailableAction] = ()
 
 
 class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -369,7 +379,7 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
 
     `said` describes what was done, and `left` what remains and who will do it. `needless` is true
     if there was nothing to do. An action on a saga states its `consequences`. Send `version` back
-    to confirm a dry run.
+    to confirm a dry run. `labels` has readable names for the ids of child sagas in these texts.
     """
 
     dry_run: bool
@@ -378,6 +388,7 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
     needless: bool = False
     consequences: Sequence[str] = ()
     version: str = ""
+    labels: Mapping[str, str] = {}
 
     @property
     def audit_text(self) -> str:
@@ -459,7 +470,9 @@ def _(response: SagaResponse) -> SagaResponse:
         progress=None if response.line.progress is None else REDACTED,
         events=[replace(item, value=REDACTED, error="") for item in response.line.events],
     )
-    return replace(response, failing=_redact_failing(response.failing), line=line)
+    blocker = response.blocker
+    blocker = blocker and replace(blocker, error=_strip_message(blocker.error), traceback="")
+    return replace(response, failing=_redact_failing(response.failing), line=line, blocker=blocker)
 
 
 @redact.register

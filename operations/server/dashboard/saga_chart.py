@@ -23,6 +23,7 @@ from syncpoint.saga.core.timeline import (
     WorkState,
 )
 
+from ...admin.saga_labels import label_step
 from ...admin.saga_summary import iter_operations
 
 MAX_LINEAR_RATIO = 200
@@ -128,7 +129,7 @@ class SagaChart(msgspec.Struct, frozen=True):
 
 def _iter_rows(timeline: Timeline) -> Iterator[Row]:
     """Yield all rows. Among those that begin in the same millisecond, this order is kept."""
-    names = {step.step: step.name for step in timeline.steps}
+    names = {step.step: label_step(step.name) for step in timeline.steps}
     for index, said in enumerate(timeline.said):
         verb, _, target = said.what.partition(" ")
         label = f"{verb} {names.get(target, target)}".strip()
@@ -138,11 +139,11 @@ def _iter_rows(timeline: Timeline) -> Iterator[Row]:
         key = f"{event.name} {event.key}"
         yield Row("event", label, event.at_ms, event.at_ms, event, key)
     for step in timeline.steps:
-        kind, label = ("lock", "lock") if step.name == LOCK_STEP else ("step", step.name)
+        kind, label = ("lock", "lock") if step.name == LOCK_STEP else ("step", names[step.step])
         yield Row(kind, label, step.began_ms, step.ended_ms, step, step.step, step)
     for step, work in reversed(list(iter_operations(timeline))):
         if work is not step:
-            label = f"compensate {step.name}"
+            label = f"compensate {names[step.step]}"
             yield Row("undo", label, work.began_ms, work.ended_ms, work, step.step, step)
     for index, wait in enumerate(timeline.waits):
         label = f"{_WAIT_LABELS[wait.kind][wait.ended_ms is not None]} {wait.name}".strip()
