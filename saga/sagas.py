@@ -772,6 +772,7 @@ class Sagas:
         id: str | None = None,
         service: str | None = None,
         at: datetime | timedelta | None = None,
+        ahead: timedelta | None = None,
     ) -> Handle[Any]:
         """Enqueue a saga by name, without its code. In a transaction, only if that commits.
 
@@ -784,6 +785,7 @@ class Sagas:
             id: The saga's id; see `SagaFunction.with_id`.
             service: The service that runs it. Default: this one, or if that has no name, any.
             at: The earliest start, as a `datetime` with a time zone or as a delay.
+            ahead: The head start, which gives it priority; see `SagaFunction.ahead`.
 
         Returns:
             The saga's handle.
@@ -795,7 +797,8 @@ class Sagas:
         is_own = service is None or self._services.has_name(service)
         service = self._services.name if service is None else service
         at_ms = starts.to_start_ms(at, self.engine().clock.now_ms())
-        body = starts.build_input_record(name, arguments, service, at_ms)
+        ahead_ms = _choose_ahead_ms(self._coordinator, ahead)
+        body = starts.build_input_record(name, arguments, service, at_ms, ahead_ms)
         saga = self.functions.get(name) if is_own else None
         variables = self.context_variables.record(name)
         if saga is None and not (is_own and service):
@@ -813,6 +816,7 @@ class Sagas:
         *,
         detached: bool = False,
         at: datetime | timedelta | None = None,
+        ahead: timedelta | None = None,
     ) -> Handle[Any]:
         """Start a saga, or find the existing one with this id. Called by saga functions' wrappers.
 
@@ -823,6 +827,7 @@ class Sagas:
             digest: The digest of the arguments.
             detached: If called in a step, start a child that its parent never cancels or waits for.
             at: Enqueue the saga for this time, instead of running it here.
+            ahead: The head start. Default: that of the saga whose step starts this one.
 
         Returns:
             The saga's handle.
@@ -834,7 +839,8 @@ class Sagas:
         """
         at_ms = starts.to_start_ms(at, self.engine().clock.now_ms())
         variables = self.context_variables.record(saga.name)
-        body = codec.SagaStartRecord(arguments, digest, context=variables)
+        ahead_ms = _choose_ahead_ms(self._coordinator, ahead)
+        body = codec.SagaStartRecord(arguments, digest, context=variables, ahead_ms=ahead_ms)
         if isinstance(saga, RemoteSaga):
             return await self._start_remote(saga, saga_id, body, at_ms, detached=detached)
         enqueued = codec.Enqueued(at_ms) if at is not None or not self._runs else None
@@ -996,10 +1002,12 @@ class BlockingSagas:
         id: str | None = None,
         service: str | None = None,
         at: datetime | timedelta | None = None,
+        ahead: timedelta | None = None,
     ) -> BlockingHandle[Any]:
         """Enqueue a saga by name, without its code; see `Sagas.enqueue`."""
         warn_if_in_atomic(str(name))
-        return self(self._wait(self._sagas.enqueue(name, arguments, id=id, service=service, at=at)))
+        pending = self._sagas.enqueue(name, arguments, id=id, service=service, at=at, ahead=ahead)
+        return self(self._wait(pending))
 
     def handle(self, saga_id: str) -> BlockingHandle[Any]:
         """Get a blocking handle for a saga by id; see `Sagas.handle`."""
@@ -1106,6 +1114,15 @@ async def link_to_parent(
         f"child saga {saga_id} was not started: {step.name} is being undone, or this process no "
         f"longer runs its saga. Use {function}.detached() for a saga that must start regardless"
     )
+
+
+def _choose_ahead_ms(coordinator: Coordinator, ahead: timedelta | None) -> int:
+    """Return the head start of a new saga: the given one, or else its parent's."""
+    if ahead is not None:
+        return starts.to_ahead_ms(ahead)
+    step = current_step()
+    driver = None if step is None else _find_driver(coordinator, step.run)
+    return 0 if driver is None else driver.ahead_ms
 
 
 def _derive_key_base(

@@ -59,6 +59,18 @@ def parse_start_time(text: str, at_ms: int) -> int:
     )
 
 
+def parse_head_start(text: str) -> int:
+    """Return a head start in milliseconds; 0 means none. Raises `ConfigurationError`."""
+    words = " ".join(text.lower().split())
+    ahead_ms = 0 if words in ("", "0") else parse_duration_ms(words)
+    if ahead_ms is None or ahead_ms > 1000 * starts.MAX_AHEAD.total_seconds():
+        raise ConfigurationError(
+            f"the head start is {text!r:.80}: give a duration such as 30m or 2h, of at most "
+            f"{starts.MAX_AHEAD.days} days"
+        )
+    return round(ahead_ms)
+
+
 async def start_saga(
     journal: Journal,
     function: str,
@@ -67,6 +79,7 @@ async def start_saga(
     saga: str | None,
     service: str,
     at: str,
+    ahead: str = "",
     dry_run: bool,
 ) -> Started:
     """Enqueue a saga by name. A dry run validates the request, without looking up its id.
@@ -79,6 +92,7 @@ async def start_saga(
     at_ms = parse_start_time(at, now)
     when = f" for {format_moment(at_ms, now)}" if at_ms else ""  # shows a mistaken time zone
     at_ms = at_ms if at_ms > now else 0
+    ahead_ms = parse_head_start(ahead)
     try:
         starts.build_input_record(function, arguments, service, at_ms)
     except TransactionError as error:
@@ -88,7 +102,13 @@ async def start_saga(
         return Started(f"a saga of function {function} would be enqueued{when}", saga or "")
     try:
         start, is_new = await starts.enqueue_by_name(
-            journal, function, arguments, saga_id=saga, service=service, at_ms=at_ms
+            journal,
+            function,
+            arguments,
+            saga_id=saga,
+            service=service,
+            at_ms=at_ms,
+            ahead_ms=ahead_ms,
         )
     except (LogUnavailable, PayloadCodecError):
         raise

@@ -525,6 +525,9 @@ def start(
     at: Annotated[
         str, _text_option("--at", "TIME", "A delay such as 2h, or a UTC time: 2027-03-01T14:30.")
     ] = "",
+    ahead: Annotated[
+        str, _text_option("--ahead", "DURATION", "Priority, as a head start in the queue: 1h.")
+    ] = "",
     dry_run: DryRun = False,
     *,
     options: CommonOptions,
@@ -540,7 +543,14 @@ def start(
     return run_start(
         options.load_with_existing_log(),
         lambda journal: start_saga(
-            journal, function, values, saga=saga, service=service, at=at, dry_run=dry_run
+            journal,
+            function,
+            values,
+            saga=saga,
+            service=service,
+            at=at,
+            ahead=ahead,
+            dry_run=dry_run,
         ),
         dry_run=dry_run,
         as_json=options.json,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from copy import copy
 from datetime import datetime, timedelta
 from functools import partial
 from typing import (
@@ -62,21 +63,33 @@ class SagaInvocation(Generic[P, R, H]):
         self._sagas = sagas
         self._detached = detached
         self._at = at
+        self._ahead: timedelta | None = None
 
     def detached(self) -> SagaInvocation[P, R, H]:
         """Return the same call as a detached child; see `SagaFunction.detached`."""
-        return SagaInvocation(self._saga, self._id, self._sagas, detached=True, at=self._at)
+        invocation = copy(self)
+        invocation._detached = True
+        return invocation
 
     def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
         """Return the same call under this id; see `SagaFunction.with_id`."""
         invocation = self._saga.with_id(saga_id)
         invocation._detached = self._detached
         invocation._at = self._at
+        invocation._ahead = self._ahead
         return invocation
 
     def at(self, time: datetime | timedelta) -> SagaInvocation[P, R, H]:
         """Return the same call with a start time; see `SagaFunction.at`."""
-        return SagaInvocation(self._saga, self._id, self._sagas, detached=self._detached, at=time)
+        invocation = copy(self)
+        invocation._at = time
+        return invocation
+
+    def ahead(self, head_start: timedelta) -> SagaInvocation[P, R, H]:
+        """Return the same call with priority; see `SagaFunction.ahead`."""
+        invocation = copy(self)
+        invocation._ahead = head_start
+        return invocation
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Leave the saga to a worker, and return its handle; see `SagaFunction.enqueue`."""
@@ -85,7 +98,8 @@ class SagaInvocation(Generic[P, R, H]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the saga and wait for its result; see `Handle.result` for the exceptions."""
         runner = asyncio_compat.running_loop()
-        if isinstance(runner, FunctionRunner) and self._id is None and not self._detached:
+        is_plain = self._id is None and self._ahead is None and not self._detached
+        if isinstance(runner, FunctionRunner) and is_plain:
             return self._saga._child_call(*args, **kwargs)  # type: ignore[no-any-return]
         start = self._bind_start(args, kwargs)
 
@@ -133,6 +147,7 @@ class SagaInvocation(Generic[P, R, H]):
             *arguments,
             detached=self._detached,
             at=self._at,
+            ahead=self._ahead,
         )
 
 
@@ -213,6 +228,21 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
             The bound function, to `enqueue()`. Calling or starting it enqueues it too.
         """
         return SagaInvocation(self, None, self._sagas, at=time)
+
+    def ahead(self, head_start: timedelta) -> SagaInvocation[P, R, H]:
+        """Give the saga priority: it is served as if it had already waited for `head_start`.
+
+        This applies in the queue, and to a worker's capacity, threads and limits. Its start time
+        and timers do not change. Its children inherit the head start, unless a step gives them
+        their own. A repeat under the same id keeps the first head start.
+
+        Args:
+            head_start: From 0 to 365 days.
+
+        Returns:
+            The bound function, to `enqueue()`, call or `start()`.
+        """
+        return SagaInvocation(self, None, self._sagas).ahead(head_start)
 
     def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
         """Bind the saga function to an id, under which the saga runs only once.

@@ -104,6 +104,8 @@ class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
     """The arguments that a remote call's declaration gives a default; see `InputArguments`."""
     trace: dict[str, str] = {}
     """The headers of the trace that the saga's spans continue."""
+    ahead_ms: int = 0
+    """The head start; see `worker.priority`. Releases up to 0.5.0 ignore it."""
 
     @property
     def at_ms(self) -> int:
@@ -221,8 +223,11 @@ def encode_start(body: SagaStartRecord, *, run: str) -> bytes:
 
 
 def to_stored_start(body: SagaStartRecord) -> Any:
-    """Omit the fields of remote sagas if they are unused. `omit_defaults` ignores arrays."""
-    return body if body.optional_arguments or body.trace else msgspec.structs.astuple(body)[:-2]
+    """Omit the fields that 0.5.0 lacks if they are unused. `omit_defaults` ignores arrays."""
+    if body.ahead_ms:
+        return body
+    unused = 1 if body.optional_arguments or body.trace else 3
+    return msgspec.structs.astuple(body)[:-unused]
 
 
 def decode_start(data: bytes, *, run: str) -> SagaStartRecord:

@@ -67,7 +67,7 @@ class _EntryEnvelope(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _StartEnvelope(msgspec.Struct, array_like=True, frozen=True):
-    """`outline` has only service and state. `digests` replaces `body` once the saga is purged."""
+    """`outline` has no application data. `digests` replaces `body` once the saga is purged."""
 
     outline: codec.SagaStartRecord
     digests: bytes
@@ -158,9 +158,10 @@ def encode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
         return start
     body = codec.decode_start(start.body, run=start.run)
     digests = payloads.encode(codec.encode_start(_purged_body(body, ""), run=start.run))
-    envelope = _StartEnvelope(
-        codec.SagaStartRecord(b"", "", body.service), digests, payloads.encode(start.body)
-    )
+    outline = codec.SagaStartRecord(b"", "", body.service, ahead_ms=body.ahead_ms)
+    if body.ahead_ms and body.enqueued:  # its mark does not tell monitors when it was due
+        outline = replace(outline, enqueued=codec.Enqueued(body.at_ms))
+    envelope = _StartEnvelope(outline, digests, payloads.encode(start.body))
     return replace(start, body=_pack(envelope))
 
 
@@ -180,7 +181,7 @@ def decode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
 
 
 def outline_start(start: SagaStart) -> codec.SagaStartRecord:
-    """Return the body of a start record, or only its service and state if it is encoded.
+    """Return the body of a start record, or only its outline if it is encoded.
 
     Raises:
         ValueError: The record is damaged.

@@ -24,7 +24,14 @@ from ..core.failing import FailingOperation, FailureThreshold
 from ..core.status import SagaActivity, SagaStatus
 from ..core.timeline import Timeline
 from .codec import is_lra
-from .store import BACKLOG_MARKS, DUE_AT_EVENT, PARKED_MARKS, get_service, note_enqueued
+from .store import (
+    BACKLOG_MARKS,
+    DUE_AT_EVENT,
+    PARKED_MARKS,
+    WOKEN_AHEAD,
+    get_service,
+    note_enqueued,
+)
 from .workers import WorkerDirectory
 
 RUN_PAGE_SIZE = 500
@@ -95,7 +102,7 @@ def _note_wakeup(status: SagaStatus, run: SagaRun, now_ms: int) -> SagaStatus:
     """Take an unloaded saga's due time from its mark, since its journal may not show one."""
     if not status.is_unloaded or status.parked or not 0 < run.due_ms <= now_ms:
         return status
-    if run.due_ms >= BACKLOG_MARKS.stop:
+    if run.due_ms > WOKEN_AHEAD:
         return msgspec.structs.replace(status, due_ms=run.due_ms)
     return _make_due(status, now_ms)  # the other marks are not times
 

@@ -21,7 +21,7 @@ from syncpoint.coordinator.errors import (
     PayloadCodecError,
     TransactionError,
 )
-from syncpoint.coordinator.log.journal import Journal
+from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.values import stored
@@ -32,9 +32,10 @@ from ..replay.context_variables import find_conflict
 from ..serialization import values
 from . import codec
 from .retention import read_start_record
-from .store import RETRY_INTERVAL
+from .store import RETRY_INTERVAL, advance_mark
 
 MAX_SAGA_ID_BYTES = 512
+MAX_AHEAD = timedelta(days=365)
 
 ARGUMENTS = "", ""
 """Takes the place of an event's id in the `EventValidated` that holds validated arguments."""
@@ -55,8 +56,18 @@ def to_start_ms(at: datetime | timedelta | None, now_ms: int) -> int:
     return at_ms if at_ms > now_ms else 0
 
 
+def to_ahead_ms(ahead: timedelta) -> int:
+    """Convert a head start. Raises `ConfigurationError`."""
+    if not (isinstance(ahead, timedelta) and timedelta() <= ahead <= MAX_AHEAD):
+        raise ConfigurationError(
+            f"the head start is {ahead!r:.80}: give a timedelta of 0 to {MAX_AHEAD.days} days, "
+            "such as timedelta(hours=1)"
+        )
+    return ceil(ahead / timedelta(milliseconds=1))
+
+
 def build_input_record(
-    name: str, arguments: Mapping[str, object] | None, service: str, at_ms: int
+    name: str, arguments: Mapping[str, object] | None, service: str, at_ms: int, ahead_ms: int = 0
 ) -> codec.SagaStartRecord:
     """Return the start record of a saga that is enqueued by name. Raises `ConfigurationError`."""
     is_text = isinstance(name, str) and name.strip() and name.isprintable()
@@ -78,6 +89,7 @@ def build_input_record(
         ServiceIdentity(validate_name("service", service)) if service else None,
         enqueued=codec.Enqueued(at_ms, is_input=True),
         key_base="",
+        ahead_ms=ahead_ms,
     )
 
 
@@ -86,7 +98,10 @@ def build_start(
 ) -> SagaStart:
     """Encode a start record, with a due time if it is enqueued."""
     due_ms = 0 if body.enqueued is None else get_started_ms(run, body)
-    return SagaStart(saga_id or run, run, name, codec.encode_start(body, run=run), due_ms)
+    start = SagaStart(saga_id or run, run, name, codec.encode_start(body, run=run), due_ms)
+    if body.ahead_ms and body.enqueued and not body.at_ms:
+        return msgspec.structs.replace(start, due_ms=advance_mark(SagaRun(start), due_ms))
+    return start
 
 
 def get_started_ms(run: str, body: codec.SagaStartRecord) -> int:
@@ -140,6 +155,7 @@ async def enqueue_by_name(
     saga_id: str | None = None,
     service: str = "",
     at_ms: int = 0,
+    ahead_ms: int = 0,
     seconds: float = 10.0,
 ) -> tuple[SagaStart, bool]:
     """Enqueue a saga; return the start record under its id, and whether this call wrote it.
@@ -148,7 +164,7 @@ async def enqueue_by_name(
         TransactionError: An argument is invalid, or the id belongs to a different saga.
         LogUnavailable: The log did not confirm within `seconds`. The saga may be enqueued.
     """
-    body = build_input_record(name, arguments, service, at_ms)
+    body = build_input_record(name, arguments, service, at_ms, ahead_ms)
     saga_id = None if saga_id is None else validate_saga_id(saga_id)
     for candidate in (saga_id, f"{saga_id}@{service}"):
         start = build_start(name, candidate, RunId(str(uuid7())), body)

@@ -76,8 +76,33 @@ Monitors would take a saga with an ordinary due time for a sleeping one, and not
 PASSED_ON = 1
 """The due time of a saga that a scan has passed on. It precedes all new work."""
 
-BACKLOG_MARKS = range(2, 2**32)
+BACKLOG_MARKS = range(2, 2**32 - 1)
 """The due times of sagas that wait for a limit, one per key; see `saga/worker/backlog.py`."""
+
+WOKEN_AHEAD = BACKLOG_MARKS.stop
+"""The due time of a saga with a head start that is woken or passed on. It precedes all new work.
+
+To 0.5.0 it is a backlog mark, so the monitors of that release do not take it for a time either.
+"""
+
+
+def get_ahead_ms(run: SagaRun) -> int:
+    """Return a saga's head start, or 0 if it has none or its start record is unreadable."""
+    try:
+        return envelopes.outline_start(run.start).ahead_ms
+    except ValueError:
+        return 0
+
+
+def advance_mark(run: SagaRun, due_ms: int) -> int:
+    """Return the mark of a saga that is due: `due_ms`, unless it has a head start. Idempotent."""
+    if not get_ahead_ms(run):
+        return due_ms
+    if run.entries or due_ms == PASSED_ON:
+        return WOKEN_AHEAD
+    body = envelopes.outline_start(run.start)
+    started_ms = max(id_time_ms(TransactionId(run.start.run)), body.at_ms)
+    return min(due_ms, max(started_ms - body.ahead_ms, WOKEN_AHEAD + 1))
 
 
 def choose_idle_mark(state: SagaJournalState, until_ms: float) -> int:
@@ -352,7 +377,7 @@ async def wake_parent(journal: Journal, child: SagaStart, clock: Callable[[], in
     if parent is None or parent.ended_ms is not None:
         return ""
     has_due_time = BACKLOG_MARKS.stop <= parent.due_ms <= DUE_AT_EVENT
-    due_ms = clock() if has_due_time and is_remote_child(child.saga) else 0
+    due_ms = advance_mark(parent, clock()) if has_due_time and is_remote_child(child.saga) else 0
     if parent.due_ms > due_ms:
         await journal.mark_waiting(parent.start.run, parent.entries, due_ms)
     return parent.start.saga
@@ -374,9 +399,9 @@ def note_enqueued(timeline: Timeline, run: SagaRun) -> Timeline:
     was_owned = timeline.owner or timeline.owners or timeline.unloaded
     if was_owned or timeline.ended_ms or timeline.parked or (timeline.encoded and run.entries):
         return timeline
-    if run.due_ms > PASSED_ON and not run.entries:
+    if run.due_ms > PASSED_ON and not run.entries and not get_ahead_ms(run):
         timeline.queued_ms = run.due_ms
-    else:  # an event or a cancellation has removed its mark
+    else:  # an event or a cancellation has removed its mark, or a head start has moved it
         with suppress(ValueError):
             if (body := envelopes.outline_start(run.start)).enqueued is not None:
                 timeline.queued_ms = max(body.at_ms, id_time_ms(TransactionId(run.start.run)))

@@ -184,7 +184,7 @@ class Admission:
 
     async def _acquire_permit(self, queue: LimitQueue, name: str) -> None:
         began = self._host.engine.loop.time()
-        waiter = queue.join()
+        waiter = queue.join(self._driver.ahead_ms)
         self.queue = queue
         try:
             if not waiter.done():
@@ -211,14 +211,14 @@ class Admission:
             capacity.take(run, is_direct=True)
         elif not capacity.try_acquire(run):
             with self._waiting("saga_concurrency"):
-                await capacity.acquire(run)
+                await capacity.acquire(run, self._driver.ahead_ms)
 
     async def _acquire_thread(self) -> None:
         threads = self._host.threads
         self.thread = threads.try_acquire_thread()
         if self.thread is None:
             with self._waiting("saga_threads"):
-                self.thread = await threads.acquire_thread()
+                self.thread = await threads.acquire_thread(self._driver.ahead_ms)
         self.thread.on_exit = self._release_permit
 
     async def _acquire_slot(self, name: str) -> None:

@@ -11,17 +11,19 @@ So that this cannot deadlock, a queue that has not advanced for long is lent one
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from syncpoint.coordinator.model import RunId
 
+from .priority import MAX_PASSING, WaiterQueue
+
 MAX_STALL_SECONDS = 60.0
 
 
 class SagaCapacity:
-    """The slots of one saga engine, granted in order of arrival. Used on the coordinator's loop."""
+    """The slots of one saga engine, granted by a `WaiterQueue`. Used on the coordinator's loop."""
 
     def __init__(self, slots: int, on_room: Callable[[], None]) -> None:
         self._slots = slots
@@ -30,14 +32,17 @@ class SagaCapacity:
         self._direct: set[RunId] = set()
         """Holders that were started directly. Nothing bounds them, so they could starve a queue."""
         self._loans = SlotLoans()
-        self._queued = OrderedDict[RunId, asyncio.Event]()
+        self._queued = WaiterQueue[RunId]()
+        self._granted: dict[RunId, asyncio.Event] = {}
+        self._turnover = 0
+        """The slots that went to queued sagas since `take_passing_room`."""
         self._lenders = Counter[RunId]()
         """Sagas with a step that waits for another saga's result."""
         self._stall_timer: asyncio.TimerHandle | None = None
 
     def __contains__(self, run: RunId) -> bool:
         """Return whether the saga holds a slot or is queued for one."""
-        return run in self._holders or run in self._queued
+        return run in self._holders or run in self._granted
 
     def count_used(self) -> int:
         """Return the number of sagas that hold a slot."""
@@ -46,6 +51,16 @@ class SagaCapacity:
     def count_free(self) -> int:
         """Return the number of free slots, which is negative while the bound is exceeded."""
         return self._slots - len(self._holders)
+
+    def take_passing_room(self) -> int:
+        """Return how many sagas with a head start to claim, although no slot is free.
+
+        They would otherwise stay in the log for as long as sagas in memory take every returned
+        slot. A worker whose slots are not being returned leaves them to others.
+        """
+        room = min(self._turnover, MAX_PASSING - len(self._queued.ahead))
+        self._turnover = 0
+        return max(room, 0) if len(self._queued) > len(self._queued.ahead) else 0
 
     def take(self, run: RunId, *, is_direct: bool = False) -> None:
         """Give a saga a slot, even if none is free."""
@@ -61,12 +76,14 @@ class SagaCapacity:
             self.take(run)
         return run in self._holders or run in self._lenders
 
-    async def acquire(self, run: RunId) -> None:
+    async def acquire(self, run: RunId, ahead_ms: int = 0) -> None:
         """Wait for a slot. A saga's calls share one place in the queue, until `release`."""
         while not self.try_acquire(run):
-            granted = self._queued.setdefault(run, asyncio.Event())
+            if run not in self._granted:
+                self._granted[run] = asyncio.Event()
+                self._queued.add(run, ahead_ms)
             self._watch_for_stall()
-            await granted.wait()
+            await self._granted[run].wait()
 
     def release(self, run: RunId) -> None:
         """Give up the saga's slot or its place in the queue, if it has either."""
@@ -91,8 +108,9 @@ class SagaCapacity:
                 del self._lenders[run]
 
     def _dequeue(self, run: RunId) -> None:
-        if run in self._queued:
-            self._queued.pop(run).set()
+        if run in self._granted:
+            self._granted.pop(run).set()
+            self._queued.remove(run)
             if not self._queued:
                 self._cancel_stall_timer()
 
@@ -102,13 +120,14 @@ class SagaCapacity:
     def _admit_queued(self) -> None:
         while self._queued and self._can_admit():
             self._cancel_stall_timer()
-            self.take(next(iter(self._queued)))
+            self.take(self._queued.first)
+            self._turnover += 1
         self._watch_for_stall()
 
     def _lend(self) -> None:
         self._stall_timer = None
         self._loans.add(self._holders - self._direct)
-        self.take(next(iter(self._queued)))  # even if `take` has exceeded the bound before
+        self.take(self._queued.first)  # even if `take` has exceeded the bound before
         self._watch_for_stall()
 
     def _watch_for_stall(self) -> None:

@@ -141,6 +141,7 @@ class SagaDriver:
     ) -> None:
         self.run = run = start.run
         self.saga_id = start.saga
+        self.ahead_ms = body.ahead_ms
         self.token = WriterToken(secrets.token_hex(8))
         started_ms = max(id_time_ms(TransactionId(run)), body.at_ms)
         self.keys = StepKeys(run, body, saga, host._sagas, host.engine)
@@ -219,6 +220,8 @@ class SagaDriver:
         """Return the mark to unload the saga with, if it only waits for a limit, as recorded."""
         if self.is_started_directly or not len(self._calls) == len(self.admissions) == 1:
             return None
+        if self.ahead_ms:  # a backlog in the log is ordered by age alone
+            return None
         [admission] = self.admissions.values()
         machine = self.machine
         if admission.queue is None or not (admission.is_noted and machine.is_written):
@@ -275,7 +278,10 @@ class SagaDriver:
         self._function = EvictableFunction(
             self._saga, arguments, self.run, self._host.threads, self._context, self.saga_id
         )
-        if self.is_started_directly or self._start_record is None:  # or claimed with room for it
+        is_loaded = self._start_record is None
+        if is_loaded and self.ahead_ms and not self._host.takeovers.is_pending(self.run):
+            self._host.capacity.try_acquire(self.run)  # a full worker may have claimed it
+        elif self.is_started_directly or is_loaded:  # claimed with room for it, or on trial
             self._host.capacity.take(self.run, is_direct=self.is_started_directly)
         self.post(JournalLoaded(tuple(entries), self._host.clock.now_ms()))
 

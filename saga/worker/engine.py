@@ -51,6 +51,7 @@ from .driver import PARKED_REASON, SagaDriver
 from .executor import StepExecutor, logger
 from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
+from .priority import ADVANCE_INTERVAL
 from .queue import MAX_BATCH, WorkQueue
 from .scanner import SagaScanner
 from .scheduler import Scheduler
@@ -133,6 +134,7 @@ class SagaEngine:
             run_job(
                 "saga-events", self._poll_events, lambda: asyncio.sleep(self._event_poll_delay)
             ),
+            run_job("saga-head-starts", self.queue.head_starts.advance_due, ADVANCE_INTERVAL),
             run_job("saga-unload", self._unload_idle, UNLOAD_INTERVAL),
             run_job("saga-parked", partial(self.takeovers.retry_parked, set()), interval),
             run_job("saga-parked-timers", self.takeovers.wake_parked, WAKE_PARKED_INTERVAL),

@@ -7,8 +7,8 @@ Each limit, or each key of one, is stored like a lock: as the attempt of a key t
 claims, changed by compare-and-set and purged by age. In place of one holder it has a `Ledger`, so
 that a large limit costs no more than a small one. Releases up to 0.3.0 do not read its key space.
 
-*Concurrency.* A process with calls has a *share* in the ledger, and admits calls in order of
-arrival while the share has room, without a write. It stops using permits before it writes that it
+*Concurrency.* A process with calls has a *share* in the ledger, and admits its queued calls in
+order while the share has room, without a write. It stops using permits before it writes that it
 returns them, and uses new ones only after that write is confirmed. Processes get equal shares as
 far as they need them, and take turns with the remainder. A share is removed when its process has
 certainly ended, or has not renewed it for `LEASE_SECONDS` by the observer's clock. Its holder stops
@@ -25,7 +25,7 @@ import asyncio
 import hashlib
 import logging
 import secrets
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
@@ -54,6 +54,7 @@ from ..definition.options import Limit
 from ..definition.step import StepFunction
 from .backlog import derive_mark
 from .clock import CancellableTimer, WorkerClock
+from .priority import WaiterQueue
 
 logger = logging.getLogger("syncpoint.sagas")
 
@@ -195,7 +196,7 @@ class LimitQueue:
         self._claim = Claim(LIMITS, f"{limit.name}/{key}")
         self.backlog_mark = derive_mark(self._claim.key)
         self.stats = self._engine.stats.sagas.limits[limit.name]
-        self._waiters: OrderedDict[asyncio.Future[None], None] = OrderedDict()
+        self._waiters: WaiterQueue[asyncio.Future[None]] = WaiterQueue()
         self._running = 0
         self._peak = 0
         """The most calls since the last poll. A steady stream of calls thus keeps its permits."""
@@ -218,10 +219,10 @@ class LimitQueue:
 
     # Calls.
 
-    def join(self) -> asyncio.Future[None]:
+    def join(self, ahead_ms: int = 0) -> asyncio.Future[None]:
         """Queue a call. The future completes once it has a permit."""
         waiter: asyncio.Future[None] = self._engine.loop.create_future()
-        self._waiters[waiter] = None
+        self._waiters.add(waiter, ahead_ms)
         self.stats.waiting += 1
         self._peak = max(self._peak, self._demand)
         self._admit()
@@ -232,7 +233,7 @@ class LimitQueue:
     def leave(self, waiter: asyncio.Future[None]) -> None:
         """Remove a cancelled call, which may just have been admitted."""
         if not waiter.done():
-            del self._waiters[waiter]
+            self._waiters.remove(waiter)
             self.stats.waiting -= 1
         else:
             self.release()
@@ -272,7 +273,7 @@ class LimitQueue:
             self.stats.running += 1
             self.stats.waiting -= 1
             self._turn_ends_at = min(self._turn_ends_at, now + TURN_SECONDS)
-            self._waiters.popitem(last=False)[0].set_result(None)
+            self._waiters.pop().set_result(None)
 
     def _take_start(self, *, is_due: bool) -> bool:
         clock = self._limiter.get_clock()

@@ -51,7 +51,10 @@ from ..journal.starts import ARGUMENTS, get_arguments, get_started_ms
 from ..journal.store import (
     DUE_AT_EVENT,
     PASSED_ON,
+    WOKEN_AHEAD,
+    advance_mark,
     append_events,
+    get_ahead_ms,
     get_service,
     iter_due_pages,
     read_entries,
@@ -60,6 +63,7 @@ from ..log_records import log_saga
 from ..serialization.values import InputArguments
 from .backlog import MAX_KEY_WAITERS, MAX_UNCOUNTED_WAITERS, LimitBacklogs
 from .executor import logger
+from .priority import SEARCH_DELAY_FACTOR, HeadStartSearch
 
 if TYPE_CHECKING:
     from ..sagas import Sagas
@@ -89,6 +93,8 @@ MAX_NEWEST = 32
 UNSHARED_SAGAS = 4
 """The sagas that the first elected process runs regardless of rank, while no other one polls."""
 
+_PASSED_MARKS = PASSED_ON, WOKEN_AHEAD
+
 
 class WorkQueue:
     """Claims due sagas for one engine, and decides whether it has room for more."""
@@ -101,6 +107,10 @@ class WorkQueue:
         self._starting: set[RunId] = set()
         """Claimed sagas that have no driver yet."""
         self.backlogs = LimitBacklogs()
+        self.head_starts = HeadStartSearch(host, sagas.functions.keys())
+        self.has_backlog = False
+        """The last poll had no room to spare, so due sagas may be waiting."""
+        self._has_seen_head_start = False
         self._seen_at: dict[RunId, float] = {}
         """When each listed saga was first left to another process."""
         self._timed: set[RunId] = set()
@@ -115,7 +125,7 @@ class WorkQueue:
         self._polled_at = 0.0
         self._newest_listed_ms = 0
         self._has_passed = False
-        """The newest sagas took all the room of the last poll."""
+        """Sagas that were claimed out of order took all the room of the last poll."""
         self._cursor = QueueCursor()
         self._turns = JobTurns(host.engine.duties)
 
@@ -208,8 +218,14 @@ class WorkQueue:
 
     async def put(self, saga_run: SagaRun, due_ms: int) -> None:
         """Put a saga without an owner into the queue."""
+        if due_ms <= self._host.clock.now_ms():
+            due_ms = advance_mark(saga_run, due_ms)
         with suppress(LogUnavailable):  # the next scan retries
             await self._host.journal.mark_waiting(saga_run.start.run, saga_run.entries, due_ms)
+        self.on_marked(due_ms)
+
+    def on_marked(self, due_ms: int) -> None:
+        """Look at the queue from a mark that this process has written."""
         self._cursor.include(due_ms)
         self._turns.extend()
         self._wake.set()
@@ -272,24 +288,36 @@ class WorkQueue:
 
     async def _poll(self) -> bool:
         """Claim and start a batch, and return whether it was as large as allowed."""
-        room = 0 if self._engine.drain_state.current_order.drains else self.count_room()
+        drains = self._engine.drain_state.current_order.drains
+        room = 0 if drains else self.count_room()
         self._is_full = room <= 0
         if self._is_full:
             if self._host.drivers:  # keeps the other processes polling
                 self._worked_at = self._engine.loop.time()
+            self.has_backlog = not drains
+            if not drains and (passing_room := self._host.capacity.take_passing_room()):
+                await self._claim(await self._choose_ahead(passing_room))
             return False
-        has_backlog = self._count_limit_waiters() >= MAX_KEY_WAITERS
-        if has_backlog:
+        is_limited = self._count_limit_waiters() >= MAX_KEY_WAITERS
+        if is_limited:
             room = min(room, MAX_BACKLOG_BATCH)
         chosen = await self._choose(room)
-        # The newest sagas must not take every slot that becomes free.
-        may_pass = has_backlog and not self._has_passed
-        newest = await self._choose_newest(chosen[-1].due_ms, room) if chosen and may_pass else []
-        self._has_passed = len(newest) == room
-        chosen = newest + chosen
+        self.has_backlog = len(self._seen_at) >= room
+        passing: list[SagaRun] = []
+        if chosen and not self._has_passed:  # they must not take every slot that becomes free
+            if self.has_backlog and chosen[-1].due_ms < WOKEN_AHEAD:
+                passing = await self._choose_ahead(room)
+            if is_limited and not passing:
+                passing = await self._choose_newest(chosen[-1].due_ms, room)
+        self._has_passed = len(passing) == room
+        chosen = passing + chosen
         chosen = chosen[: max(self.count_room(), 0)]  # a scan may have taken room meanwhile
+        return await self._claim(chosen) >= room
+
+    async def _claim(self, chosen: Sequence[SagaRun]) -> int:
+        """Start the sagas that no other process claims first, and return their number."""
         if not chosen:
-            return False
+            return 0
         # Before the claim removes their marks, after which a scan would see them as abandoned.
         self._starting.update(saga_run.start.run for saga_run in chosen)
         try:
@@ -299,7 +327,7 @@ class WorkQueue:
             self._starting.clear()
         for error in filter(None, errors):
             raise error
-        return len(claimed) >= room
+        return len(claimed)
 
     async def _choose(self, room: int) -> list[SagaRun]:
         """Return the first due sagas for which it is this process's turn."""
@@ -326,12 +354,17 @@ class WorkQueue:
                 turn = interval * log2(1 + rank(run, engine.member, peers))
                 if turn and engine.duties.calls is not None:
                     turn += interval  # the call has yet to reach the others after an idle period
+                if turn and self.has_backlog and get_ahead_ms(saga_run):
+                    turn = 0  # the processes that rank before this one may be full
                 if now - seen_at[run] >= turn or len(chosen) < unshared:
                     chosen.append(saga_run)
             if chosen or len(seen_at) >= size:
                 break
         self._seen_at = seen_at
         return chosen[:room]
+
+    async def _choose_ahead(self, room: int) -> list[SagaRun]:
+        return [*filter(self._is_ready, await self.head_starts.list_first(room))]
 
     async def _choose_newest(self, after_ms: int, room: int) -> list[SagaRun]:
         """Return the sagas that became due last, so that they pass a burst for one limit key.
@@ -356,10 +389,9 @@ class WorkQueue:
         clock = self._engine.loop.time
         began = clock()
         now_ms = host.clock.now_ms()
-        is_busy = self._is_active or self._call in (self._engine.duties.calls or ())
         first_ms = PASSED_ON
         if host.clock.source:
-            first_ms = self._cursor.get_first_ms(began, is_busy=is_busy)
+            first_ms = self._cursor.get_first_ms(began, self._choose_rewind_factor())
         until_ms = now_ms + LOAD_AHEAD_MS if host.clock.source else DUE_AT_EVENT - 1
         names = self._sagas.functions.keys()
         pages = (
@@ -375,6 +407,12 @@ class WorkQueue:
         async for page in pages:
             yield page
 
+    def _choose_rewind_factor(self) -> int:
+        if self.has_backlog or self._has_seen_head_start:
+            return SEARCH_DELAY_FACTOR  # a head start puts a saga behind the cursor
+        is_busy = self._is_active or self._call in (self._engine.duties.calls or ())
+        return REWIND_DELAY_FACTOR if is_busy else IDLE_REWIND_DELAY_FACTOR
+
     def _is_foreign(self, saga_run: SagaRun) -> bool:
         """Return whether a saga is another service's, although a function here has its name."""
         saga = self._sagas.functions.get(saga_run.start.definition)
@@ -386,12 +424,13 @@ class WorkQueue:
         if run in host.drivers or not self.can_run(saga_run):
             return False
         self._worked_at = self._engine.loop.time()
-        at_ms = codec.decode_start(saga_run.start.body, run=run).at_ms
-        if at_ms <= host.clock.now_ms() or saga_run.due_ms == PASSED_ON:  # or cancelled
+        body = codec.decode_start(saga_run.start.body, run=run)
+        self._has_seen_head_start |= body.ahead_ms > 0
+        if body.at_ms <= host.clock.now_ms() or saga_run.due_ms in _PASSED_MARKS:  # or cancelled
             return True
         if host.clock.source is None and self._sagas._runs and run not in self._timed:
             self._timed.add(run)  # a test's clock skips only to timers in memory
-            host.clock.call_at(at_ms, partial(host.drive, saga_run, []))
+            host.clock.call_at(body.at_ms, partial(host.drive, saga_run, []))
         return False
 
     def _list_peers(self) -> list[MemberId]:
@@ -414,7 +453,7 @@ class WorkQueue:
             waited_ms = max(host.clock.now_ms() - get_started_ms(start.run, body), 0)
             stats.functions[stats.labels.function(start.definition)].queued.add(waited_ms / 1000)
         # After a first claim that came to nothing, a takeover note guards against a crash loop.
-        if entries or saga_run.due_ms == PASSED_ON:
+        if entries or saga_run.due_ms in _PASSED_MARKS:
             await host.takeovers.continue_claimed(saga_run, entries)
         elif body.is_input and (valid := self.validate(saga_run, entries)):
             await self.record_validation(saga_run, entries, valid)
@@ -499,10 +538,9 @@ class QueueCursor:
         self._whole_seconds = deque([0.0], maxlen=3)  # a single slow response proves nothing
         self._partial_seconds = 0.0
 
-    def get_first_ms(self, now: float, *, is_busy: bool = False) -> int:
+    def get_first_ms(self, now: float, factor: int = IDLE_REWIND_DELAY_FACTOR) -> int:
         """Return the earliest due time that the next poll lists."""
         extra_seconds = min(self._whole_seconds) - self._partial_seconds
-        factor = REWIND_DELAY_FACTOR if is_busy else IDLE_REWIND_DELAY_FACTOR
         delay = min(extra_seconds * factor, MAX_REWIND_DELAY)
         return PASSED_ON if now >= self._rewound_at + delay else self._first_ms
 

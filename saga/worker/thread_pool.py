@@ -16,7 +16,6 @@ import logging
 import queue
 import sys
 import threading
-from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
@@ -29,6 +28,7 @@ from syncpoint.coordinator.runtime.retry import Backoff, is_resource_exhaustion
 
 from ..django_connections import close_connections
 from .capacity import MAX_STALL_SECONDS, SlotLoans
+from .priority import WaiterQueue
 
 if TYPE_CHECKING:
     from .evictable_function import EvictableFunction
@@ -52,7 +52,7 @@ class SagaThreadPool:
         self._functions: dict[EvictableFunction, None] = {}
         """In least recently used order."""
         self._slots_in_use = 0
-        self._waiters: deque[asyncio.Future[None]] = deque()
+        self._waiters: WaiterQueue[asyncio.Future[None]] = WaiterQueue()
         self.holders: set[StepThread] = set()
         self._loans = SlotLoans()
         self._stall_timer: asyncio.TimerHandle | None = None
@@ -88,9 +88,9 @@ class SagaThreadPool:
         self._slots_in_use += 1
         return thread
 
-    async def acquire_thread(self) -> StepThread:
+    async def acquire_thread(self, ahead_ms: int = 0) -> StepThread:
         """Wait for a slot and return a new thread for one call of a step."""
-        await self.acquire_slot()
+        await self.acquire_slot(ahead_ms)
         loop = asyncio.get_running_loop()
         failures = 0
         backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
@@ -109,13 +109,13 @@ class SagaThreadPool:
             self.release_slot()
             raise
 
-    async def acquire_slot(self, *, first: bool = False) -> None:
+    async def acquire_slot(self, ahead_ms: int = 0, *, first: bool = False) -> None:
         """Take a slot; `first` is for a step that already has a thread, so that it ends soon."""
         if self._has_free_slot() and not self._waiters:
             self._slots_in_use += 1
             return
         waiter = asyncio.get_running_loop().create_future()
-        (self._waiters.appendleft if first else self._waiters.append)(waiter)
+        self._waiters.add(waiter, inf if first else ahead_ms)
         if self._stall_timer is None:
             self._reset_stall_timer()
         try:
@@ -139,7 +139,7 @@ class SagaThreadPool:
 
     def _wake_next(self) -> bool:
         while self._waiters:
-            waiter = self._waiters.popleft()
+            waiter = self._waiters.pop()
             if not waiter.done():
                 waiter.set_result(None)
                 return True

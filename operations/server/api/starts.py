@@ -32,6 +32,7 @@ class StartSagaRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
     Repeating a request with the same `id` starts nothing. `at` is a delay such as `2h`, or an
     ISO 8601 time, in UTC unless it has an offset. `service` restricts which workers may run it.
+    `ahead` gives it priority, as a head start in the queue such as `1h`.
     """
 
     function: str
@@ -39,6 +40,7 @@ class StartSagaRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     id: str | None = None
     service: str = ""
     at: str = ""
+    ahead: str = ""
     reason: str = ""
     dry_run: bool = False
 
@@ -104,7 +106,7 @@ async def start_saga(journal: Journal, request: StartSagaRequest) -> StartResult
     """Enqueue a saga by name."""
     pending = starts.start_saga(
         journal, request.function, request.arguments, saga=request.id, service=request.service,
-        at=request.at, dry_run=request.dry_run,
+        at=request.at, ahead=request.ahead, dry_run=request.dry_run,
     )  # fmt: skip
     return await _respond(pending, request.dry_run)
 
