@@ -17,6 +17,10 @@ exit status is 1 if a saga of the last burst takes over twice the time of one of
 `--limited 1000,10000` enqueues backlogs of these sizes behind one blocked key of a limit. It then
 runs sagas of another key for ten seconds, and unblocks the first. The exit status is 1 if one of
 their steps starts over two seconds late, or if the time per saga doubles with the backlog's size.
+
+`--ahead 10000` fills a worker's slots, and enqueues that many sagas. Behind them come one without
+priority, one with a head start, and one with a head start and a start time. It then frees the
+slots. The exit status is 1 if the step of a saga with a head start begins over two seconds later.
 """
 
 from __future__ import annotations
@@ -26,14 +30,16 @@ import asyncio
 import math
 import random
 import resource
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
+from datetime import timedelta
 
-from syncpoint import Coordinator, Sagas, SagaState
+from syncpoint import Coordinator, Sagas, SagaState, Settings
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
 NAME = "bench"
@@ -44,6 +50,7 @@ TARGET_RATIO = 3.0
 MAX_LOCKED_RATIO = 2.0
 MAX_LIMITED_RATIO = 2.0
 MAX_OTHER_KEY_SECONDS = 2.0
+MAX_AHEAD_SECONDS = 2.0
 PATIENCE = 300.0
 
 SYNCPOINT = "syncpoint"
@@ -105,6 +112,24 @@ async def run_syncpoint_worker(url: str) -> None:
     async def unblock() -> float:
         return await unblock_and_read_peak_megabytes()
 
+    @sagas.step(harmless=True)
+    async def occupy_slot() -> None:
+        await unblocked.wait()
+
+    @sagas.saga
+    async def slow_order(number: int) -> None:
+        await occupy_slot()
+
+    @sagas.step(harmless=True)
+    async def read_clock() -> float:
+        return time.time()
+
+    @sagas.saga
+    async def timed_order() -> float:
+        return await read_clock()
+
+    # A full worker would not start the saga `unblock`.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, unblocked.set)
     async with coordinator:
         await asyncio.to_thread(wait_for_end_of_input)
 
@@ -279,9 +304,40 @@ async def measure_limited(url: str, sagas: int) -> tuple[float, float]:
     return max(latencies), milliseconds
 
 
+async def measure_ahead(url: str, worker: subprocess.Popen, backlog: int) -> float:
+    """Print the seconds from free slots to each saga's step; return the worst with priority."""
+    coordinator = Coordinator(url, cluster=NAME)
+    sagas = Sagas(coordinator, service=NAME, run=False)
+    numbers = iter(range(Settings().saga_concurrency + backlog))
+    delay = timedelta(seconds=1)
+    cases = {
+        "no priority": {},
+        "head start": {"ahead": timedelta(hours=1)},
+        "head start, due as the slots become free": {"ahead": timedelta(hours=1), "at": delay},
+    }
+
+    async def enqueue() -> None:
+        for number in numbers:
+            await sagas.enqueue("slow_order", {"number": number})
+
+    async with coordinator, asyncio.timeout(PATIENCE):
+        await asyncio.gather(*(enqueue() for _ in range(CALLERS)))
+        await asyncio.sleep(2)  # until the worker is full, if the backlog is small
+        handles = [await sagas.enqueue("timed_order", **options) for options in cases.values()]
+        await asyncio.sleep(delay.total_seconds())
+        freed = time.time()
+        worker.send_signal(signal.SIGUSR1)
+        waits = [await handle.result() - freed for handle in handles]
+    assert min(waits) > 0, "the worker was not full"
+    print(f"| behind {backlog:,} sagas | seconds to its first step |\n|---|---|")
+    for case, seconds in zip(cases, waits, strict=True):
+        print(f"| {case} | {seconds:.2f} |")
+    return max(waits[1:])
+
+
 @contextmanager
-def running_worker(server: EmbeddedServer, case: str) -> Iterator[str]:
-    """Run the case's worker on a new database, and yield that database's URL."""
+def running_worker(server: EmbeddedServer, case: str) -> Iterator[tuple[str, subprocess.Popen]]:
+    """Run the case's worker on a new database, and yield that database's URL and the process."""
     database = case.replace("-", "_")
     server.create_database(database)
     url = server.url(database)
@@ -290,19 +346,19 @@ def running_worker(server: EmbeddedServer, case: str) -> Iterator[str]:
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as worker:
         try:
             assert worker.stdout.readline() == "ready\n", f"the worker of {case} did not start"
-            yield url
+            yield url, worker
         finally:
             worker.kill()
 
 
 def run_case(server: EmbeddedServer, case: str, sagas: int, samples: int) -> float:
-    with running_worker(server, case) as url:
+    with running_worker(server, case) as (url, _):
         return asyncio.run(measure(case, url, sagas, samples))
 
 
 def compare_locked(sizes: Sequence[int]) -> int:
     print("| sagas behind one lock | ms per saga |\n|---|---|")
-    with EmbeddedServer() as server, running_worker(server, SYNCPOINT) as url:
+    with EmbeddedServer() as server, running_worker(server, SYNCPOINT) as (url, _):
         costs = [asyncio.run(measure_locked(url, size)) for size in sizes]
     ratio = costs[-1] / costs[0]
     print(f"A saga takes {ratio:.1f} times as long; the target is at most {MAX_LOCKED_RATIO:g}")
@@ -313,10 +369,15 @@ def compare_limited(sizes: Sequence[int]) -> int:
     print("| backlog | other key, worst s | last s | peak MB | ms per saga |\n" + "|---" * 5 + "|")
     rows = []
     for size in sizes:
-        with EmbeddedServer() as server, running_worker(server, SYNCPOINT) as url:
+        with EmbeddedServer() as server, running_worker(server, SYNCPOINT) as (url, _):
             rows.append(asyncio.run(measure_limited(url, size)))
     latencies, costs = zip(*rows, strict=True)
     return int(max(latencies) > MAX_OTHER_KEY_SECONDS or costs[-1] > MAX_LIMITED_RATIO * costs[0])
+
+
+def compare_ahead(backlog: int) -> int:
+    with EmbeddedServer() as server, running_worker(server, SYNCPOINT) as (url, worker):
+        return int(asyncio.run(measure_ahead(url, worker, backlog)) > MAX_AHEAD_SECONDS)
 
 
 def main() -> int | None:
@@ -326,12 +387,15 @@ def main() -> int | None:
     parser.add_argument("--cases", default=",".join((SYNCPOINT, *DBOS_QUEUES)))
     parser.add_argument("--locked", help="sizes of bursts behind one lock, such as 50,5000")
     parser.add_argument("--limited", help="sizes of backlogs of one limit key, such as 1000,10000")
+    parser.add_argument("--ahead", type=int, help="size of a backlog to pass, such as 10000")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker and options.cases == SYNCPOINT:
         return asyncio.run(run_syncpoint_worker(options.worker))
     if options.worker:
         return run_dbos_worker(options.worker, options.cases)
+    if options.ahead:
+        return compare_ahead(options.ahead)
     if options.limited:
         return compare_limited([int(size) for size in options.limited.split(",")])
     if options.locked:

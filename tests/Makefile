@@ -93,9 +93,9 @@ sleeping-sagas: setup  ## SAGAS=200000 LOG=postgresql: measure a worker's memory
 waiting-orders: setup  ## ORDERS=10000 LOG=etcd: compare the log's load with 10 and with many sagas that wait for a dead service
 	@$(BIN)/python -m benchmarks.waiting_orders --orders $(or $(ORDERS),10000) $(if $(LOG),--log $(LOG))
 
-queue-speed: setup  ## SAGAS=1000: compare enqueued sagas with DBOS's queues; LOCKED=50,5000 or LIMITED=1000,10000: backlogs behind one lock or limit key
+queue-speed: setup  ## SAGAS=1000: compare enqueued sagas with DBOS's queues; LOCKED=50,5000 or LIMITED=1000,10000: backlogs behind one lock or limit key; AHEAD=10000: priority behind a backlog
 	@$(BIN)/python -m benchmarks.queue_speed --sagas $(or $(SAGAS),1000) $(if $(LOCKED),--locked $(LOCKED)) \
-		$(if $(LIMITED),--limited $(LIMITED))
+		$(if $(LIMITED),--limited $(LIMITED)) $(if $(AHEAD),--ahead $(AHEAD))
 
 exhaustive: setup  ## model-check the protocol core with larger bounds
 	@$(BIN)/python -m tests.models.exhaustive

@@ -142,3 +142,65 @@ def test_0_4_0_finishes_the_backlog_of_a_limit(fourth, present, tmp_path):
     output = run(present, "-c", BACKLOG, "write", cwd=tmp_path)
     output += run(fourth, "-c", BACKLOG, "read", cwd=tmp_path)
     assert sorted(map(int, output.split())) == list(range(600))
+
+
+HEAD_STARTS = """
+import asyncio, sys, time
+from datetime import timedelta
+from syncpoint import Coordinator, Sagas
+
+class Reversed:
+    encode = decode = staticmethod(lambda data: data[::-1])
+
+is_present = sys.argv[1] == "write"
+codec = Reversed() if sys.argv[2] == "encoded" else None
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", payload_codec=codec)
+sagas = Sagas(coordinator, service="shop", run=not is_present)
+
+@sagas.step(harmless=True)
+async def check(earliest: float) -> bool:
+    return time.time() >= earliest
+
+@sagas.saga
+async def job(earliest: float) -> bool:
+    return await check(earliest)
+
+async def write():
+    from syncpoint.saga.journal.store import WOKEN_AHEAD
+
+    hour = timedelta(hours=1)
+    await sagas.enqueue("job", {"earliest": 0}, id="named", ahead=hour)
+    await job.with_id("later").ahead(hour).at(timedelta(seconds=3)).enqueue(time.time() + 2.9)
+    await job.with_id("woken").ahead(hour).enqueue(0.0)
+    log = coordinator.engine().log
+    assert await log.mark_waiting((await log.find_saga("woken")).start.run, 0, WOKEN_AHEAD)
+
+async def read():
+    for saga in ("named", "later", "woken"):
+        print(await sagas.handle(saga).result())
+
+async def main():
+    async with coordinator:
+        await (write() if is_present else read())
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("form", ["plain", "encoded"])
+def test_0_5_0_runs_sagas_with_a_head_start_and_not_early(fifth, present, tmp_path, form):
+    run(present, "-c", HEAD_STARTS, "write", form, cwd=tmp_path)
+    assert run(fifth, "-c", HEAD_STARTS, "read", form, cwd=tmp_path).split() == ["True"] * 3
+
+
+START_RECORD = """
+from syncpoint.saga.journal import starts
+
+body = starts.build_input_record("job", {"number": 1}, "shop", 0)
+print(starts.build_start("job", "order-1", "01900000-0000-7000-8000-000000000000", body))
+"""
+
+
+def test_start_record_without_a_head_start_equals_that_of_0_5_0(fifth, present, tmp_path):
+    expected = run(fifth, "-c", START_RECORD, cwd=tmp_path)
+    assert run(present, "-c", START_RECORD, cwd=tmp_path) == expected

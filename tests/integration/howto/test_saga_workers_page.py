@@ -88,6 +88,23 @@ async def test_delay_example_starts_next_day() -> None:
             assert timedelta(milliseconds=clock.now_ms() - started_ms) >= timedelta(days=1)
 
 
+async def test_priority_example_is_first_in_the_queue() -> None:
+    names: dict[str, Any] = {"timedelta": timedelta}
+    run_example(PAGE, "run=False", names)
+
+    @names["sagas"].saga
+    async def place_order(sku: str) -> None:
+        pass
+
+    names["place_order"] = place_order
+    run_example(PAGE, "def order_express", names)
+    async with names["coordinator"]:
+        await place_order.with_id("ordinary").enqueue("lamp")
+        await names["order_express"]("express", "desk")
+        queue = await names["coordinator"].engine().log.runnable_sagas(2**60, None, 2)
+    assert [run.start.saga for run in queue] == ["express", "ordinary"]
+
+
 async def test_transaction_example_starts_saga_only_with_its_row(database: str) -> None:
     query(database, "DROP TABLE IF EXISTS orders")
     # The deferred constraint fails the commit, after the saga was enqueued.

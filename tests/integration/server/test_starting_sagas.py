@@ -103,6 +103,18 @@ async def test_api_enqueues_once_and_reveals_no_arguments(house: ServerHarness) 
     assert "4242-private" not in conflict.text + audit.text
 
 
+async def test_api_and_command_give_a_head_start(house: ServerHarness, run: Any) -> None:
+    app = house.visitor(house.token("app", Role.APP))
+    for invalid in ("high", "5", "-1h", "400d"):
+        response = await app.post("/api/v1/sagas", json=ORDER | {"ahead": invalid})
+        assert response.status_code == 400 and "such as 30m" in response.text
+    await run("sagas", "start", "ship", "--id", "ordinary")
+    await run("sagas", "start", "ship", "--id", "command", "--ahead", " 1H 30m")
+    await app.post("/api/v1/sagas", json=ORDER | {"id": "api", "ahead": "2 hours"})
+    queue = await house.coordinator.engine().log.runnable_sagas(now_ms(), None, 3)
+    assert [queued.start.saga for queued in queue] == ["api", "command", "ordinary"]
+
+
 async def test_enqueued_sagas_wait_and_are_not_stuck(house: ServerHarness, run: Any) -> None:
     await run("sagas", "start", "ship", '{"n": 1}', "--id", "now", "--service", "shop")
     await run("sagas", "start", "ship", "--id", "later", "--at", "2999-01-01T10:00")
