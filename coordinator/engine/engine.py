@@ -87,6 +87,7 @@ from .limiter import ConcurrencyLimiter
 from .locator import BranchLocator
 from .names import RegisteredName, TransactionNames, generate_branch_prefixes
 from .prepare_support import PrepareSupport
+from .read_only import ReadOnlyReporter
 from .recovery_rules import RecoveryCase
 from .stats import CoordinatorStats, count_stalled
 
@@ -160,6 +161,9 @@ class TransactionEngine:
         """True if this process only recovers for others and starts no transactions."""
         self.drain_state = DrainState(member)
         self.duties = Duties()
+        self.read_only = ReadOnlyReporter(
+            lambda name: self.participants.get(name), self.duties.note_problem
+        )
         self.drivers: dict[TransactionId, TransactionDriver] = {}
         self._remote_prepared: dict[TransactionId, tuple[float, float]] = {}
         """For each caller's transaction, when to stop listing it and its deadline, in loop time."""
@@ -232,6 +236,7 @@ class TransactionEngine:
             self.loop.create_task(self.aborts.run()),
             self.loop.create_task(self.deadlocks.run()),
             self.loop.create_task(self.retention.run()),
+            self.loop.create_task(self.read_only.run()),
         ]
 
     async def refresh_clock(self) -> None:

@@ -187,7 +187,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     saga_workers: tuple[SagaWorker, ...] | None = None
     """One entry for each of its running saga engines. None for releases before 0.5.0."""
     problems: tuple[str, ...] = ()
-    """Why its background work keeps failing. For display only."""
+    """Why its background work or its writes keep failing. For display only."""
 
     def describe_release(self) -> str:
         """Return its release, or the releases that write the fields of this heartbeat."""

@@ -135,6 +135,7 @@ _AMBIGUOUS_MYSQL_ERRORS = {
     4031: ("inactivity", Fault.DISCONNECT),  # MySQL's ER_CLIENT_INTERACTION_TIMEOUT
 }
 """Numbers that are temporary only with this text in their message."""
+_READ_ONLY_MYSQL_ERRORS = 1290, 1836, 1874, 3989
 
 _MAY_HAVE_COMMITTED = (OutcomeUnknown, HeuristicOutcome, AlreadyDecided)
 _MARK = "_syncpoint_fault"
@@ -231,6 +232,17 @@ def find_read_only_errors(error: BaseException) -> list[BaseException]:
     """Return PostgreSQL's refusals of a write among an error and its causes."""
     causes = filter(_is_postgresql_error, walk_causes(error))
     return [cause for cause in causes if get_sqlstate(cause) == READ_ONLY_SQLSTATE]
+
+
+def is_from_read_only_mysql(error: BaseException) -> bool:
+    """Return whether a read-only MySQL server or schema, not transaction, has refused a write."""
+    return any(
+        _get_package(cause) in _MYSQL_DRIVERS
+        and _classify_mysql_error(cause)
+        and cause.args[0] in _READ_ONLY_MYSQL_ERRORS
+        for cause in walk_causes(error)
+        if cause.args
+    )
 
 
 def mark(error: BaseException, fault: Fault) -> None:

@@ -758,6 +758,7 @@ class GlobalTransaction:
             mark_failed_response(error, self._callee_outage_status)
         driver = self._driver
         names = {branch.participant for branch in driver.core.branches}
+        self._engine.read_only.note_error(error, names)
         participants = map(self._engine.participants.get, names)
         try:
             await mark_participant_outage(error, participants, driver.started_at, driver.core.id)

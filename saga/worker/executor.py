@@ -430,7 +430,11 @@ class StepExecutor:
     ) -> bool:
         """Return whether the error is a retryable abort or an outage that uses up no attempt."""
         faults = classify(error)
-        participants = self._coordinator.engine().participants.values()
+        engine = self._coordinator.engine()
+        participants = engine.participants.values()
+        is_transactional = call.started.kind.mode is StepMode.TRANSACTIONAL
+        if not is_transactional:
+            engine.read_only.note_error(error, engine.participants)
         if Fault.ABORT in faults or any(
             participant.barriers.is_outage(error)
             for participant in participants
@@ -439,7 +443,6 @@ class StepExecutor:
             return True
         if _has_attempt_limit(call, step):
             return False
-        is_transactional = call.started.kind.mode is StepMode.TRANSACTIONAL
         if faults & RETRIED_BY_STEPS or (is_transactional and Fault.REFUSAL in faults):
             return True
         if not is_transactional:  # a transaction has asked its own participants
