@@ -174,6 +174,7 @@ class DueWork(msgspec.Struct, frozen=True):
     `capped` if counting stopped at `count`. If the source cannot be read, `problem` says why, and
     `count` and `oldest_seconds` are null. An empty `name` means all sources of the kind.
     `monitored` is false if the configuration does not allow reading it, which raises no alert.
+    `service` is set for the schedule of a named service.
     """
 
     kind: DueKind
@@ -184,6 +185,7 @@ class DueWork(msgspec.Struct, frozen=True):
     capped: bool = False
     problem: str = ""
     monitored: bool = True
+    service: str = ""
 
 
 class StepStats:

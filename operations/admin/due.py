@@ -86,7 +86,15 @@ def measure_schedule(
         times += islice(takewhile(lambda due_ms: due_ms <= at_ms, upcoming), MAX_OCCURRENCES)
     seconds = (at_ms - min([at_ms, *times])) / 1000
     is_capped = len(times) >= MAX_OCCURRENCES
-    return DueWork("schedule", name, len(times), seconds, seconds > overdue_after, is_capped)
+    return DueWork(
+        "schedule",
+        name,
+        len(times),
+        seconds,
+        seconds > overdue_after,
+        is_capped,
+        service=record.service.name,
+    )
 
 
 async def measure_schedules_and_outboxes(coordinator: Coordinator) -> list[DueWork]:

@@ -61,6 +61,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
         is_unloaded: Its owner gave it up, and its journal has not changed since.
         awaits_limit: An operation waits for a limit in its owner's memory.
         mark_ms: The time until which the log marks it as waiting, or 0.
+        parent_run: The run of the saga that called it, unless it is detached.
     """
 
     saga: str
@@ -82,6 +83,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
     children: tuple[list[str], ...] = ()
     retrying: tuple[FailingOperation, ...] = ()
     mark_ms: int = 0
+    parent_run: str = ""
 
     def classify(self, now_ms: int, alive: Container[str]) -> str:
         """Return queued, sleeping, running, compensating or parked.

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Sequence
+from contextlib import suppress
 
 import msgspec
 
@@ -24,12 +25,12 @@ from ..core.failing import FailingOperation, FailureThreshold
 from ..core.status import SagaActivity, SagaStatus
 from ..core.timeline import Timeline
 from .codec import is_lra
+from .retention import read_start_record
 from .store import (
     BACKLOG_MARKS,
     DUE_AT_EVENT,
     PARKED_MARKS,
     WOKEN_AHEAD,
-    get_service,
     note_enqueued,
 )
 from .workers import WorkerDirectory
@@ -85,7 +86,11 @@ async def read_status(
 def create_status(run: SagaRun, *, is_lra: bool = False) -> SagaStatus:
     """Return the status of a waiting run, which needs no journal."""
     start = run.start
-    service = get_service(run)
+    service = parent = None
+    with suppress(ValueError):  # reported when its journal is read
+        record = read_start_record(start)
+        service = record.service
+        parent = record.parent
     return SagaStatus(
         saga=start.saga,
         run=start.run,
@@ -95,6 +100,7 @@ def create_status(run: SagaRun, *, is_lra: bool = False) -> SagaStatus:
         service=service.name if service else "",
         activity=SagaActivity.WAITING,
         mark_ms=run.due_ms,
+        parent_run=parent.run if parent and not parent.detached else "",
     )
 
 

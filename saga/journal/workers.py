@@ -36,7 +36,13 @@ def describe_worker(
     )
 
 
-def _list_workers(heartbeat: Heartbeat) -> Iterable[SagaWorker]:
+def has_function(worker: SagaWorker, function: str) -> bool:
+    """Return whether a worker has a saga function, or does not list its functions."""
+    return worker.functions is None or _hash(function) in worker.functions
+
+
+def list_workers(heartbeat: Heartbeat) -> Collection[SagaWorker]:
+    """Return a member's saga workers; none if it is drained."""
     if heartbeat.obeys.drains:
         return ()
     if heartbeat.saga_workers is not None:
@@ -70,7 +76,7 @@ class WorkerDirectory:
         """Note the current members."""
         self.alive = alive
         self.grace_ms = min(UNOWNED_AFTER_MS, int(overdue_after * 1000))
-        present = {worker for heartbeat in alive.values() for worker in _list_workers(heartbeat)}
+        present = {worker for heartbeat in alive.values() for worker in list_workers(heartbeat)}
         missed = self._missed_ms | dict.fromkeys(self._present - present, now_ms)
         self._missed_ms = {
             worker: at_ms for worker, at_ms in missed.items() if now_ms - at_ms <= self.grace_ms
@@ -84,11 +90,10 @@ class WorkerDirectory:
         return now_ms - status.due_ms > self.grace_ms and not self._has_worker(status)
 
     def _has_worker(self, status: SagaStatus) -> bool:
-        function = _hash(status.function)
         run = _hash(status.run)
         return not status.is_lra and any(
             (not status.service or not worker.services or status.service in worker.services)
-            and (worker.functions is None or function in worker.functions)
+            and has_function(worker, status.function)
             and run not in worker.rejected
             for worker in chain(self._present, self._missed_ms)
         )

@@ -67,7 +67,10 @@ def list_attention_items(
         id = _identify_group(group.kind, group.function, group.failure)
         size = len(group.sagas), group.first_ms, group.last_ms
         common = id, group.kind, group.function, *size, _saga_item(group.sagas[0], poll)
-        groups.append(AttentionGroup(*common, failure=group.failure, filter=group.filter))
+        services = sorted({poll.services.find_service(saga.status) for saga in group.sagas} - {""})
+        groups.append(
+            AttentionGroup(*common, failure=group.failure, filter=group.filter, services=services)
+        )
         sagas = group.sagas if only == id else sagas
     items += [_saga_item(saga, poll) for saga in sagas[:limit]]
     items.sort(key=lambda item: item.since_ms)
@@ -121,6 +124,8 @@ def _transaction_items(snapshot: ClusterSnapshot) -> Iterator[AttentionItem]:
 def _saga_item(saga: StuckSaga, poll: PollResult) -> AttentionItem:
     status = saga.status
     kind = classify_stuck(saga)
+    root = poll.services.find_root(status)
+    is_child = root.run != status.run
     since_ms = (status.due_ms if saga.is_unowned else None) or status.began_ms
     return AttentionItem(
         kind=kind,
@@ -132,4 +137,7 @@ def _saga_item(saga: StuckSaga, poll: PollResult) -> AttentionItem:
         page=get_saga_page(status.saga, status.run),
         failing=saga.failing,
         locks=poll.saga_locks.get(status.run, ()),
+        service=poll.services.find_service(status),
+        root=root.saga if is_child else "",
+        root_page=get_saga_page(root.saga, root.run) if is_child else "",
     )

@@ -42,6 +42,7 @@ from .sagas import (
     show_saga,
 )
 from .search import SearchQuery, search
+from .services import ServiceQuery, ServiceResponse, show_service
 from .transactions import (
     ActionRequest,
     BulkTransactionRequest,
@@ -138,6 +139,11 @@ async def _overview(context: APIContext, target: str, request: EmptyQuery) -> sc
     return msgspec.structs.replace(overview, groups=groups)
 
 
+async def _service(context: APIContext, target: str, request: ServiceQuery) -> ServiceResponse:
+    overview = build_overview(context.coordinator, context.poller, context.health.unready_reason)
+    return show_service(overview, context.poller.latest.services, target, request)
+
+
 async def _transactions(
     context: APIContext, target: str, request: TransactionQuery
 ) -> schemas.TransactionPage:
@@ -213,6 +219,14 @@ async def _audit(context: APIContext, target: str, request: AuditQuery) -> Audit
 QUERY_ENDPOINTS = (
     QueryEndpoint(
         "/overview", "overview", "The state of the cluster", EmptyQuery, schemas.Overview, _overview
+    ),
+    QueryEndpoint(
+        "/services/{target:path}",
+        "service",
+        "One service, and the sagas that wait for it",
+        ServiceQuery,
+        ServiceResponse,
+        _service,
     ),
     QueryEndpoint(
         "/transactions",

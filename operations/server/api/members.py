@@ -32,6 +32,7 @@ from .schemas import (
     MemberSummary,
     MemberWorkState,
 )
+from .service_alerts import explain_member_problem
 from .transactions import ActionRequest, summarize_transaction, validate_reason
 
 MAX_LISTED_TRANSACTIONS = 20
@@ -59,7 +60,9 @@ def build_member_alerts(poll: PollResult) -> Iterator[Alert]:
     for problem, (first, *others) in sorted(affected.items()):
         where = f"process {members[first].process} on {members[first].host}"
         more = f" and {len(others):,} more" if others else ""
-        yield Alert("member failing", f"In {where}{more}, {problem}", f"/members/{first}")
+        text = f"In {where}{more}, {problem}"
+        details = list(explain_member_problem(poll.services, problem))
+        yield Alert("member failing", text, f"/members/{first}", details=details)
 
 
 async def show_member(coordinator: Coordinator, poll: PollResult, text: str) -> MemberResponse:
@@ -102,6 +105,7 @@ def _summarize_member(
         saga_slots_used=heartbeat.saga_slots_used,
         order=heartbeat.obeys if heartbeat.obeys.number else None,
         is_this=member == own_id,
+        problems=heartbeat.problems,
         sweeps=heartbeat.sweeps,
         in_flight=len(heartbeat.in_flight),
         committed=heartbeat.tally.committed,

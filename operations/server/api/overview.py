@@ -20,6 +20,7 @@ from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.stats import DueWork, Histogram
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import incident_kind, is_restore
+from syncpoint.coordinator.members.base import LABEL_SEPARATOR
 from syncpoint.coordinator.model import id_time_ms
 from syncpoint.coordinator.participant import Level, PreparedSlotReporter
 from syncpoint.coordinator.runtime.scheduling import now_ms
@@ -29,19 +30,29 @@ from ...admin.check import run_checks
 from ...admin.due import describe_due
 from ...admin.find import get_saga_page
 from ...admin.snapshot import TransactionView, TransactionViewState
-from ..monitor.history import TimeBucket, quantile
+from ..monitor.history import TimeSeries, quantile
 from ..monitor.poller import ClusterPoller, PollResult
 from ..monitor.undone import UNDECLARED_ALERT_MINUTES, UndoneSagas
 from .members import build_member_alerts, list_members
 from .saga_overview import FailingSaga, build_saga_overview
 from .schemas import (
     Alert,
+    AlertDetail,
     CheckReportResponse,
     CheckResponse,
     LogStatus,
     Overview,
     ParticipantSummary,
 )
+from .service_alerts import (
+    create_detail,
+    explain_failing,
+    explain_missing_workers,
+    explain_overdue,
+    explain_parked,
+    name_services,
+)
+from .services import list_service_summaries
 from .transactions import summarize_transaction
 
 SLOT_USAGE_THRESHOLD = 0.8
@@ -77,12 +88,12 @@ def build_overview(
         *map(_server_incident_alert, incidents),
         *_daemon_alerts(stale),
         *_transaction_alerts(poll),
-        *_congestion_alerts(poller.history.totals),
-        *_outcome_alerts(poller.history.spans, now_ms()),
+        *_congestion_alerts(poller.history.totals, poll),
+        *_outcome_alerts(poller.history, now_ms()),
         *_saga_alerts(poll),
-        *_due_work_alerts(() if stale else poller.due),
-        *_undeclared_error_alerts(poller.history.spans),
-        *_step_error_alerts(undone),
+        *_due_work_alerts(() if stale else poller.due, poll),
+        *_undeclared_error_alerts(poller.history),
+        *_step_error_alerts(undone, poller.history),
         *_participant_alerts(summaries),
         *_log_alerts(log),
         *build_member_alerts(poll),
@@ -109,6 +120,7 @@ def build_overview(
         undone_sagas=undone,
         stale=stale,
         due=poller.due,
+        services=list_service_summaries(poller, alerts),
         unreachable=[summary.participant for summary in summaries if summary.why_away],
     )
 
@@ -195,12 +207,14 @@ def _server_incident_alert(incident: Incident) -> Alert:
 def _transaction_alerts(poll: PollResult) -> Iterator[Alert]:
     if count := poll.counts[TransactionViewState.NEEDS_PERSON]:
         text = f"{count:,} transaction{'s need' if count > 1 else ' needs'} attention"
-        yield Alert("needs a person", text, "/needs", grave=True)
+        services = (view.began_by for view in poll.oldest(TransactionViewState.NEEDS_PERSON, count))
+        yield name_services(Alert("needs a person", text, "/needs", grave=True), services)
     if count := sum(bool(saga.status.parked) for saga in poll.survey.stuck):
         text = f"{count:,} saga{'s are' if count > 1 else ' is'} parked until an operator acts"
         if count < (stuck := len(poll.survey.stuck)):
             text = f"{stuck:,} sagas need attention, {count:,} of them parked"
-        yield Alert("needs a person", text, "/needs", grave=True)
+        details = list(explain_parked(poll.services))
+        yield Alert("needs a person", text, "/needs", grave=True, details=details)
     yield from _in_doubt_alerts(poll)
 
 
@@ -218,34 +232,42 @@ def _in_doubt_alerts(poll: PollResult) -> Iterator[Alert]:
                 f"{each.participant}: {each.advice}"
             )
             page = f"/transactions/{first.transaction}"
-            yield Alert("in doubt for long", text, page, grave=not each.is_running)
+            details = [AlertDetail([each.service], text, page)]
+            yield Alert("in doubt for long", text, page, grave=not each.is_running, details=details)
     if not awaited or awaited[0].transactions[0] != oldest:
         text = f"The oldest transaction in doubt began {format_age(oldest.age_seconds)} ago"
-        yield Alert("in doubt for long", text, f"/transactions/{oldest.transaction}")
+        alert = Alert("in doubt for long", text, f"/transactions/{oldest.transaction}")
+        yield name_services(alert, [oldest.began_by])
 
 
-def _congestion_alerts(totals: Mapping[str, float]) -> Iterator[Alert]:
+def _congestion_alerts(totals: Mapping[str, float], poll: PollResult) -> Iterator[Alert]:
+    heartbeats = () if poll.snapshot is None else poll.snapshot.members.values()
     if (stalled := totals["stalled"]) >= MIN_STALLED:
         text = f"{stalled:,} transactions are overdue in processes that commit nothing"
-        yield Alert("commits stalled", text, "/transactions", grave=True)
+        services = [each.service for each in heartbeats if each.stalled]
+        yield name_services(Alert("commits stalled", text, "/transactions", grave=True), services)
     if (seconds := totals["slot_wait"]) >= SATURATED_SECONDS:
         text = f"Transactions have waited {format_age(seconds)} for a concurrency slot"
-        yield Alert("saturated", text, "/transactions")
+        services = [each.service for each in heartbeats if each.slot_wait >= SATURATED_SECONDS]
+        yield name_services(Alert("saturated", text, "/transactions"), services)
 
 
-def _outcome_alerts(buckets: Iterable[TimeBucket], at_ms: int) -> Iterator[Alert]:
-    recent = [item for item in buckets if item.at_ms >= at_ms - OUTCOME_ALERT_MINUTES * 60_000]
+def _outcome_alerts(history: TimeSeries, at_ms: int) -> Iterator[Alert]:
+    since_ms = at_ms - OUTCOME_ALERT_MINUTES * 60_000
+    recent = [item for item in history.spans if item.at_ms >= since_ms]
     total = sum(bucket.committed + bucket.aborted + bucket.unknown for bucket in recent)
     among = f"of {total:,} transactions in the last {OUTCOME_ALERT_MINUTES} minutes"
     failed = sum(bucket.failed for bucket in recent)
     if failed >= max(MIN_FAILED, FAILED_SHARE * total):
         deadlocks = sum(bucket.deadlocks for bucket in recent)
         text = f"{failed:,} {among} failed" + (f", {deadlocks:,} in deadlocks" if deadlocks else "")
-        yield Alert("frequent aborts", text, "/transactions?state=aborted")
+        alert = Alert("frequent aborts", text, "/transactions?state=aborted")
+        yield name_services(alert, history.services.list_failed("failed", since_ms))
     unknown = sum(bucket.unknown for bucket in recent)
     if unknown >= max(MIN_UNKNOWN, UNKNOWN_SHARE * total):
         text = f"{unknown:,} {among} ended with an unknown outcome"
-        yield Alert("unknown outcomes", text, "/participants", grave=True)
+        alert = Alert("unknown outcomes", text, "/participants", grave=True)
+        yield name_services(alert, history.services.list_failed("unknown", since_ms))
 
 
 def _saga_alerts(poll: PollResult) -> Iterator[Alert]:
@@ -261,25 +283,28 @@ def _saga_alerts(poll: PollResult) -> Iterator[Alert]:
         else:
             page = "/needs"
             text = f"{len(failing):,} sagas keep failing; in the oldest, {summary}"
-        yield Alert("keeps failing", text, page, grave=True)
+        details = list(explain_failing(poll.services))
+        yield Alert("keeps failing", text, page, grave=True, details=details)
     if count := len(stuck) - len(failing):
         text = f"{count:,} saga{'s have' if count > 1 else ' has'} work due and no live process"
-        yield Alert("no worker", text, "/needs", grave=True)
+        details = list(explain_missing_workers(poll.services))
+        yield Alert("no worker", text, "/needs", grave=True, details=details)
 
 
-def _undeclared_error_alerts(buckets: Iterable[TimeBucket]) -> Iterator[Alert]:
+def _undeclared_error_alerts(history: TimeSeries) -> Iterator[Alert]:
     since_ms = now_ms() - UNDECLARED_ALERT_MINUTES * 60_000
-    recent = (Counter(bucket.undeclared_errors) for bucket in buckets if bucket.at_ms >= since_ms)
+    recent = (Counter(each.undeclared_errors) for each in history.spans if each.at_ms >= since_ms)
     for function, count in sum(recent, Counter[str]()).most_common(MAX_FAILING_SAGAS):
         text = (
             f"{function} raised an undeclared exception in {count:,} saga{'s' * (count > 1)} "
             f"in the last {UNDECLARED_ALERT_MINUTES} minutes"
         )
         query = urlencode({"function": function, "ended": "true", "order": "newest"})
-        yield Alert("saga bug", text, f"/sagas?{query}", grave=True)
+        alert = Alert("saga bug", text, f"/sagas?{query}", grave=True)
+        yield name_services(alert, history.services.list_failed("undeclared", since_ms, function))
 
 
-def _due_work_alerts(due: Iterable[DueWork]) -> Iterator[Alert]:
+def _due_work_alerts(due: Iterable[DueWork], poll: PollResult) -> Iterator[Alert]:
     """Yield one warning per kind, about its oldest work. A backlog may drain without help."""
     groups: dict[str, list[DueWork]] = {}
     for work in due:
@@ -291,13 +316,20 @@ def _due_work_alerts(due: Iterable[DueWork]) -> Iterator[Alert]:
     for name, group in groups.items():
         text = describe_due(max(group, key=lambda work: work.oldest_seconds or 0))
         more = f" (and {len(group) - 1:,} more under Due work)" if len(group) > 1 else ""
-        yield Alert(name, text + more, "/#due")
+        if name == "sagas overdue":
+            details = list(explain_overdue(poll.services))
+        else:
+            details = [create_detail((work.service for work in group), text + more, "/#due")]
+        yield Alert(name, text + more, "/#due", details=details)
 
 
-def _step_error_alerts(groups: list[UndoneSagas]) -> Iterator[Alert]:
+def _step_error_alerts(groups: list[UndoneSagas], history: TimeSeries) -> Iterator[Alert]:
     for group in groups[:MAX_FAILING_SAGAS]:
         if count := group.alerting:
-            yield Alert("step error", group.describe(count), group.page, grave=count >= MIN_FAILED)
+            label = LABEL_SEPARATOR.join((group.function, group.step, group.error))
+            services = history.services.list_failed("undone", group.first_ms, label)
+            alert = Alert("step error", group.describe(count), group.page, count >= MIN_FAILED)
+            yield name_services(alert, services)
 
 
 def _participant_alerts(summaries: list[ParticipantSummary]) -> Iterator[Alert]:

@@ -131,13 +131,44 @@ class TransactionResponse(TransactionBase, frozen=True, kw_only=True):
     cycle: Sequence[WaitDetail] = ()
 
 
+class AlertDetail(msgspec.Struct, frozen=True):
+    """The part of an alert that concerns these `services`, which `text` names."""
+
+    services: Sequence[str]
+    text: str
+    page: str
+
+
 class Alert(msgspec.Struct, frozen=True):
-    """A problem shown on the overview; `page` links to the details."""
+    """A problem of the cluster; `page` links to the evidence.
+
+    `details` describes it by service. If there are any, the dashboard shows them instead of `text`.
+    """
 
     name: str
     text: str
     page: str
     grave: bool = False
+    details: Sequence[AlertDetail] = ()
+
+
+class ServiceSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """A service that has live processes, had some in the last hour, or has unfinished work.
+
+    `releases` counts its `processes` by Syncpoint release, and `seen_ms` is when this daemon last
+    saw one. `due` counts its sagas and scheduled runs that wait for a worker or a limit. `waiting`
+    counts the root sagas of any service that it holds up.
+    """
+
+    service: str
+    processes: int
+    drained: int
+    seen_ms: int | None
+    releases: Mapping[str, int]
+    due: int
+    oldest_due_seconds: float | None
+    waiting: int
+    problems: Sequence[Alert]
 
 
 class ParticipantSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -197,6 +228,7 @@ class MemberSummary(msgspec.Struct, frozen=True, kw_only=True):
     release: str = ""
     saga_slots: int = 0
     saga_slots_used: int = 0
+    problems: Sequence[str] = ()
 
 
 class MemberResponse(MemberSummary, frozen=True, kw_only=True):
@@ -245,6 +277,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     unreachable: Sequence[str] = ()
     groups: Sequence[AttentionGroup] = ()
     due: Sequence[DueWork] = ()
+    services: Sequence[ServiceSummary] = ()
 
 
 class CheckResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -298,6 +331,10 @@ class AttentionItem(msgspec.Struct, frozen=True, kw_only=True):
     """The operations of a saga that keep failing."""
     locks: Sequence[str] = ()
     """The names of the locks that a saga holds."""
+    service: str = ""
+    root: str = ""
+    """For a child saga, the id of the topmost saga that waits for it."""
+    root_page: str = ""
 
 
 class AttentionGroup(msgspec.Struct, frozen=True):
@@ -317,6 +354,7 @@ class AttentionGroup(msgspec.Struct, frozen=True):
     participant: str = ""
     failure: FailureKind = FailureKind()
     filter: Mapping[str, str] = {}
+    services: Sequence[str] = ()
 
 
 class AttentionList(msgspec.Struct, frozen=True):

@@ -20,6 +20,7 @@ from syncpoint.coordinator.engine.stats import (
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters, SagaCounters
 from syncpoint.coordinator.model import MemberId
 
+from .services import ServiceHistory
 from .undone import UndoneSagaTracker
 
 BUCKET_MS = 30_000
@@ -39,6 +40,7 @@ class TimeSeries:
         self.saga_totals = SagaCounters()
         """The sum of all saga counter deltas."""
         self.undone = UndoneSagaTracker()
+        self.services = ServiceHistory()
         self.totals: dict[str, float] = dict.fromkeys((*_COUNTERS, "stalled", "slot_wait"), 0)
         """The sums of the transaction counters' deltas, and the latest gauges of all members."""
         self._samples: dict[MemberId, _MemberSample] = {}
@@ -63,6 +65,7 @@ class TimeSeries:
         self._known_from_ms = max(self._known_from_ms or now_ms, now_ms - BUCKET_MS * BUCKET_COUNT)
         for member, heartbeat in members.items():
             self._add_member(bucket, member, heartbeat, now_ms)
+        self.services.prune(self._known_from_ms)
         self.undone.update(self.saga_totals, now_ms)
         self.totals["stalled"] = sum(beat.stalled for beat in members.values())
         self.totals["slot_wait"] = max((beat.slot_wait for beat in members.values()), default=0)
@@ -85,6 +88,7 @@ class TimeSeries:
             previous = CoordinatorStats().heartbeat_counters()
         else:
             previous = current
+        self.services.add(heartbeat, previous, now_ms)
         _add_delta(bucket, self.totals, previous, current)
         if current.sagas is not None:
             before = previous.sagas or SagaCounters()

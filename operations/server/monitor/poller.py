@@ -39,6 +39,7 @@ from ...admin.snapshot import (
     find_view,
 )
 from .history import TimeSeries
+from .services import ServiceSurvey
 from .timelines import TimelineRecorder
 
 logger = logging.getLogger("syncpoint.server")
@@ -305,6 +306,7 @@ class ClusterPoller:
             and _cluster_fingerprint(previous.snapshot) == _cluster_fingerprint(snapshot)
         )
         self._announced_due = due
+        overdue_after = self._coordinator.settings.overdue_after
         return PollResult(
             number=previous.number + (not same),
             at_ms=at_ms,
@@ -314,6 +316,7 @@ class ClusterPoller:
             counts=counts,
             in_doubt_counts=in_doubt_counts,
             survey=survey,
+            services=ServiceSurvey.build(snapshot.members, survey, now_ms(), overdue_after),
             saga_locks=saga_locks,
             sagas=self._sagas.running,
             changes=(await self._record_changes(pairs, at_ms))[-MAX_CHANGES:],
@@ -392,6 +395,7 @@ class PollResult(msgspec.Struct, frozen=True, dict=True):
     )
     in_doubt_counts: Counter[str] = msgspec.field(default_factory=Counter)
     survey: SagaSurvey = msgspec.field(default_factory=SagaSurvey)
+    services: ServiceSurvey = msgspec.field(default_factory=ServiceSurvey)
     saga_locks: Mapping[str, Sequence[str]] = msgspec.field(default_factory=dict)
     sagas: Counter[str] = msgspec.field(default_factory=Counter)
     changes: Sequence[TransactionChange] = ()
