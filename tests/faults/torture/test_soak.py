@@ -30,7 +30,9 @@ from tests.faults.torture.soak.overview import (
     Expectation,
     Observations,
     Overview,
+    Visit,
     check_overview,
+    check_visits,
 )
 from tests.faults.torture.soak.run import Options, soak
 from tests.faults.torture.soak.single.workload import SingleWorkload
@@ -276,6 +278,27 @@ def test_checker_detects_planted_bug_in_overview(bug: str) -> None:
 def test_checker_allows_only_warnings_in_deploy(shown: Overview, expected: list[str]) -> None:
     seen = Observations([HEALTHY], [shown, HEALTHY], [HEALTHY])
     assert [violation.name for violation in check_overview(seen, Expectation())] == expected
+
+
+CAUSE = Visit("stock has no worker; 5 sagas wait", "stock")
+ORDER = Visit("saga-order/1", "saga-order/1")
+PLANTED_IN_VISITS = {
+    "clicks to cause: the overview has no link": [],
+    "clicks to cause: the service is not named": [replace(CAUSE, link="no worker"), ORDER],
+    "clicks to order: none is listed": [CAUSE],
+    "clicks to order: it takes a third click": [CAUSE, Visit("reserve", "child"), ORDER],
+    "clicks to order: its link is broken": [CAUSE, replace(ORDER, heading="Not Found")],
+    "clicks to order: the fault spares it": [CAUSE, Visit("saga-voucher/2", "saga-voucher/2")],
+}
+
+
+@pytest.mark.parametrize("bug", PLANTED_IN_VISITS)
+def test_checker_detects_planted_bug_in_visits(bug: str) -> None:
+    def check(visits: list[Visit]) -> list[str]:
+        return [each.name for each in check_visits(visits, "stock has no worker", {ORDER.heading})]
+
+    assert check([CAUSE, ORDER]) == []
+    assert check(PLANTED_IN_VISITS[bug]) == [bug.partition(":")[0]]
 
 
 @pytest.mark.long

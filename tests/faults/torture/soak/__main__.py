@@ -33,7 +33,7 @@ def parse_options() -> Options:
         help="run the service, or the called services, on a recorded release",
     )
     parser.add_argument(
-        "--screenshots", type=Path, metavar="DIRECTORY", help="save each state of the overview"
+        "--screenshots", type=Path, metavar="DIRECTORY", help="save the pages of the dashboard"
     )
     arguments = parser.parse_args()
     if arguments.release and arguments.screenshots:

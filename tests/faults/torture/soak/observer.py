@@ -1,20 +1,22 @@
-"""Run a real daemon during a soak, record its overview, and take screenshots of it."""
+"""Run a real daemon during a soak, record its overview, and follow its alerts in a browser."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import ExitStack, asynccontextmanager
+import re
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import Locator, Page, sync_playwright
+from playwright.sync_api import TimeoutError as BrowserTimeout
 
 from syncpoint._operations.server.access.tokens import Role
 from tests.faults.timing import holds_within, pace
 from tests.faults.torture.soak.environment import SoakEnvironment
 from tests.faults.torture.soak.model import SETTINGS
-from tests.faults.torture.soak.overview import Expectation, Observations, Overview
+from tests.faults.torture.soak.overview import Expectation, Observations, Overview, Visit
 from tests.support.browser import chromium, log_in, open_page
 from tests.support.servers.daemon import Daemon, daemon
 
@@ -23,6 +25,7 @@ DAEMON_SETTINGS = {**SETTINGS, "overdue_after": 5}
 READ_INTERVAL = 0.5
 OVERVIEW_BOUND = 40.0
 """The time in which the overview must show a change."""
+ORDER_ID = re.compile(r"^saga-[a-z-]+/\d+$")
 
 
 class Observer:
@@ -30,10 +33,12 @@ class Observer:
 
     Attributes:
         seen: The overviews of the current scenario.
+        affected: The work that the fault still held up when the browser had followed the alert.
     """
 
     def __init__(self, stage: SoakEnvironment, screenshots: Path | None) -> None:
         self.seen = Observations()
+        self.affected: set[str] = set()
         self._stage = stage
         self._screenshots = screenshots
         self._directory = stage.folder / "daemon"
@@ -71,11 +76,16 @@ class Observer:
         if self._phase is self.seen.during:
             await self._wait_for(self._expected.is_named)
             self._phase = self.seen.after
-            await asyncio.to_thread(self._save_screenshot, "during")
+            if not self._expected.explanation:
+                await asyncio.to_thread(self._save_overview, "during")
+                return
+            await asyncio.to_thread(self._follow_alert)
+            work = self._stage.round.work.items()
+            self.affected = {name for name, each in work if each.is_affected and not each.finished}
 
     async def wait_for_recovery(self) -> None:
         await self._wait_for(self._expected.is_over)
-        await asyncio.to_thread(self._save_screenshot, "recovered")
+        await asyncio.to_thread(self._save_overview, "recovered")
 
     async def stop(self) -> None:
         """Stop the daemon until the next wait."""
@@ -115,18 +125,43 @@ class Observer:
                 page = await asyncio.to_thread(self._daemon.get, "/api/v1/overview", self._token)
                 self._phase.append(msgspec.json.decode(page.raise_for_status().text, type=Overview))
 
-    def _save_screenshot(self, state: str) -> None:
-        if self._screenshots is None:
-            return
+    def _follow_alert(self) -> None:
+        """Click the alert, and then the first order. The checker reports a missing link."""
+        with self._open_overview() as page, suppress(BrowserTimeout):
+            self._save_screenshot(page, "during")
+            explanation = re.compile(self._expected.explanation)
+            self._click(page, page.get_by_label("Problems").get_by_role("link", name=explanation))
+            if not ORDER_ID.match(self.seen.visits[-1].heading):
+                self._click(page, page.get_by_role("main").get_by_role("link", name=ORDER_ID))
+
+    def _click(self, page: Page, links: Locator) -> None:
+        text = links.first.inner_text()
+        previous = page.url
+        links.first.click()
+        page.wait_for_url(lambda url: url != previous)
+        self.seen.visits.append(Visit(text, page.get_by_role("heading", level=1).inner_text()))
+        self._save_screenshot(page, f"click-{len(self.seen.visits)}")
+
+    def _save_overview(self, state: str) -> None:
+        if self._screenshots is not None:
+            with self._open_overview() as page:
+                self._save_screenshot(page, state)
+
+    def _save_screenshot(self, page: Page, state: str) -> None:
+        if self._screenshots is not None:
+            path = self._screenshots / f"{self._scenario}-{state}.png"
+            page.screenshot(path=path, full_page=True)
+
+    @contextmanager
+    def _open_overview(self) -> Iterator[Page]:
         assert self._daemon is not None
-        path = self._screenshots / f"{self._scenario}-{state}.png"
         with (
             sync_playwright() as playwright,
             playwright.chromium.launch(executable_path=chromium()) as browser,
             open_page(browser, self._daemon.url) as page,
         ):
             log_in(page, self._token)
-            page.screenshot(path=path, full_page=True)
+            yield page
 
     def _write_config(self) -> None:
         stage = self._stage

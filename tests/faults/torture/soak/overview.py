@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 import msgspec
 
 from tests.faults.torture.soak.checker import Violation
+
+MAX_CLICKS = 2
 
 
 class Alert(msgspec.Struct, frozen=True):
@@ -39,11 +41,13 @@ class Expectation(msgspec.Struct, frozen=True):
         causes: The alerts that must appear together while the fault lasts.
         effects: The critical alerts that the fault may also raise.
         lingering: The alerts that count the last minutes' failures, and so may outlast the fault.
+        explanation: A pattern for the service and the cause, in the link that an operator follows.
     """
 
     causes: Sequence[str] = ()
     effects: Sequence[str] = ()
     lingering: Sequence[str] = ()
+    explanation: str = ""
 
     def is_named(self, overview: Overview) -> bool:
         return all(
@@ -57,12 +61,20 @@ class Expectation(msgspec.Struct, frozen=True):
         return all(alert.matches(*self.lingering) for alert in overview.alerts)
 
 
+class Visit(msgspec.Struct, frozen=True):
+    """A page in the browser, and the text of the link that led to it."""
+
+    link: str
+    heading: str
+
+
 class Observations(msgspec.Struct):
-    """The overviews of one scenario, in order."""
+    """The overviews of one scenario in order, and the pages that a browser reached from them."""
 
     before: list[Overview] = []
     during: list[Overview] = []
     after: list[Overview] = []
+    visits: list[Visit] = []
 
     def __str__(self) -> str:
         latest = {alert.name: str(alert) for overview in self.during for alert in overview.alerts}
@@ -89,3 +101,14 @@ def check_overview(seen: Observations, expected: Expectation) -> Iterator[Violat
         yield Violation("false alarm", str(alert))
     if not expected.is_over(seen.after[-1]):
         yield Violation("overview", f"after the fault, it still shows {seen.after[-1]}")
+
+
+def check_visits(
+    visits: Sequence[Visit], explanation: str, affected: Container[str]
+) -> Iterator[Violation]:
+    """Check that the cause and the page of an affected order are close to the overview."""
+    near = visits[:MAX_CLICKS]
+    if not any(re.search(explanation, visit.link) for visit in near):
+        yield Violation("clicks to cause", f"no link says {explanation!r}: followed {visits}")
+    elif not any(visit.heading in affected for visit in near):
+        yield Violation("clicks to order", f"no page is an affected order's: followed {visits}")

@@ -10,6 +10,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from tests.faults.timing import pace
 from tests.faults.torture.network import OnRequest, Rule
 from tests.faults.torture.soak.checker import RECOVERY_BOUND, RETRY_BOUND
@@ -130,13 +132,23 @@ def build_outage(
     )
 
 
-NO_STOCK_WORKER = Expectation(["no worker", "sagas overdue: .*reserve"])
-NO_DATABASE = Expectation(["member failing: .*cannot be reached"])
-READ_ONLY_STOCK = Expectation(lingering=["frequent aborts"])
+NO_STOCK_WORKER = Expectation(
+    ["no worker", "sagas overdue: .*reserve"], explanation=r"stock has no worker; \d+ sagas wait"
+)
+NO_ORDERS_WORKER = Expectation(["no worker"], explanation="orders has no worker")
+NO_DATABASE = Expectation(
+    ["member failing: .*cannot be reached"], explanation="payments: db cannot be reached"
+)
+READ_ONLY_STOCK = Expectation(
+    ["member failing: .*read-only"],
+    lingering=["frequent aborts"],
+    explanation="stock: database stock is read-only",
+)
+PARKED_PAYMENTS = replace(PARKED_ORDERS, explanation="payments: .*parked.*UndefinedTable in debit")
 
 SCENARIOS = {
     "dead-stock": build_outage(dead_service, STOCK, NO_STOCK_WORKER),
-    "dead-orders": build_outage(dead_service, ORDERS, Expectation(["no worker"])),
+    "dead-orders": build_outage(dead_service, ORDERS, NO_ORDERS_WORKER),
     "lost-database": build_outage(lost_database, PAYMENTS, NO_DATABASE, recovery_bound=RETRY_BOUND),
     "deploy-stock": Scenario(partial(new_fields, STOCK), partial(add_fields, STOCK)),
     "deploy-orders": Scenario(partial(new_fields, ORDERS), partial(add_fields, ORDERS)),
@@ -149,6 +161,6 @@ SCENARIOS = {
         recovery_bound=RETRY_BOUND,
     ),
     "bad-deploy": Scenario(
-        partial(missing_migration, PAYMENTS), deploy_before_migration, overview=PARKED_ORDERS
+        partial(missing_migration, PAYMENTS), deploy_before_migration, overview=PARKED_PAYMENTS
     ),
 }
