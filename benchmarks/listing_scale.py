@@ -1,6 +1,7 @@
 """Measure saga listings with common and selective filters on a log of 100,000 sagas.
 
     python -m benchmarks.listing_scale
+    python -m benchmarks.listing_scale --search
     python -m benchmarks.listing_scale --logs paxos,etcd,zookeeper,consul --rounds 1
 
 One saga in a hundred is unfinished, or all with `--unfinished`. The rare ones are the oldest, and
@@ -12,6 +13,9 @@ times is a better estimate than the elapsed time. SQLite, PostgreSQL and Paxos e
 SQL without an index, so only `since` and `until` narrow the scan. With other logs the client reads
 start records, and for a state filter journals, until the page is full. With a payload codec,
 `parked`, `failing` and `failed-to-compensate` decode every unfinished journal.
+
+`--search` measures only searches by a value in the arguments, for which the client reads the start
+records on every log. It exits 1 if one takes more than two seconds on SQLite or PostgreSQL.
 """
 
 from __future__ import annotations
@@ -27,6 +31,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
+import msgspec
+
 from benchmarks.log_scale import start_store
 from syncpoint._operations.admin.sagas import SagaReader, iter_selected_sagas
 from syncpoint.coordinator.log import open_log
@@ -41,6 +47,17 @@ from tests.support.saga.many_sagas import StoredSaga, saga_puts
 
 PAGE_SIZE = 50
 RARE = ("compensated", "parked", "failing")
+MAX_SEARCH_SECONDS = 2.0
+SEARCHES = (
+    {"containing": "nobody"},
+    {"containing": "globex"},  # every saga but the rare ones
+    {"containing": "MÜLLER"},  # the rare ones
+    {"containing": "buyer777@"},  # one in 2,000
+    {"containing": "er-4711"},  # a part of an id
+    {"containing": "customer"},  # a field name
+    {"containing": "tok_live"},  # a masked value
+    {"containing": "globex", "state": "compensated"},
+)
 FILTERS = (
     {},
     {"until": "12h"},
@@ -57,18 +74,30 @@ FILTERS = (
     {"state": "compensated"},
     {"state": "failed-to-compensate"},
     {"state": "compensated", "since": "1h"},
+    *SEARCHES,
 )
+
+
+def build_arguments(number: int) -> bytes:
+    name = "Jörg Müller" if number < len(RARE) else "Globex Corporation"
+    order = {
+        "customer": {"name": name, "email": f"buyer{number % 2000}@example.com"},
+        "items": [{"sku": f"SKU-{number % 300}", "quantity": 2}],
+        "total": "19.90",
+    }
+    return msgspec.json.encode({"order": order, "card_token": f"tok_live_{number:08}"})
 
 
 def generate(size: int, *, unfinished: bool) -> Iterator[StoredSaga]:
     first_ms = time.time_ns() // 1_000_000 - DAY_MS
     for number in range(size):
         at_ms = first_ms + number * (DAY_MS // size)
+        arguments = build_arguments(number)
         if number < len(RARE):
-            yield StoredSaga(f"rare-{number}", at_ms, RARE[number], "refund")
+            yield StoredSaga(f"rare-{number}", at_ms, RARE[number], "refund", arguments=arguments)
         else:
             kind = "running" if unfinished or number % 100 == 0 else "completed"
-            yield StoredSaga(f"order-{number}", at_ms, kind)
+            yield StoredSaga(f"order-{number}", at_ms, kind, arguments=arguments)
 
 
 async def fill(url: str, sagas: Iterator[StoredSaga]) -> None:
@@ -113,8 +142,8 @@ async def opened(url: str):
         await log.close()
 
 
-async def measure(url: str, kind: str, fields: dict[str, str], rounds: int, parent: int) -> None:
-    """Print the cost of one filter. The servers are descendants of the process `parent`."""
+async def measure(url: str, kind: str, fields: dict[str, str], rounds: int, parent: int) -> float:
+    """Print the cost of one filter and return its seconds. The servers descend from `parent`."""
     samples = []
     traffic = Cost()
     async with opened(url) as log:
@@ -133,6 +162,7 @@ async def measure(url: str, kind: str, fields: dict[str, str], rounds: int, pare
     times = " | ".join(f"{min(column):.2f}" for column in zip(*samples, strict=True))
     name = ", ".join(map("=".join, fields.items())) or "none"
     print(f"| {kind} | {name} | {count} | {times} | {traffic.bytes / 1e6:.1f} |", flush=True)
+    return min(samples)[0]
 
 
 def measure_command(config: Path, kind: str, rounds: int) -> None:
@@ -154,7 +184,9 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=3, help="the fastest is reported")
     parser.add_argument("--unfinished", action="store_true")
+    parser.add_argument("--search", action="store_true", help="check the target for searches")
     options = parser.parse_args()
+    slowest = 0.0
     print("| log | filter | sagas | seconds | client CPU | server CPU | MB read |")
     print("|---" * 7 + "|")
     for kind in options.logs.split(","):
@@ -162,11 +194,17 @@ def main() -> None:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
             url = f"sqlite:///{directory}/log.db" if kind == "sqlite" else start_store(kind, stack)
             asyncio.run(fill(url, generate(options.size, unfinished=options.unfinished)))
-            for fields in FILTERS:
-                asyncio.run(measure(url, kind, fields, options.rounds, os.getpid()))
+            for fields in SEARCHES if options.search else FILTERS:
+                seconds = asyncio.run(measure(url, kind, fields, options.rounds, os.getpid()))
+                if kind in ("sqlite", "postgresql"):
+                    slowest = max(slowest, seconds)
+            if options.search:
+                continue
             config = directory / "syncpoint.toml"
             config.write_text(f'cluster = "shop"\nlog = "{url}"\n')
             measure_command(config, kind, options.rounds)
+    if options.search and slowest > MAX_SEARCH_SECONDS:
+        sys.exit(f"the slowest search took {slowest:.2f} s; the target is {MAX_SEARCH_SECONDS} s")
 
 
 if __name__ == "__main__":

@@ -685,6 +685,7 @@ class Sagas:
         service: str | None = None,
         state: SagaState | str | None = None,
         prefix: str | None = None,
+        containing: str | int | None = None,
         since: TimeBound | None = None,
         until: TimeBound | None = None,
         include_ended: bool = True,
@@ -699,6 +700,8 @@ class Sagas:
             service: The name of the service.
             state: A `SagaState`, "parked" or "failing".
             prefix: The beginning of the saga id.
+            containing: A part of the saga id, or of a string or number in the arguments. Case and
+                accents are ignored. Field names and masked values are not searched.
             since: The earliest start: a `datetime`, an age as a `timedelta`, or text such as "2h".
             until: The time before which the saga started, in the same forms.
             include_ended: Include ended sagas that have not been purged. Ignored with `state`.
@@ -712,6 +715,7 @@ class Sagas:
         Raises:
             ConfigurationError: An argument is invalid.
             LogUnavailable: The log did not respond.
+            PayloadCodecError: With `containing`, the arguments of a saga cannot be decoded.
         """
         if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
             raise ConfigurationError(f"limit is {limit!r:.80}: give a whole number of at least 1")
@@ -719,6 +723,7 @@ class Sagas:
             function=function, service=service, state=state, prefix=prefix, since=since,
             until=until, include_ended=include_ended, newest_first=newest_first,
             after=parse_cursor(after.run if isinstance(after, ListedSaga) else after),
+            containing=containing,
         )  # fmt: skip
         threshold = FailureThreshold.from_settings(self._coordinator.settings)
         return await list_summaries(self.engine().journal, selection, limit, threshold)
@@ -1020,6 +1025,7 @@ class BlockingSagas:
         service: str | None = None,
         state: SagaState | str | None = None,
         prefix: str | None = None,
+        containing: str | int | None = None,
         since: TimeBound | None = None,
         until: TimeBound | None = None,
         include_ended: bool = True,
@@ -1031,7 +1037,7 @@ class BlockingSagas:
         listing = self._sagas.list(
             function=function, service=service, state=state, prefix=prefix, since=since,
             until=until, include_ended=include_ended, newest_first=newest_first, after=after,
-            limit=limit,
+            containing=containing, limit=limit,
         )  # fmt: skip
         summaries: builtins.list[ListedSaga] = self._wait(listing)
         return summaries

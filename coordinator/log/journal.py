@@ -28,7 +28,15 @@ attempt finds the saga.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from typing import Protocol
 
 import msgspec
@@ -57,6 +65,7 @@ class RunSearch(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         low: The lowest run id, as a number.
         high: The run id after the highest one, as a number.
+        runs: The only run ids to consider, as numbers; see `among`.
         ended: True for ended runs only, False for those in progress only.
         prefix: The beginning of the saga id.
         definition: The name of the saga function.
@@ -67,6 +76,7 @@ class RunSearch(msgspec.Struct, frozen=True, kw_only=True):
 
     low: int = 0
     high: int = ID_LIMIT
+    runs: frozenset[int] = frozenset()
     newest_first: bool = False
     ended: bool | None = None
     prefix: str = ""
@@ -87,6 +97,12 @@ class RunSearch(msgspec.Struct, frozen=True, kw_only=True):
             return msgspec.structs.replace(self, low=run)
         return msgspec.structs.replace(self, high=run + 1)
 
+    def among(self, runs: Collection[int]) -> RunSearch:
+        """Return this search for only these runs, of which there must be at least one."""
+        low = max(self.low, min(runs))
+        high = min(self.high, max(runs) + 1)
+        return msgspec.structs.replace(self, runs=frozenset(runs), low=low, high=high)
+
     def matches_start(self, saga: str, definition: str, body: bytes) -> bool:
         """Evaluate the conditions on the start record."""
         return (
@@ -100,6 +116,20 @@ class RunSearch(msgspec.Struct, frozen=True, kw_only=True):
         return contains_any(entries, self.in_any_entry) and contains_any(
             entries[-1:], self.in_last_entry
         )
+
+
+class ScannedStart(msgspec.Struct, frozen=True, gc=False):
+    """A start record as `Journal.scan_starts` yields it, with its run id as a number."""
+
+    run: int
+    saga: str
+    definition: str
+    body: bytes
+
+
+MAX_SCAN_RUNS = 4_000
+MAX_SCAN_BYTES = 4 * 1024 * 1024
+"""A SQL log ends a batch of start records once it has this many runs or bytes."""
 
 
 def contains_any(values: Iterable[bytes], patterns: Sequence[bytes]) -> bool:
@@ -250,6 +280,13 @@ class Journal(Protocol):
         """Return the first `limit` runs that match; fewer only if there are no more.
 
         Unlike the other methods, this may take several transactions, so that it delays no writer.
+        """
+
+    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+        """Yield the start records in the search's range and order, a batch per transaction.
+
+        Ended runs are omitted if `ended` is False. The other conditions are ignored, and a start
+        that still awaits its transaction may be included.
         """
 
     async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:

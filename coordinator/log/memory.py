@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager
 
@@ -36,7 +36,7 @@ from .base import (
     RegisteredResource,
     timed,
 )
-from .journal import RunSearch, SagaPage, SagaRun, TombstoneFactory
+from .journal import RunSearch, SagaPage, SagaRun, ScannedStart, TombstoneFactory
 from .state import LogState
 
 _freezes: dict[LogState, Future[None]] = {}
@@ -209,6 +209,9 @@ class MemoryLog:
 
     async def search_sagas(self, search: RunSearch, limit: int) -> Sequence[SagaRun]:
         return self._require_open().sagas.search(search, limit)
+
+    async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+        yield self._require_open().sagas.list_starts(search)
 
     async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
         return self._require_open().sagas.mark_waiting(run, entries, due_ms)

@@ -11,7 +11,7 @@ each database busy.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import closing
 
 import msgspec
@@ -28,12 +28,12 @@ from ..stores.postgresql.client import query_server_state, table_exists
 from ..stores.postgresql.session import Rows, StoreSession
 from ..stores.postgresql.url import PostgresURL
 from .check import must_change
-from .journal import RunSearch, SagaRun
+from .journal import RunSearch, SagaRun, ScannedStart
 from .kv.check import check_contents
 from .kv.search import collect
 from .kv.store import Keyspace, LogStore, raise_as_unavailable
 from .kv.unidentified import UnidentifiedStoreLog, UnknownOrigin
-from .postgresql.search import iter_candidates
+from .postgresql.search import iter_candidates, scan_starts
 
 _TIMEOUT = 5.0
 _DISABLED_SETTINGS_SQL = (
@@ -72,18 +72,21 @@ class PaxosLog(UnidentifiedStoreLog):
 
     async def search_sagas(self, search: RunSearch, limit: int) -> Sequence[SagaRun]:
         store = self._require_open()
-        client = self._client
-        assert isinstance(client, PaxosStore)
-
-        async def select(query: str) -> Rows:
-            return await raise_as_unavailable(self._guard.run(lambda: client.select(query)))
-
         table = current_rows_sql(self.location.schema)
         keys = stored_keys_sql(self.location.schema)
         candidates = iter_candidates(
-            select, table, store.layout, search, max(limit, 1), keys_table=keys
+            self._select, table, store.layout, search, max(limit, 1), keys_table=keys
         )
         return await collect(store, candidates, search, limit)
+
+    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+        table = current_rows_sql(self.location.schema)
+        return scan_starts(self._select, table, self._require_open().layout, search)
+
+    async def _select(self, query: str) -> Rows:
+        client = self._client
+        assert isinstance(client, PaxosStore)
+        return await raise_as_unavailable(self._guard.run(lambda: client.select(query)))
 
     async def _reclaim_space(self, store: LogStore) -> None:
         assert isinstance(self._client, PaxosStore)

@@ -44,6 +44,7 @@ from .journal import (
     SagaPage,
     SagaRun,
     SagaUndecided,
+    ScannedStart,
     TombstoneFactory,
     check_entry,
     check_start,
@@ -381,11 +382,21 @@ class JournalState:
             )
             if stored.awaits is None
             and search.low <= id_to_number(stored.start.run) < search.high
+            and (not search.runs or id_to_number(stored.start.run) in search.runs)
             and search.ended in (None, stored.ended_ms is not None)
             and search.matches_start(stored.start.saga, stored.start.definition, stored.start.body)
             and search.matches_entries(stored.entries)
         )
         return tuple(islice(matching, limit))
+
+    def list_starts(self, search: RunSearch) -> list[ScannedStart]:
+        starts = [
+            ScannedStart(number, stored.start.saga, stored.start.definition, stored.start.body)
+            for run, stored in self._runs.items()
+            if search.low <= (number := id_to_number(run)) < search.high
+            and (search.ended is not False or stored.ended_ms is None)
+        ]
+        return sorted(starts, key=lambda start: start.run, reverse=search.newest_first)
 
     def claim(self, run: SagaRun) -> bool:
         stored = self._runs.get(run.start.run)

@@ -29,6 +29,7 @@ from syncpoint.coordinator.model import RunId
 from syncpoint.saga.core.interventions import InterventionResult
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.listing import SagaSelection
+from syncpoint.saga.journal.text_search import SearchCoverage
 
 from .interventions import Intervention, apply_intervention
 from .sagas import SagaReader, SagaView, build_saga_view, iter_selected_sagas
@@ -63,7 +64,8 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
 
     `matching` is the sum of `done`, `needless` (nothing to do) and `refused`, which includes the
     targets that have changed since the dry run and may still need the action. `planned` has the
-    first results, and `skipped` lists every target that is not done, by reason.
+    first results, and `skipped` lists every target that is not done, by reason. In a dry run,
+    `incomplete` says why the filter may have missed targets.
     """
 
     dry_run: bool
@@ -74,6 +76,7 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     planned: Sequence[BulkItemResult]
     skipped: Mapping[str, Sequence[str]] = {}
+    incomplete: Sequence[str] = ()
 
     @property
     def audit_text(self) -> str:
@@ -91,6 +94,12 @@ class BulkTarget(msgspec.Struct, frozen=True):
     name: str
     id: str
     act: Callable[[bytes | None], Awaitable[tuple[BulkItemResult, bytes]]]
+
+
+class SearchGap(msgspec.Struct, frozen=True):
+    """The reason why a filter may have missed targets."""
+
+    message: str
 
 
 def compute_digest(*values: object) -> bytes:
@@ -135,13 +144,17 @@ class BulkAction:
     def __init__(self, scope: str, progress: ProgressCallback) -> None:
         self._scope = scope
         self._progress = progress
+        self._gaps: list[str] = []
         self.targets: list[BulkTarget] = []
         self.affected: list[str] = []
         """The targets acted on so far, which are also known after an interruption."""
 
-    async def collect(self, targets: AsyncIterator[BulkTarget]) -> None:
+    async def collect(self, targets: AsyncIterator[BulkTarget | SearchGap]) -> None:
         """Find the targets, or raise `ConfigurationError` if there are too many."""
         async for target in targets:
+            if isinstance(target, SearchGap):
+                self._gaps.append(target.message)
+                continue
             self.targets.append(target)
             self._progress("Finding", len(self.targets), None)
             if len(self.targets) > MAX_BULK_TARGETS:
@@ -207,6 +220,7 @@ class BulkAction:
             version=version if dry_run else "",
             planned=items[:MAX_REPORTED_RESULTS],
             skipped=skipped,
+            incomplete=self._gaps,
         )
 
 
@@ -215,11 +229,15 @@ class BulkAction:
 
 async def iter_saga_targets(
     reader: SagaReader, request: Intervention, selection: SagaSelection
-) -> AsyncIterator[BulkTarget]:
+) -> AsyncIterator[BulkTarget | SearchGap]:
     """Yield the selected sagas that are unfinished; for a retry, only those that have failed."""
-    async for run, view in iter_selected_sagas(reader, replace(selection, include_ended=False)):
+    coverage = SearchCoverage()
+    unfinished = replace(selection, include_ended=False)
+    async for run, view in iter_selected_sagas(reader, unfinished, coverage):
         if request.verb != "retry" or view.failures:
             yield BulkTarget(view.saga, view.run, partial(_intervene, reader, request, run, view))
+    for message in coverage.describe_gaps():
+        yield SearchGap(message)
 
 
 async def iter_run_targets(

@@ -36,12 +36,20 @@ from syncpoint.saga.core.failing import classify_failures
 from syncpoint.saga.core.status import QUEUED, SLEEPING
 from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec
-from syncpoint.saga.journal.listing import get_service_label
+from syncpoint.saga.journal.listing import SagaSelection, get_service_label
 from syncpoint.saga.journal.monitor import SagaMonitor
+from syncpoint.saga.journal.text_search import SearchCoverage
 
 from ..lra.journal import extract_lra_id
 from .locks import list_held_locks
-from .sagas import SagaReader, SagaSurvey, build_saga_view, survey_sagas
+from .sagas import (
+    SagaReader,
+    SagaSurvey,
+    SagaView,
+    build_saga_view,
+    iter_selected_sagas,
+    survey_sagas,
+)
 from .snapshot import TransactionView, TransactionViewState, iter_finished_records, view_from_record
 
 MAX_SEARCH_BYTES = 2000
@@ -56,6 +64,8 @@ _TRACE_ID = re.compile("([0-9a-f]{32})|[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-[
 _SHORT_ID = re.compile("[0-9a-f]{16}")
 _UUID_PREFIX = re.compile("[0-9a-f]{8}(-[0-9a-f]{0,12}){0,4}")
 _BY_PREFIX = "beginning of the id"
+_BY_ID_PART = "part of the id"
+_BY_TEXT = "id or arguments"
 
 
 class SearchTerms(msgspec.Struct, frozen=True):
@@ -125,6 +135,7 @@ SEARCHED = (
     "long running actions by id and URL",
     "held locks by name",
     "live members by id",
+    "sagas by a part of the id and, for operators, of a value in their arguments",
 )
 
 
@@ -154,6 +165,7 @@ class SearchResult(msgspec.Struct, frozen=True):
     """The matches of `query`. `more` is true if there are others.
 
     `searched` lists the kinds of ids that are looked up, and `incomplete` what could not be.
+    `more_sagas_page` lists the sagas that contain the text, if there may be others.
     """
 
     query: str
@@ -161,10 +173,14 @@ class SearchResult(msgspec.Struct, frozen=True):
     more: bool = False
     searched: Sequence[str] = SEARCHED
     incomplete: Sequence[str] = ()
+    more_sagas_page: str = ""
 
     @property
     def only_page(self) -> str:
         """The page of the only match; empty unless there is exactly one."""
+        inexact = (_BY_ID_PART, _BY_TEXT)
+        if self.incomplete and any(match.matched in inexact for match in self.matches):
+            return ""  # a redirect would hide that there may be others
         return self.matches[0].page if len(self.matches) == 1 else ""
 
 
@@ -176,12 +192,14 @@ async def find(
     survey: SagaSurvey | None = None,
     *,
     reveals_encoded: bool = True,
+    searches_arguments: bool = True,
 ) -> SearchResult:
     """Search an open coordinator's log, and the unfinished transactions in `views`.
 
     `gaps` explains why `views` may be incomplete. Labels that are stored through a payload codec
     are searched and shown only with `reveals_encoded`. Without `survey`, the unfinished sagas
-    are read if necessary.
+    are read if necessary. Unless the text is an id, a key or a name, sagas are also searched by a
+    part of their id and, with `searches_arguments`, of their arguments.
 
     Raises:
         ConfigurationError: The text is too long.
@@ -196,10 +214,17 @@ async def find(
     lists = [] if search.matches or terms.uuid else await search.find_saga_lists(survey)
     await search.find_transactions()
     await search.find_saga_prefix()
+    page = ""
+    fields = [match.matched for match in search.matches.values()]
+    if not lists and all(field.startswith((_BY_PREFIX, "label ")) for field in fields):
+        is_complete = await search.find_sagas_containing(ids_only=not searches_arguments)
+        if searches_arguments and not is_complete:
+            query = {"containing": terms.text, "ended": "true", "order": "newest"}
+            page = f"/sagas?{urlencode(query)}"
     matches = [*lists, *search.matches.values()]
     incomplete = [*gaps, *search.gaps]
     more = len(matches) > MAX_MATCHES
-    return SearchResult(terms.text, matches[:MAX_MATCHES], more, SEARCHED, incomplete)
+    return SearchResult(terms.text, matches[:MAX_MATCHES], more, SEARCHED, incomplete, page)
 
 
 def get_saga_page(saga: str, run: str) -> str:
@@ -260,6 +285,22 @@ class _Search:
             for run in await log.search_sagas(search, MAX_MATCHES + 1):
                 await self._add_saga(log, run, _BY_PREFIX)
 
+    async def find_sagas_containing(self, *, ids_only: bool) -> bool:
+        """Add the newest sagas that contain the text, and return whether all were searched."""
+        if len(self.matches) > MAX_MATCHES:
+            return False
+        selection = SagaSelection(
+            containing=self._terms.text, ids_only=ids_only, include_ended=True, newest_first=True
+        )
+        coverage = SearchCoverage.for_request()
+        reader = await self._get_reader(self._engine.log)
+        async for run, view in iter_selected_sagas(reader, selection, coverage):
+            self._add_saga_view(run, view, _BY_ID_PART if ids_only else _BY_TEXT)
+            if len(self.matches) > MAX_MATCHES:
+                break
+        self.gaps += coverage.describe_gaps()
+        return len(self.matches) <= MAX_MATCHES and not coverage.stopped_after
+
     async def find_saga_lists(self, survey: SagaSurvey | None) -> list[SearchMatch]:
         """Return a list of sagas for each function, failing step and error class of this name."""
         log = self._engine.log
@@ -289,13 +330,17 @@ class _Search:
             if any(operation.name == text for operation in run.operations)
         ]
 
-    async def _add_saga(self, log: Journal, run: SagaRun, matched: str) -> None:
+    async def _get_reader(self, log: Journal) -> SagaReader:
         if not self._has_read_members:
             self._has_read_members = True
             with suppress(LogUnavailable):  # only the activity depends on the members
                 self._alive = await self._engine.members.peek()
-        reader = SagaReader(with_payload_codec(log, self._engine.payloads), self._alive or {})
-        view = await build_saga_view(reader, run)
+        return SagaReader(with_payload_codec(log, self._engine.payloads), self._alive or {})
+
+    async def _add_saga(self, log: Journal, run: SagaRun, matched: str) -> None:
+        self._add_saga_view(run, await build_saga_view(await self._get_reader(log), run), matched)
+
+    def _add_saga_view(self, run: SagaRun, view: SagaView, matched: str) -> None:
         service = get_service_label(run)
         state = "parked" if view.parked else view.state.lower().replace("_", " ")
         summary = (

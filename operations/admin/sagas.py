@@ -66,6 +66,7 @@ from syncpoint.saga.journal.monitor import (
 )
 from syncpoint.saga.journal.relatives import CONCURRENT_READS, Relative, find_children, find_parent
 from syncpoint.saga.journal.store import outline_timeline
+from syncpoint.saga.journal.text_search import SearchCoverage
 from syncpoint.saga.worker.locks import list_saga_locks
 
 from ..lra.journal import LRAStore
@@ -412,17 +413,30 @@ async def _list_blocker_choices(journal: Journal, blocker: Blocker) -> list[Saga
 
 
 async def iter_selected_sagas(
-    reader: SagaReader, selection: SagaSelection
+    reader: SagaReader, selection: SagaSelection, coverage: SearchCoverage | None = None
 ) -> AsyncIterator[tuple[SagaRun, SagaView]]:
     """Yield the selected runs with their views, reading the log on demand."""
+    coverage = coverage or SearchCoverage()
     summarize = partial(build_saga_view, reader)
     tags = [event_tag(ParticipantResponded)]
-    matching = iter_matching_sagas(reader.journal, selection, summarize, failure_tags=tags)
+    matching = iter_matching_sagas(
+        reader.journal, selection, summarize, coverage, failure_tags=tags
+    )
     async for run, view in matching:
         if selection.activity not in ("", view.activity):
             continue
         if selection.matches_failures(view.failures, view.undone_by):
             yield run, view
+        elif _has_encoded_failure(run, view):
+            coverage.encoded_failures += 1
+
+
+def _has_encoded_failure(run: SagaRun, view: SagaView) -> bool:
+    """Return whether a saga has failed in a way that only its payload codec could tell."""
+    if is_encoded(run.start.body) and view.state == SagaState.COMPENSATED:
+        return True
+    is_unnamed = any(not (failure.step or failure.error) for failure in view.failures)
+    return is_unnamed or view.parked == ENCODED_NOTICE
 
 
 # The sagas and long running actions that need an operator.

@@ -33,6 +33,7 @@ from syncpoint.saga.core.status import QUEUED, SLEEPING
 from syncpoint.saga.core.timeline import DeliveryState, FailureGroup, StepLine, Work, WorkState
 from syncpoint.saga.journal.listing import ALL_LRAS, FINAL_STATES, PARKED, SagaSelection
 from syncpoint.saga.journal.relatives import CONCURRENT_READS, Relative
+from syncpoint.saga.journal.text_search import SearchCoverage
 
 from ..admin.interventions import SagaChoice
 from ..admin.saga_labels import apply_labels, label_step
@@ -375,7 +376,8 @@ async def _iter_views(
     """Yield the first `limit` views, or all if it is None, reading journals lazily."""
     count = 0
     batch: list[SagaView] = []
-    async for _, view in iter_selected_sagas(sagas, selection):
+    coverage = SearchCoverage()
+    async for _, view in iter_selected_sagas(sagas, selection, coverage):
         batch.append(view)
         count += 1
         if count == limit:
@@ -386,6 +388,8 @@ async def _iter_views(
             batch.clear()
     for explained in await explain_views(sagas, batch):
         yield explained
+    for gap in coverage.describe_gaps():
+        notify(gap)
 
 
 async def list_unfinished_lras(coordinator: Coordinator, limit: int | None) -> list[SagaView]:

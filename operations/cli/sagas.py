@@ -104,6 +104,9 @@ def list_sagas(
     ] = "",
     service: Annotated[str, _text_option("--service", "NAME", "Only this service's sagas.")] = "",
     prefix: Annotated[str, _text_option("--prefix", "TEXT", "Only ids that begin with this.")] = "",
+    containing: Annotated[
+        str, _text_option("--containing", "TEXT", "Only those with this in their id or arguments.")
+    ] = "",
     step: Annotated[str, _text_option("--step", "NAME", "Only sagas failing in this step.")] = "",
     error: Annotated[str, _text_option("--error", "CLASS", "Only those with this error.")] = "",
     operation: Annotated[
@@ -131,11 +134,13 @@ def list_sagas(
     the module of the saga function if the service has no name. A saga with an unreadable journal
     counts as parked, but `--state parked` finds those only among the first 200 candidates; the
     dashboard shows all.
+
+    `--containing` ignores case and accents, and does not search field names or masked values.
     """
     selection = select_sagas(
         function=function, service=service, state=parse_state(state, "--state"), prefix=prefix,
         since=since, until=until, include_ended=everything, after=parse_cursor(after),
-        step=step, error=error, operation=operation, activity=activity,
+        step=step, error=error, operation=operation, activity=activity, containing=containing,
     )  # fmt: skip
     if newest_first is None:
         newest_first = selection.include_ended and not options.json
@@ -456,6 +461,9 @@ def _intervene_in_bulk(
 ) -> int:
     """Preview or record an action for all selected sagas, print it, and return the exit code."""
     bulk, result = asyncio.run(_run_bulk_action(coordinator, request, selection))
+    gaps = result.incomplete
+    for gap in gaps:
+        notify(gap)
     if not dry_run:
         count = f"{result.done:,} of {result.matching:,} matching sagas"
         if asks and result.done and not confirm(f"{request.verb.capitalize()} {count}?"):
@@ -472,7 +480,9 @@ def _intervene_in_bulk(
     if as_json:
         fields = msgspec.to_builtins(result)
         del fields["version"], fields["planned"]
-        print_json({**fields, "sagas": done, "exit_code": code})
+        print_json({**fields, "sagas": done, "incomplete": gaps, "exit_code": code})
+    elif gaps and not result.matching:
+        notify("nothing was done")
     elif not result.matching:
         kind = "failing or parked" if request.verb == "retry" else "unfinished"
         notify(f"no {kind} saga matches, so nothing was done: `syncpoint sagas list` shows them")

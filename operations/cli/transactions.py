@@ -559,7 +559,8 @@ def find_text(
     """Find a transaction, saga, long running action, lock or member by any id or key.
 
     Accepts a transaction id, branch id, gid, idempotency key, trace id or label; a saga id, its
-    beginning or a run id; an action's id or URL; a lock name; or a member id. Changes nothing.
+    beginning or a run id; an action's id or URL; a lock name; or a member id. Other text is
+    searched in the ids and arguments of sagas. Changes nothing.
 
     Exits 0, or 5 when nothing is found.
     """
@@ -592,7 +593,10 @@ def _print_matches(result: SearchResult) -> None:
         console.print(line, soft_wrap=True)
         if command := _format_command(match):
             console.print(f"  {command}", soft_wrap=True)
-    if result.more:
+    if result.more_sagas_page:
+        command = f"syncpoint sagas list --all --containing {shell_quote(result.query)}"
+        console.print(f"For all sagas that contain this: {command}", soft_wrap=True)
+    elif result.more:
         console.print("... and more: give more of the id, or use `syncpoint sagas list --prefix`")
 
 

@@ -118,6 +118,10 @@ class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
         return self.enqueued is not None and self.enqueued.is_input
 
 
+class _StartArguments(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    arguments: bytes
+
+
 class _StoredEntry(msgspec.Struct, array_like=True, frozen=True):
     token: bytes
     clock_ms: int
@@ -135,6 +139,7 @@ _encoder = msgspec.msgpack.Encoder()
 _optional_event_decoder = msgspec.msgpack.Decoder(OptionalEvent)
 _entry_decoder = msgspec.msgpack.Decoder(_StoredEntryWithOptionalEvents)
 _start_decoder = msgspec.msgpack.Decoder(SagaStartRecord)
+_arguments_decoder = msgspec.msgpack.Decoder(_StartArguments)
 
 
 def encode_entry(entry: JournalEntry, *, run: str, number: int) -> bytes:
@@ -233,6 +238,11 @@ def to_stored_start(body: SagaStartRecord) -> Any:
 def decode_start(data: bytes, *, run: str) -> SagaStartRecord:
     """Decode the body of a run's start record. Raises `ValueError` if it is damaged or too new."""
     return unframe(data, _start_decoder, f"the start of saga run {run}", QUEUED_START_VERSION)
+
+
+def peek_arguments(data: bytes) -> bytes:
+    """Return the arguments in a start record's body without verifying it. Raises `ValueError`."""
+    return _arguments_decoder.decode(data[1 + _CHECKSUM_BYTES :]).arguments
 
 
 def is_lra(start: SagaStart) -> bool:

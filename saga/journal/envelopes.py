@@ -9,7 +9,8 @@ readable for processes that lack the key: they display the state and purge ended
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing, suppress
 
 import msgspec
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from syncpoint.coordinator.log.journal import (
     RunSearch,
     SagaPage,
     SagaRun,
+    ScannedStart,
     TombstoneFactory,
 )
 from syncpoint.coordinator.model import RunId, SagaStart
@@ -269,6 +271,11 @@ class EncodedJournal:
         """Search the stored form of the journals, and decode the start records found."""
         return tuple(map(self._decode_run, await self._journal.search_sagas(search, limit)))
 
+    async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+        async with aclosing(self._journal.scan_starts(search)) as batches:
+            async for starts in batches:
+                yield [self._decode_scanned(start) for start in starts]
+
     async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
         return await self._journal.mark_waiting(run, entries, due_ms)
 
@@ -315,6 +322,13 @@ class EncodedJournal:
         return await self._journal.forget_ids(
             limit, ended_before_ms=ended_before_ms, since_ms=since_ms
         )
+
+    def _decode_scanned(self, start: ScannedStart) -> ScannedStart:
+        if is_encoded(start.body):
+            with suppress(ValueError):
+                envelope = _start_decoder.decode(start.body[len(PREFIX) :])
+                return replace(start, body=self._payloads.decode(envelope.body))
+        return start
 
     def _decode_run(self, run: SagaRun) -> SagaRun:
         return replace(run, start=decode_start(self._payloads, run.start))

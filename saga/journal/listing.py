@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
+from contextlib import aclosing
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
+from itertools import compress
 from typing import Protocol, TypeVar
 
 import msgspec
@@ -20,6 +22,7 @@ from msgspec.structs import astuple, replace
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
+    PayloadCodecError,
     TransactionError,
 )
 from syncpoint.coordinator.log.journal import ID_LIMIT, Journal, RunSearch, SagaRun, id_to_number
@@ -35,6 +38,7 @@ from ..core.timeline import ENCODED_NOTICE, Timeline, read_timeline
 from . import store
 from .codec import DELIVERY_FUNCTION
 from .store import get_service
+from .text_search import SearchCoverage, TextSearch
 
 # Times, as operators type them.
 
@@ -140,6 +144,7 @@ class SagaSelection(msgspec.Struct, frozen=True, kw_only=True):
     """The sagas to list, and their order. Empty fields select everything.
 
     Attributes:
+        containing: A part of the id or, unless `ids_only` is set, of a value in the arguments.
         failure: The fields that one current failure of the saga must have. With `include_ended`,
             the cause of its compensation may have them instead.
         since_ms: The earliest start time.
@@ -152,6 +157,8 @@ class SagaSelection(msgspec.Struct, frozen=True, kw_only=True):
     state: str = ""
     activity: str = ""
     prefix: str = ""
+    containing: str = ""
+    ids_only: bool = False
     failure: FailureKind = FailureKind()
     since_ms: int | None = None
     until_ms: int | None = None
@@ -179,6 +186,7 @@ def select_sagas(
     state: str | None = None,
     activity: str | None = None,
     prefix: str | None = None,
+    containing: str | int | None = None,
     step: str | None = None,
     error: str | None = None,
     operation: str | None = None,
@@ -200,12 +208,15 @@ def select_sagas(
     if ": " in _check_text("error", error):
         raise ConfigurationError("error includes a message: give only its class, such as KeyError")
     failure = {"step": step, "error": error, "operation": operation}
+    if type(containing) is int:
+        containing = str(containing)
     return SagaSelection(
         function=_check_text("function", function).strip(),
         service=_check_text("service", service).strip(),
         state=parsed_state,
         activity=_parse_activity(activity),
         prefix=_check_text("prefix", prefix),
+        containing=_check_text("containing", containing).strip(),
         failure=FailureKind(*(_check_text(*item).strip() for item in failure.items())),
         since_ms=since_ms,
         until_ms=until_ms,
@@ -335,6 +346,7 @@ async def iter_matching_sagas(
     journal: Journal,
     selection: SagaSelection,
     summarize: Callable[[SagaRun], Awaitable[_Summary]],
+    coverage: SearchCoverage,
     *,
     failure_tags: Sequence[bytes] = (),
 ) -> AsyncIterator[tuple[SagaRun, _Summary]]:
@@ -346,10 +358,19 @@ async def iter_matching_sagas(
         LogUnavailable: The log did not respond.
     """
     batch: list[SagaRun] = []
-    async for run in _iter_candidates(journal, selection, plan_search(selection, failure_tags)):
+    search = plan_search(selection, failure_tags)
+    if selection.containing:
+        text = TextSearch(selection.containing, ids_only=selection.ids_only)
+        candidates = _iter_text_candidates(journal, selection, search, text, coverage)
+    else:
+        candidates = _iter_candidates(journal, selection, search)
+    async for run in candidates:
         if run is not None and _matches_start(selection, run):
             batch.append(run)
         if run is None or len(batch) == MAX_CONCURRENT_READS:
+            if selection.containing:
+                matches = await asyncio.gather(*(text.matches(journal, item) for item in batch))
+                batch = list(compress(batch, matches))
             summaries = await asyncio.gather(*map(summarize, batch))
             for candidate, summary in zip(batch, summaries, strict=True):
                 if not selection.state or is_in_state(summary, selection.state):
@@ -367,13 +388,27 @@ def _matches_start(selection: SagaSelection, run: SagaRun) -> bool:
     return not selection.service or selection.service == get_service_label(run)
 
 
+async def _iter_text_candidates(
+    journal: Journal,
+    selection: SagaSelection,
+    search: RunSearch,
+    text: TextSearch,
+    coverage: SearchCoverage,
+) -> AsyncIterator[SagaRun | None]:
+    """Like `_iter_candidates`, for only the runs that may contain a text."""
+    async with aclosing(text.iter_candidates(journal, search, coverage)) as batches:
+        async for runs in batches:
+            async for run in _iter_candidates(journal, selection, search.among(runs)):
+                yield run
+
+
 async def _iter_candidates(
     journal: Journal, selection: SagaSelection, search: RunSearch
 ) -> AsyncIterator[SagaRun | None]:
     """Yield the runs of a search, and None before each further request and at the end."""
     searches = [search]
     size = MIN_BATCH_SIZE
-    if selection.state == PARKED:
+    if selection.state == PARKED and not selection.containing:
         searches = [replace(search, in_any_entry=())]
         size = UNFILTERED_RUNS
     elif selection.state == SagaState.FAILED_TO_COMPENSATE:
@@ -404,7 +439,7 @@ def count_matching(
     at_ms: int,
 ) -> int | None:
     """Count a selection among all unfinished sagas, or return None if statuses cannot tell."""
-    if selection.include_ended:
+    if selection.include_ended or selection.containing:
         return None
     matching = [
         status
@@ -472,13 +507,19 @@ class ListedSaga(msgspec.Struct, frozen=True, kw_only=True):
 async def list_summaries(
     journal: Journal, selection: SagaSelection, limit: int, threshold: FailureThreshold
 ) -> list[ListedSaga]:
-    """Return the first `limit` selected sagas. Raises `LogUnavailable`."""
+    """Return the first `limit` selected sagas. Raises `LogUnavailable` or `PayloadCodecError`."""
     summaries: list[ListedSaga] = []
     summarize = partial(_summarize, journal, threshold)
-    async for _, summary in iter_matching_sagas(journal, selection, summarize):
+    coverage = SearchCoverage()
+    async for _, summary in iter_matching_sagas(journal, selection, summarize, coverage):
         summaries.append(summary)
         if len(summaries) == limit:
             break
+    if coverage.has_encoded_arguments:
+        raise PayloadCodecError(
+            "the arguments of some sagas are encrypted and cannot be searched: set payload_codec "
+            "to the codec of their service, or exclude them with service=, function= or since="
+        )
     return summaries
 
 

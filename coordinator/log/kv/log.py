@@ -17,6 +17,7 @@ import asyncio
 import os
 from abc import ABC, abstractmethod
 from collections.abc import (
+    AsyncGenerator,
     AsyncIterator,
     Awaitable,
     Callable,
@@ -67,14 +68,22 @@ from ..base import (
     timed,
 )
 from ..codec import pack_transaction
-from ..journal import RunSearch, SagaPage, SagaRun, TombstoneFactory, check_entry, check_start
+from ..journal import (
+    RunSearch,
+    SagaPage,
+    SagaRun,
+    ScannedStart,
+    TombstoneFactory,
+    check_entry,
+    check_start,
+)
 from ..rows import pack_id
 from . import claims, journals, metadata, records, tombstones
 from .bootstrap import lower_horizon, open_store, record_manual_restore, record_rollback
 from .copy import KeyCopyProgress, KeyValueExporter, KeyValueImporter, KeyValuePairs, import_log
 from .guard import GuardedStore, RollbackGuard
 from .proposals import JournalQueue, ProposalQueue
-from .search import collect, iter_candidates
+from .search import collect, iter_candidates, scan_starts
 from .store import Keyspace, LogStore, parse_horizon, raise_as_unavailable
 from .tombstones import PurgeBacklog
 
@@ -447,6 +456,9 @@ class KeyValueLog(ABC):
     async def search_sagas(self, search: RunSearch, limit: int) -> Sequence[SagaRun]:
         store = self._require_open()
         return await collect(store, iter_candidates(store, search), search, limit)
+
+    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+        return scan_starts(self._require_open(), search)
 
     async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
         return await self._run_write(

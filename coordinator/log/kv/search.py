@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing
 
 from msgspec.structs import replace
@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from ...runtime.scheduling import now_ms
 from ...stores.operations import Get, GetResult, KeyValue
 from ..codec import TRANSACTION_BYTES
-from ..journal import RunSearch, SagaRun, contains_any, pack_number
-from .journals import decode_run, read_runs
+from ..journal import RunSearch, SagaRun, ScannedStart, contains_any, pack_number
+from .journals import RunValue, decode_run, read_runs
 from .store import KeyRange, LogStore, is_id, successor
 
 MIN_PAGE_KEYS = 500
@@ -34,6 +34,7 @@ DENSE_RATIO = 4
 RUNS_PER_BATCH = 200
 ENTRIES_PER_READ = 64
 CONCURRENT_READS = 4
+_ANY_VALUE = (b"",)
 _MILLISECOND = 1 << 80
 """The difference between the numbers of ids that were generated a millisecond apart."""
 
@@ -94,13 +95,40 @@ async def iter_candidates(store: LogStore, search: RunSearch) -> AsyncGenerator[
                 yield await _filter_journals(store, search, runs[first : first + RUNS_PER_BATCH])
 
 
+async def scan_starts(
+    store: LogStore, search: RunSearch
+) -> AsyncGenerator[list[ScannedStart], None]:
+    """Implement `Journal.scan_starts`."""
+    is_active = search.ended is False
+    source = store.layout.active_runs if is_active else store.layout.runs
+    windows = _iter_windows(store, source, search, () if is_active else _ANY_VALUE)
+    async with aclosing(windows):
+        async for pairs, _, _ in windows:
+            values = {run: pair.value for pair in pairs if is_id(run := source.name(pair.key))}
+            if is_active:
+                values = await _read_starts(store, [*values])
+            yield to_scanned_starts((run, decode_run(value)) for run, value in values.items())
+
+
+def to_scanned_starts(runs: Iterable[tuple[bytes, RunValue]]) -> list[ScannedStart]:
+    """Convert packed run ids with the values of their keys."""
+    return [
+        ScannedStart(int.from_bytes(run, "big"), value.saga, value.definition, value.body)
+        for run, value in runs
+    ]
+
+
 async def _iter_starts(
     store: LogStore, search: RunSearch
 ) -> AsyncGenerator[tuple[list[bytes], bool], None]:
-    """Yield the runs whose start records match, in batches.
+    """Yield the runs whose start records may match, in batches.
 
     Each comes with True if it has a large share of all runs between its first and its last.
     """
+    if search.runs:
+        runs = [pack_number(run) for run in search.runs if search.low <= run < search.high]
+        yield sorted(runs, reverse=search.newest_first), False
+        return
     layout = store.layout
     patterns = _start_patterns(search)
     is_active = search.ended is False
@@ -208,9 +236,12 @@ async def _read_and_filter_starts(
 ) -> list[bytes]:
     if not _start_patterns(search):
         return runs
+    return _filter_starts(search, await _read_starts(store, runs))
+
+
+async def _read_starts(store: LogStore, runs: list[bytes]) -> dict[bytes, bytes]:
     results = await _read_all(store, [Get(store.layout.runs.key(run)) for run in runs])
-    values = {run: pairs[0].value for run, pairs in zip(runs, results, strict=True) if pairs}
-    return _filter_starts(search, values)
+    return {run: pairs[0].value for run, pairs in zip(runs, results, strict=True) if pairs}
 
 
 async def _scan_journals(

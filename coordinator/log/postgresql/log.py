@@ -9,7 +9,7 @@ that they compare; see `coordinator.snapshot`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from ...config import Settings
@@ -28,7 +28,7 @@ from ...stores.postgresql.url import PostgresURL
 from .. import base
 from ..base import LogFreeze, LogIdentity, Proposal, ProposalResult
 from ..codec import pack_transaction
-from ..journal import RunSearch, SagaRun
+from ..journal import RunSearch, SagaRun, ScannedStart
 from ..kv.bootstrap import record_verified_restore, seal_store, unseal_store
 from ..kv.log import KeyValueFreeze, KeyValueLog, read_horizon
 from ..kv.proposals import build_proposal_step, explain_rejection
@@ -37,7 +37,7 @@ from ..kv.store import LogStore, raise_as_unavailable
 from ..rows import EncodedProposal, encode_proposal
 from .check import check_log
 from .copies import clear_origin, reject_copy, store_origin
-from .search import iter_candidates
+from .search import iter_candidates, scan_starts
 from .timelines import accept_timeline, find_restore
 
 PREFIX = "log"
@@ -150,15 +150,18 @@ class PostgreSQLLog(KeyValueLog):
 
     async def search_sagas(self, search: RunSearch, limit: int) -> Sequence[SagaRun]:
         store = self._require_open()
+        table = f"{self.location.schema}.log"
+        candidates = iter_candidates(self._select, table, store.layout, search, max(limit, 1))
+        return await collect(store, candidates, search, limit)
+
+    def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+        table = f"{self.location.schema}.log"
+        return scan_starts(self._select, table, self._require_open().layout, search)
+
+    async def _select(self, query: str) -> Rows:
         client = self._client
         assert isinstance(client, PostgresStore)
-
-        async def select(query: str) -> Rows:
-            return await raise_as_unavailable(self._guard.run(lambda: client.select(query)))
-
-        table = f"{self.location.schema}.log"
-        candidates = iter_candidates(select, table, store.layout, search, max(limit, 1))
-        return await collect(store, candidates, search, limit)
+        return await raise_as_unavailable(self._guard.run(lambda: client.select(query)))
 
     @asynccontextmanager
     async def freeze(self) -> AsyncIterator[LogFreeze]:

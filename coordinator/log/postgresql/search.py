@@ -15,7 +15,9 @@ import msgspec
 
 from ...stores.postgresql.session import Rows
 from ..codec import TRANSACTION_BYTES
-from ..journal import RunSearch, pack_number
+from ..journal import MAX_SCAN_BYTES, MAX_SCAN_RUNS, RunSearch, ScannedStart, pack_number
+from ..kv.journals import RunValue
+from ..kv.search import to_scanned_starts
 from ..kv.store import KeyRange, Keyspace
 
 MIN_WINDOW_RUNS = 2_000
@@ -28,6 +30,10 @@ _PLANNER_SETTINGS = "".join(
 """Statistics cannot tell the key ranges of one table apart, and are often out of date."""
 _ID_OFFSET = "CASE get_byte(value, 1) WHEN 217 THEN 4 WHEN 218 THEN 5 WHEN 219 THEN 7 ELSE 3 END"
 """The position of the saga id in a run's value, after two MessagePack headers."""
+_ARRAY_HEADER = b"\xdd"
+_PAIR_HEADER = b"\x92\xc4" + bytes([TRANSACTION_BYTES])
+"""In MessagePack, the beginning of a pair whose first item is a packed run id."""
+_starts_decoder = msgspec.msgpack.Decoder(list[tuple[bytes, RunValue]])
 
 
 async def iter_candidates(
@@ -67,8 +73,19 @@ async def iter_candidates(
         size = min(4 * size, MAX_WINDOW_RUNS)
 
 
+async def scan_starts(
+    select: Callable[[str], Awaitable[Rows]], table: str, layout: Keyspace, search: RunSearch
+) -> AsyncGenerator[list[ScannedStart], None]:
+    """Implement `Journal.scan_starts`."""
+    while rows := await select(_PLANNER_SETTINGS + _Queries(table, layout, search).first_starts()):
+        starts = to_scanned_starts(_starts_decoder.decode(bytes.fromhex(rows[0][0])))
+        starts.sort(key=lambda start: start.run, reverse=search.newest_first)
+        yield starts
+        search = search.after(starts[-1].run)
+
+
 class _Queries(msgspec.Struct, frozen=True):
-    """Builds the queries of one search. Each returns run ids in hexadecimal."""
+    """Builds the queries of one search. Their results are in hexadecimal."""
 
     table: str
     layout: Keyspace
@@ -80,11 +97,36 @@ class _Queries(msgspec.Struct, frozen=True):
     def nth_active_run(self, number: int) -> str:
         return self._nth(self.layout.active_runs, number)
 
+    def first_starts(self) -> str:
+        """Select a batch of starts as one MessagePack array, which decodes faster than rows."""
+        keys = self.layout.runs
+        value = "value"
+        if self.search.ended is False:
+            keys = self.layout.active_runs
+            value = self._look_up(self.layout.runs, "value")
+        order = f"ORDER BY key {self._direction}"
+        rows = (
+            f"SELECT key, {_run_id(keys)} AS run, value {self._within(keys)} "
+            f"AND length(key) = {len(keys.start) + TRANSACTION_BYTES}"
+        )
+        first = f"SELECT key, run, {value} AS value FROM ({rows}) AS found {order}"
+        sized = (
+            f"SELECT run, value, sum(length(value)) OVER ({order} ROWS UNBOUNDED PRECEDING) "
+            f"AS size FROM ({first} LIMIT {MAX_SCAN_RUNS}) AS batch"
+        )
+        return (
+            f"SELECT encode({_bytea(_ARRAY_HEADER)} || int4send(count(*)::int) || "
+            f"string_agg({_bytea(_PAIR_HEADER)} || run || value, ''), 'hex') FROM ({sized}) "
+            f"AS sized WHERE size - length(value) < {MAX_SCAN_BYTES} HAVING count(*) > 0"
+        )
+
     def matching_runs(self, limit: int, *, scans: bool) -> str:
         search = self.search
         layout = self.layout
         sources = []
         lookups = ["true"]
+        if search.runs:
+            lookups.append(f"run IN ({', '.join(_bytea(pack_number(n)) for n in search.runs)})")
         if search.ended is False:
             sources.append(self._scan(layout.active_runs))
         if search.ended:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import closing
 
 import apsw
 
@@ -16,10 +17,13 @@ from ...model import RunId, SagaStart, TransactionId
 from ..base import ClaimHeld
 from ..codec import pack_transaction, unpack_transaction
 from ..journal import (
+    MAX_SCAN_BYTES,
+    MAX_SCAN_RUNS,
     STEP_CLAIM_SPACE,
     RunSearch,
     SagaPage,
     SagaRun,
+    ScannedStart,
     TombstoneFactory,
     clamp_due,
     pack_number,
@@ -45,6 +49,9 @@ def build_clause(search: RunSearch, limit: int) -> tuple[str, tuple[str | bytes 
     """Return what follows `FROM saga` in a query for the matching runs, and its parameters."""
     conditions = ["run >= ? AND run < ?"]
     values: list[str | bytes | int] = [pack_number(search.low), pack_number(search.high)]
+    if search.runs:
+        conditions.append(f"run IN ({', '.join('?' * len(search.runs))})")
+        values += map(pack_number, search.runs)
     if search.prefix:
         conditions.append("substr(CAST(id AS BLOB), 1, ?) = ?")
         values += len(search.prefix.encode()), search.prefix.encode()
@@ -199,6 +206,24 @@ class SQLiteJournals:
             *build_clause(search if end is None else search.through(end), limit)
         )
         return runs, None if end is None else search.after(end)
+
+    def read_starts(self, search: RunSearch) -> list[ScannedStart]:
+        """Return the first batch of `Journal.scan_starts`."""
+        unended = "AND ended_ms IS NULL" if search.ended is False else ""
+        rows = self._connection.execute(
+            f"SELECT run, id, definition, body FROM {_source(search)} "
+            f"WHERE run >= ? AND run < ? {unended} {_order(search)} LIMIT ?",
+            (pack_number(search.low), pack_number(search.high), MAX_SCAN_RUNS),
+        )
+        starts = []
+        size = 0
+        with closing(rows):
+            for run, saga, definition, body in rows:
+                starts.append(ScannedStart(int.from_bytes(run, "big"), saga, definition, body))
+                size += len(body)
+                if size >= MAX_SCAN_BYTES:
+                    break
+        return starts
 
     def mark_waiting(self, run: bytes, entries: int, due_ms: int) -> bool:
         self._connection.execute(_MARK, (run, entries, clamp_due(due_ms)))

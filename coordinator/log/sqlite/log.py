@@ -16,7 +16,15 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
@@ -54,7 +62,15 @@ from ..base import (
 )
 from ..codec import unpack_transaction
 from ..group_commit import CommitDelay
-from ..journal import RunSearch, SagaPage, SagaRun, TombstoneFactory, check_entry, check_start
+from ..journal import (
+    RunSearch,
+    SagaPage,
+    SagaRun,
+    ScannedStart,
+    TombstoneFactory,
+    check_entry,
+    check_start,
+)
 from ..rows import (
     RecordRow,
     check_claim,
@@ -374,6 +390,14 @@ class SQLiteLog:
         self, search: RunSearch, limit: int
     ) -> tuple[list[SagaRun], RunSearch | None]:
         return await self._read(lambda store: store.journals.search(search, limit))
+
+    async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
+        while starts := await self._read_starts(search):
+            yield starts
+            search = search.after(starts[-1].run)
+
+    async def _read_starts(self, search: RunSearch) -> list[ScannedStart]:
+        return await self._read(lambda store: store.journals.read_starts(search))
 
     async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
         key = pack_id(run)

@@ -43,8 +43,12 @@ async def run_query(
     """Run a query and return its result, redacted for the caller's role, and its parameters."""
     params = parse_request(defaults | get_query_params(request), query_endpoint.request_type)
     await context.poller.ensure_fresh()
-    result = await _await_or_503(context, query_endpoint.handler(context, _target(request), params))
-    if not require_principal(request).may(Role.OPERATOR):
+    is_operator = require_principal(request).may(Role.OPERATOR)
+    handler = query_endpoint.handler
+    if not is_operator and query_endpoint.reader_handler:
+        handler = query_endpoint.reader_handler
+    result = await _await_or_503(context, handler(context, _target(request), params))
+    if not is_operator:
         result = redact(result)
     return result, params
 

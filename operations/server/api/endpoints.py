@@ -18,6 +18,7 @@ from ...admin.find import SearchResult
 from ...admin.roles import BULK_SAGA_RULES, SAGA_RULES, SCHEDULE_RULES, Role
 from ...admin.starts import SCHEDULE_ACTIONS, list_schedule_views
 from ..audit import AuditLog, AuditPage
+from ..errors import HTTPProblem
 from ..health import HealthMonitor
 from ..monitor.poller import ClusterPoller
 from ..shared_audit import DaemonAuditLog
@@ -98,6 +99,7 @@ class QueryEndpoint(msgspec.Struct, frozen=True):
 
     `name` is its template name and operation id. The handler receives the `target` path parameter.
     `page_defaults` are the query parameters in which the page differs from the API.
+    `reader_handler` replaces the handler for roles that may not see application data.
     """
 
     path: str
@@ -108,6 +110,7 @@ class QueryEndpoint(msgspec.Struct, frozen=True):
     handler: Callable[[APIContext, str, Any], Awaitable[Any]]
     role: Role = Role.READER
     page_defaults: dict[str, str] = {}
+    reader_handler: Callable[[APIContext, str, Any], Awaitable[Any]] | None = None
 
 
 class ActionEndpoint(msgspec.Struct, frozen=True):
@@ -190,6 +193,15 @@ async def _sagas(context: APIContext, target: str, request: SagaQuery) -> schema
     return await list_sagas(context.coordinator, context.poller.latest, request)
 
 
+async def _sagas_for_reader(
+    context: APIContext, target: str, request: SagaQuery
+) -> schemas.SagaListResponse:
+    if request.containing.strip():
+        detail = "searching the arguments of sagas needs the role operator"
+        raise HTTPProblem(403, detail, "use a token with that role, or filter by prefix")
+    return await _sagas(context, target, request)
+
+
 async def _saga_detail(
     context: APIContext, target: str, request: SagaPageQuery
 ) -> schemas.SagaResponse:
@@ -208,7 +220,13 @@ async def _schedule(
 
 
 async def _search(context: APIContext, target: str, request: SearchQuery) -> SearchResult:
-    return await search(context.coordinator, context.poller, request)
+    return await search(context.coordinator, context.poller, request, searches_arguments=True)
+
+
+async def _search_for_reader(
+    context: APIContext, target: str, request: SearchQuery
+) -> SearchResult:
+    return await search(context.coordinator, context.poller, request, searches_arguments=False)
 
 
 async def _audit(context: APIContext, target: str, request: AuditQuery) -> AuditPage:
@@ -260,6 +278,7 @@ QUERY_ENDPOINTS = (
         SagaQuery,
         schemas.SagaListResponse,
         _sagas,
+        reader_handler=_sagas_for_reader,
     ),
     QueryEndpoint(
         "/sagas/{target:path}",
@@ -315,6 +334,7 @@ QUERY_ENDPOINTS = (
         SearchQuery,
         SearchResult,
         _search,
+        reader_handler=_search_for_reader,
     ),
     QueryEndpoint(
         "/audit",

@@ -30,8 +30,9 @@ from syncpoint.saga.journal import store
 from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from syncpoint.saga.journal.listing import PARKED, SagaSelection, count_matching, select_sagas
+from syncpoint.saga.journal.text_search import SearchCoverage
 
-from ...admin.bulk import BulkTarget, format_filter, iter_run_targets, iter_saga_targets
+from ...admin.bulk import BulkTarget, SearchGap, format_filter, iter_run_targets, iter_saga_targets
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
 from ...admin.roles import SAGA_RULES
 from ...admin.saga_labels import find_labels, label_saga
@@ -183,11 +184,11 @@ class SagaFilter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     since: str = ""
     until: str = ""
 
-    def select(self, *, include_ended: bool = False) -> SagaSelection:
+    def select(self, *, include_ended: bool = False, containing: str = "") -> SagaSelection:
         """Return the validated filter, or raise a 400 problem."""
         fields = {name: getattr(self, name) for name in SagaFilter.__struct_fields__}
         try:
-            return select_sagas(**fields, include_ended=include_ended)
+            return select_sagas(**fields, include_ended=include_ended, containing=containing)
         except ConfigurationError as error:
             problem, _, fix = str(error).rpartition(": ")
             raise HTTPProblem(400, problem, fix) from error
@@ -198,8 +199,10 @@ class SagaQuery(SagaFilter, frozen=True, kw_only=True):
 
     `ended` includes the finished sagas that the log retains. `order` is by start time.
     With it, `step` and `error` also select the sagas that such an error has undone.
+    `containing` is a part of the id or of a value in the arguments, and needs the role operator.
     """
 
+    containing: str = ""
     ended: bool = False
     order: Literal["oldest", "newest"] = "oldest"
     after: UUID | None = None
@@ -211,7 +214,7 @@ async def list_sagas(
 ) -> SagaListResponse:
     """Return a page of matching sagas."""
     selection = msgspec.structs.replace(
-        query.select(include_ended=query.ended),
+        query.select(include_ended=query.ended, containing=query.containing),
         newest_first=query.order == "newest",
         after=RunId(str(query.after)) if query.after else None,
     )
@@ -219,19 +222,22 @@ async def list_sagas(
     views: list[SagaView] = []
     after = None
     reader = await get_saga_reader(coordinator)
-    async for _, view in iter_selected_sagas(reader, selection):
+    coverage = SearchCoverage.for_request()
+    async for _, view in iter_selected_sagas(reader, selection, coverage):
         if len(views) == limit:
             after = views[-1].run
             break
         views.append(view)
     views = await explain_views(reader, views)
+    after = after or coverage.stopped_after
+    gaps = coverage.describe_gaps()
     if not (after or query.after):
-        return SagaListResponse(views, None, len(views))
+        return SagaListResponse(views, None, len(views), gaps)
     total = count_matching(
         poll.survey.statuses, selection, reader.threshold, reader.alive, now_ms()
     )
     is_outdated = poll.problem or (total or 0) <= len(views)
-    return SagaListResponse(views, after, None if is_outdated else total)
+    return SagaListResponse(views, after, None if is_outdated else total, gaps)
 
 
 # Actions on one saga, which must still do what their dry run stated
@@ -439,7 +445,7 @@ async def iter_bulk_targets(
     request: BulkSagaRequest,
     by: str,
     runs: Sequence[str] | None,
-) -> AsyncIterator[BulkTarget]:
+) -> AsyncIterator[BulkTarget | SearchGap]:
     """Yield the previewed `runs` or, for a dry run, the sagas that the request selects."""
     selection = request.select()
     reader = await get_saga_reader(coordinator)

@@ -369,11 +369,15 @@ class SagaListResponse(msgspec.Struct, frozen=True):
 
     `matching` is the total over all pages, as of the daemon's latest poll. It is null if that poll
     cannot tell, for example for several pages that may include finished sagas.
+
+    `incomplete` says why matches may be missing. If a search stopped early, `after` continues it,
+    even from an empty page.
     """
 
     sagas: Sequence[SagaView]
     after: str | None
     matching: int | None = None
+    incomplete: Sequence[str] = ()
 
 
 class SagaResponse(msgspec.Struct, frozen=True, kw_only=True):

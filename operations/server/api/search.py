@@ -1,4 +1,4 @@
-"""The search by id, key, label or name, for the API and the dashboard."""
+"""The search by id, key, label, name or argument, for the API and the dashboard."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from ..monitor.poller import ClusterPoller
 
 
 class SearchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Query for everything that has `q` as an id, key, label or name."""
+    """Query for everything that has `q` as an id, key, label or name, or in a saga's arguments."""
 
     q: str = ""
 
 
 async def search(
-    coordinator: Coordinator, poller: ClusterPoller, query: SearchQuery
+    coordinator: Coordinator, poller: ClusterPoller, query: SearchQuery, *, searches_arguments: bool
 ) -> SearchResult:
     """Search the log, the latest poll and the overview's groups of undone sagas.
 
-    Every role gets the same result, so labels that are stored through a payload codec are left out.
+    Labels that are stored through a payload codec are left out for every role.
     """
     poll = poller.latest
     gaps = describe_unreachable({} if poll.snapshot is None else poll.snapshot.unreachable)
@@ -35,7 +35,15 @@ async def search(
         parse_search(query.q)
     except ConfigurationError as error:
         raise HTTPProblem(400, str(error), "shorten the search") from error
-    found = await find(coordinator, query.q, poll.views, gaps, poll.survey, reveals_encoded=False)
+    found = await find(
+        coordinator,
+        query.q,
+        poll.views,
+        gaps,
+        poll.survey,
+        reveals_encoded=False,
+        searches_arguments=searches_arguments,
+    )
     undone = [
         SearchMatch(field, name, "name", group.describe(group.count), group.page)
         for group in poller.history.undone.list_groups()

@@ -43,6 +43,7 @@ from ..access.authorization import mount, require_principal
 from ..access.csrf import get_csrf_token
 from ..access.pages import create_template_environment
 from ..access.paths import get_raw_path, get_root_path, parent_page
+from ..access.tokens import Role
 from ..api.endpoints import ACTION_ENDPOINTS, ActionEndpoint, APIContext
 from ..api.overview import build_overview
 from ..api.schemas import ActionResult, Overview
@@ -171,6 +172,7 @@ class Dashboard:
         text = self._templates.get_template(name).render(
             csrf=get_csrf_token(request),
             principal=principal,
+            is_operator=principal.may(Role.OPERATOR),
             allowed=allowed,
             roles=roles,
             here=here,

@@ -1,10 +1,10 @@
-"""Conformance checks for `Journal.search_sagas`."""
+"""Conformance checks for `Journal.search_sagas` and `Journal.scan_starts`."""
 
 from __future__ import annotations
 
 import random
 
-from syncpoint.coordinator.log.journal import RunSearch, SagaRun, id_to_number
+from syncpoint.coordinator.log.journal import RunSearch, SagaRun, ScannedStart, id_to_number
 from syncpoint.coordinator.model import SagaStart
 from tests.integration.conformance.journal_suite import journal_check
 from tests.integration.conformance.log_suite import LogHarness
@@ -28,6 +28,7 @@ def _holds(search: RunSearch, run: SagaRun, entries: tuple[bytes, ...]) -> bool:
 
     return (
         search.low <= id_to_number(run.start.run) < search.high
+        and (not search.runs or id_to_number(run.start.run) in search.runs)
         and search.ended in (None, run.ended_ms is not None)
         and run.start.saga.startswith(search.prefix)
         and search.definition in ("", run.start.definition)
@@ -35,6 +36,16 @@ def _holds(search: RunSearch, run: SagaRun, entries: tuple[bytes, ...]) -> bool:
         and has(entries, search.in_any_entry)
         and has(entries[-1:], search.in_last_entry)
     )
+
+
+async def _check_scan(log, search: RunSearch, runs: list[SagaRun]) -> None:
+    expected = [
+        ScannedStart(number, run.start.saga, run.start.definition, run.start.body)
+        for run in (runs[::-1] if search.newest_first else runs)
+        if search.low <= (number := id_to_number(run.start.run)) < search.high
+        and not (search.ended is False and run.ended_ms)
+    ]
+    assert [start async for batch in log.scan_starts(search) for start in batch] == expected, search
 
 
 @journal_check
@@ -58,6 +69,9 @@ async def saga_search_filters_orders_and_pages(harness: LogHarness) -> None:
         names = choice.sample(sorted(CONDITIONS), 3)
         bounds = choice.choice(({}, {}, {"low": numbers[5]}, {"high": numbers[18]}))
         search = RunSearch(**{name: choice.choice(CONDITIONS[name]) for name in names}, **bounds)
+        await _check_scan(log, search, [run for run, _ in stored])
+        if choice.random() < 0.3:
+            search = search.among(choice.sample(numbers, 12))
         expected = [run for run, entries in stored if _holds(search, run, entries)]
         expected = expected[::-1] if search.newest_first else expected
         page = list(await log.search_sagas(search, 7))

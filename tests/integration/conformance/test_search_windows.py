@@ -34,6 +34,10 @@ async def test_saga_search_across_small_windows(kind, request, monkeypatch):
     monkeypatch.setattr(kv_search, "MAX_INDEXED_RUNS", 8)
     monkeypatch.setattr(kv_search, "RUNS_PER_BATCH", 3)
     monkeypatch.setattr(kv_search, "ENTRIES_PER_READ", 2)
+    for module in (sqlite_search, postgresql_search):
+        monkeypatch.setattr(module, "MAX_SCAN_RUNS", 5)
+    monkeypatch.setattr(sqlite_search, "MAX_SCAN_BYTES", 10)
+    monkeypatch.setattr(postgresql_search, "MAX_SCAN_BYTES", 200)
     harness = IMPLEMENTATIONS[kind](request)
     try:
         await saga_search_filters_orders_and_pages(harness)

@@ -59,6 +59,7 @@ class StoredSaga:
     kind: str = "completed"
     function: str = "place_order"
     service: str = "shop"
+    arguments: bytes = b'{"order":"42"}'
 
     @property
     def run(self) -> str:
@@ -70,7 +71,7 @@ class StoredSaga:
 
     def start(self) -> SagaStart:
         service = ServiceIdentity(self.service, "app.sagas", "/srv/app/sagas.py", ("billing",), "a")
-        record = codec.SagaStartRecord(b'{"order":"42"}', "d" * 32, service)
+        record = codec.SagaStartRecord(self.arguments, "d" * 32, service)
         return SagaStart(self.id, self.run, self.function, codec.encode_start(record, run=self.run))
 
     def entries(self) -> Iterator[bytes]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 
@@ -10,8 +12,12 @@ from syncpoint._operations.lra.journal import LRAStore
 from syncpoint._operations.lra.model import LRAStarted
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.errors import LogUnavailable
+from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.memory import Memory
+from syncpoint.saga.journal import text_search
+from syncpoint.saga.journal.envelopes import with_payload_codec
+from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.operations.server_app import ServerHarness
 from tests.support.saga.many_sagas import StoredSaga
 from tests.support.virtual_time import virtual_clock
@@ -133,3 +139,77 @@ async def test_search_opens_the_page_of_a_saga_with_an_unusual_id(server, id):
     page = await browser.get(location)
     assert page.status_code == 200 and saga.run in page.text
     assert "<script>x" not in page.text and "\x1b" not in page.text
+
+
+async def write_sagas(journal, *arguments) -> None:
+    for number, value in enumerate(arguments):
+        data = json.dumps(value).encode()
+        await StoredSaga(f"new-{number}", now_ms() + number, "parked", arguments=data).write(
+            journal
+        )
+
+
+async def test_search_of_arguments_needs_the_operator_role(server):
+    await write_sagas(server.log, {"customer": "Globex"})
+    operator = await server.browser(Role.OPERATOR)
+    assert (await operator.get("/search?q=globex")).headers["location"] == "/sagas/new-0"
+    page = (await operator.get("/sagas?containing=globex")).text
+    assert "new-0<" in page and "order-1<" not in page and "Act on all" not in page
+    reader = server.visitor(server.token(Role.READER))
+    assert (await reader.get("/api/v1/sagas?containing=globex")).status_code == 403
+    assert not (await reader.get("/api/v1/search?q=globex")).json()["matches"]
+    reader = await server.browser(Role.READER)
+    assert (await reader.get("/sagas?containing=globex")).status_code == 403
+    assert "needs the role operator" in (await reader.get("/search?q=globex")).text
+    assert (await reader.get("/search?q=EW-0")).headers["location"] == "/sagas/new-0"
+    assert 'name="containing"' not in (await reader.get("/sagas")).text
+
+
+@pytest.mark.parametrize("max_sagas", [3, 100])
+async def test_search_answers_right_and_wrong_guesses_of_a_secret_alike(
+    server, monkeypatch, max_sagas
+):
+    monkeypatch.setattr(text_search, "MAX_SAGAS_PER_REQUEST", max_sagas)
+    await write_sagas(
+        server.log,
+        {"password": "sesame"},
+        {"headers": [["Authorization", "sesame"], {"name": "api_key", "value": "sesame"}]},
+        {"pin": "sesame", "note": "open sesame"},
+        {"address": "postgresql://ada:sesame@db/shop"},
+        {"note": "token=sesame**"},
+    )
+    client = server.visitor(server.token(Role.OPERATOR))
+    for query in ("search?q=", "sagas?order=newest&limit=1&containing="):
+        wrong = (await client.get(f"/api/v1/{query}sesamo")).text
+        right = (await client.get(f"/api/v1/{query}sesame")).text
+        assert right == wrong.replace("sesamo", "sesame")
+        assert ("stopped early" in right) == (max_sagas == 3)
+        assert "new-" not in (await client.get(f"/api/v1/{query}**")).text
+        assert "new-3" in (await client.get(f"/api/v1/{query}db/shop")).text
+
+
+async def test_search_that_stops_early_says_so_and_continues(server, monkeypatch):
+    monkeypatch.setattr(text_search, "MAX_SAGAS_PER_REQUEST", 3)
+    await write_sagas(server.log, {"name": "Globex"}, {}, {})
+    client = server.visitor(server.token(Role.OPERATOR))
+    first = (await client.get("/api/v1/sagas?containing=globex")).json()
+    assert (first["sagas"], first["matching"]) == ([], None)
+    assert first["incomplete"] == ["The search stopped early, after 3 sagas."]
+    last = (await client.get(f"/api/v1/sagas?containing=globex&after={first['after']}")).json()
+    assert [saga["saga"] for saga in last["sagas"]] == ["new-0"]
+    assert (last["after"], last["incomplete"]) == (None, [])
+    browser = await server.browser(Role.OPERATOR)
+    assert "Continue the search" in (await browser.get("/sagas?containing=globex")).text
+    page = (await browser.get("/search?q=globex")).text
+    assert "new-0" in page and "stopped early" in page and "containing=globex" in page
+
+
+async def test_search_and_filters_name_the_missing_codec(server):
+    encoded = with_payload_codec(server.log, Payloads(aes_codec(OLD_KEY)))
+    await write_sagas(encoded, {"name": "Globex"})
+    browser = await server.browser(Role.OPERATOR)
+    for path in ("/search?q=globex", "/sagas?containing=globex", "/sagas?error=KeyError"):
+        assert "set payload_codec" in (await browser.get(path)).text, path
+    client = server.visitor(server.token(Role.OPERATOR))
+    preview = await client.post("/api/v1/sagas/resume", json={"reason": "x", "error": "KeyError"})
+    assert "set payload_codec" in preview.json()["incomplete"][0]
