@@ -13,13 +13,11 @@ from collections.abc import Iterable, Mapping
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.saga.core.model import CHILD_STEP_PREFIX, REMOTE_STEP_PREFIX
 from syncpoint.saga.core.timeline import StepLine
-from syncpoint.saga.journal.relatives import get_parent_link
+from syncpoint.saga.journal.relatives import get_parent_link, is_generated
 from syncpoint.saga.journal.store import find_run, get_service_name
 
 MAX_LOOKUPS = 20
 
-_GENERATED_ID = re.compile(r"[-0-9a-f]{16}.*/(step|compensation)\b")
-"""Matches the idempotency key of a step, from which the ids of its children are derived."""
 _MENTIONED_ID = re.compile(r"\bsaga (\S*\w)")
 
 
@@ -38,11 +36,6 @@ async def label_saga(journal: Journal, run: SagaRun) -> str:
             break
         link = above
     return f"{label_function(start.definition, get_service_name(run))}, for {link.saga}"
-
-
-def is_generated(saga: str, run: str = "") -> bool:
-    """Return whether a saga id is its run id or derives from an idempotency key."""
-    return saga == run or _GENERATED_ID.search(saga) is not None
 
 
 def label_function(function: str, service: str) -> str:

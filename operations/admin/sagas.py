@@ -64,7 +64,13 @@ from syncpoint.saga.journal.monitor import (
     read_status,
     take_census,
 )
-from syncpoint.saga.journal.relatives import CONCURRENT_READS, Relative, find_children, find_parent
+from syncpoint.saga.journal.relatives import (
+    CONCURRENT_READS,
+    Relative,
+    find_children,
+    find_parent,
+    is_generated,
+)
 from syncpoint.saga.journal.store import outline_timeline
 from syncpoint.saga.journal.text_search import SearchCoverage
 from syncpoint.saga.worker.locks import list_saga_locks
@@ -79,7 +85,6 @@ from .saga_blockers import Blocker, BlockerSearch, list_awaited, list_failed
 from .saga_labels import (
     apply_labels,
     find_labels,
-    is_generated,
     label_function,
     label_saga,
     label_steps,

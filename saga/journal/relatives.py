@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Container, Sequence
 
 import msgspec
@@ -20,6 +21,8 @@ from .store import find_run, get_service_name, note_enqueued, read_entries
 
 CONCURRENT_READS = 20
 UNKNOWN_STATE = "UNKNOWN"
+_GENERATED_ID = re.compile(r"[-0-9a-f]{16}.*/(step|compensation)\b")
+"""Matches the idempotency key of a step, from which the ids of its children are derived."""
 
 
 class Relative(msgspec.Struct, frozen=True):
@@ -54,6 +57,11 @@ def get_parent_link(run: SagaRun) -> ParentLink | None:
         return read_start_record(run.start).parent
     except ValueError:
         return None
+
+
+def is_generated(saga: str, run: str = "") -> bool:
+    """Return whether a saga id is its run id or derives from an idempotency key."""
+    return saga == run or _GENERATED_ID.search(saga) is not None
 
 
 def is_child(run: SagaRun, parent_run: RunId, link: ChildLinked) -> bool:

@@ -37,6 +37,7 @@ from syncpoint.coordinator.values.stored import to_plain
 
 from ..core.timeline import mask_timeline, read_timeline
 from . import codec, store
+from .relatives import is_generated
 
 BATCH_SIZE = 1_000
 MAX_SAGAS_PER_REQUEST = 200_000
@@ -48,7 +49,6 @@ _IGNORED = re.compile("[\u0300-\u036f\u00ad\u200b\u2060\ufeff]")
 _EQUIVALENTS = {"\u2018": "'", "\u2019": "'", "\u201c": '"', "\u201d": '"', "\u0131": "i"}
 _QUOTED = re.compile(r"""(["'`]) ?(\S.*?) ?\1""")
 _DECIMAL = re.compile(r"-?[0-9]+\.[0-9]+")
-_CHILD_ID = re.compile("[0-9a-f-]{36}/.+/step")
 
 
 class TextSearch:
@@ -112,11 +112,7 @@ class TextSearch:
 
     def _is_in_id(self, saga: str, run: int) -> bool:
         """Test an id unless it is generated, as its random digits would match many numbers."""
-        return (
-            self._text in _normalize(saga)
-            and saga != str(UUID(int=run))
-            and not _CHILD_ID.fullmatch(saga)
-        )
+        return self._text in _normalize(saga) and not is_generated(saga, str(UUID(int=run)))
 
     def _is_in(self, arguments: Any) -> bool:
         values = _list_values(arguments)
