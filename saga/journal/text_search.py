@@ -55,7 +55,7 @@ class TextSearch:
     """A search for text as it was typed. With `ids_only`, arguments are not read."""
 
     def __init__(self, typed: str, *, ids_only: bool = False) -> None:
-        text = _normalize(typed)
+        text = " ".join(_normalize(typed).split())
         self._text = quoted[2] if (quoted := _QUOTED.fullmatch(text)) else text
         self._ids_only = ids_only
         self._numbers: set[str] = set()
@@ -90,7 +90,8 @@ class TextSearch:
             arguments = codec.decode_start(start.body, run=start.run).arguments
             with suppress(PayloadCodecError):  # it started before its service had a codec
                 entries = await store.read_entries(journal, start.run)
-            timeline = mask_timeline(read_timeline(entries), entries, arguments)
+            timeline = read_timeline(entries)
+            mask_timeline(timeline, entries, arguments)
         except (ValueError, ProtocolError):  # the arguments of an unreadable saga are not shown
             return False
         return self._is_in(timeline.arguments)
@@ -112,14 +113,17 @@ class TextSearch:
 
     def _is_in_id(self, saga: str, run: int) -> bool:
         """Test an id unless it is generated, as its random digits would match many numbers."""
-        return self._text in _normalize(saga) and not is_generated(saga, str(UUID(int=run)))
+        return self._is_in_text(saga) and not is_generated(saga, str(UUID(int=run)))
 
     def _is_in(self, arguments: Any) -> bool:
         values = _list_values(arguments)
-        text = _normalize(_SEPARATOR.join(values).replace(VALUE_MASK, _SEPARATOR))
-        if self._text in text:
+        if self._is_in_text(_SEPARATOR.join(values).replace(VALUE_MASK, _SEPARATOR)):
             return _SEPARATOR not in self._text
         return bool(self._numbers) and not self._numbers.isdisjoint(values)
+
+    def _is_in_text(self, text: str) -> bool:
+        text = text.lower() if text.isascii() else _normalize(text)
+        return self._text in (" ".join(text.split()) if " " in self._text else text)
 
 
 class SearchCoverage(msgspec.Struct):
@@ -179,12 +183,11 @@ async def _iter_batches(
 
 
 def _normalize(text: str) -> str:
-    """Remove differences of case, accents, Unicode form, quotation marks and spacing."""
-    if not text.isascii():
-        text = _IGNORED.sub("", unicodedata.normalize("NFKD", text))
-        for character, equivalent in _EQUIVALENTS.items():
-            text = text.replace(character, equivalent)
-    return " ".join(text.casefold().split())
+    """Remove differences of case, accents, Unicode form and quotation marks."""
+    text = _IGNORED.sub("", unicodedata.normalize("NFKD", text))
+    for character, equivalent in _EQUIVALENTS.items():
+        text = text.replace(character, equivalent)
+    return text.casefold()
 
 
 def _list_values(arguments: Any) -> list[str]:
@@ -195,15 +198,23 @@ def _list_values(arguments: Any) -> list[str]:
         kind = type(node)
         if kind is str:
             values.append(node)
+        elif kind is dict and "value" not in node:
+            if secret_keys := _find_secret_keys(*node):
+                for key, item in node.items():
+                    if key not in secret_keys or not (type(item) is str or is_secret(key, item)):
+                        nodes.append(item)
+            else:
+                nodes += node.values()
         elif kind is int or kind is float:
             values.append(str(node))
-        elif kind is dict and not _may_name_secret(*node):
-            nodes += node.values()
-        elif kind is dict or kind is list:
+        elif kind is list and len(node) != 2:
+            nodes += node
+        elif kind is dict or kind is list:  # one item may name another, which is slower to test
             nodes += [item for _, item, is_named in iter_items(node) if not is_named]
     return values
 
 
 @lru_cache(maxsize=1024)
-def _may_name_secret(*keys: str) -> bool:
-    return "value" in keys or any(map(is_secret, keys))
+def _find_secret_keys(*keys: str) -> frozenset[str]:
+    """Return the keys under which a string is secret."""
+    return frozenset(filter(is_secret, keys))
