@@ -321,9 +321,9 @@ async def test_rate_admits_no_burst_while_threads_are_busy(monkeypatch) -> None:
     sagas, is_free = Sagas(coordinator), asyncio.Event()
     acquire = SagaThreadPool.acquire_thread
 
-    async def acquire_when_free(pool: SagaThreadPool) -> Any:
+    async def acquire_when_free(pool: SagaThreadPool, ahead_ms: int) -> Any:
         await is_free.wait()
-        return await acquire(pool)
+        return await acquire(pool, ahead_ms)
 
     monkeypatch.setattr(SagaThreadPool, "acquire_thread", acquire_when_free)
     monkeypatch.setattr(SagaThreadPool, "try_acquire_thread", lambda pool: None)
