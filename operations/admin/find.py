@@ -153,6 +153,8 @@ class SearchMatch(msgspec.Struct, frozen=True):
     page: str
     began_ms: int | None = None
     activity: str = ""
+    label: str = ""
+    """The readable name of a child saga with a generated id."""
 
     def describe(self) -> str:
         """Return the summary for display, with a waiting saga's activity in place of "running"."""
@@ -349,7 +351,10 @@ class _Search:
         kind = "action" if is_lra(run.start) else "saga"
         page = get_saga_page(view.saga, view.run)
         activity = "" if self._alive is None else view.activity
-        self._add(SearchMatch(kind, view.saga, matched, summary, page, _began_ms(run), activity))
+        began_ms = _began_ms(run)
+        self._add(
+            SearchMatch(kind, view.saga, matched, summary, page, began_ms, activity, view.label)
+        )
 
     async def find_locks_and_members(self) -> None:
         engine = self._engine

@@ -12,6 +12,7 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.passwords import SecretMasker
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.sanitize import escape_text
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.core.status import QUEUED, SagaStatus
 from syncpoint.saga.core.timeline import Timeline
@@ -161,6 +162,11 @@ class Blocker(msgspec.Struct, frozen=True, kw_only=True):
         """Return a phrase such as `reserve in stock, which has no worker`."""
         via = f" (called by {self.via[-1]})" if self.via else ""
         return f"{self.label}{via}, which {self.condition}"
+
+    @property
+    def unescaped(self) -> dict[str, str]:
+        """A label that restores the line breaks of `error`, which ancestors' errors escape."""
+        return {escape_text(self.error): self.error} if "\n" in self.error else {}
 
     def is_named_in(self, message: str) -> bool:
         """Return whether an ancestor's error only passes on this saga's failure."""

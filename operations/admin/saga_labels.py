@@ -19,6 +19,7 @@ from syncpoint.saga.journal.store import find_run, get_service_name
 MAX_LOOKUPS = 20
 
 _MENTIONED_ID = re.compile(r"\bsaga (\S*\w)")
+_MENTIONED_STEP = re.compile(rf"((?:{REMOTE_STEP_PREFIX}|{CHILD_STEP_PREFIX})[^\s:]*\w)(:\w+:\d+)?")
 
 
 async def label_saga(journal: Journal, run: SagaRun) -> str:
@@ -54,6 +55,12 @@ def label_step(name: str) -> str:
 def label_steps(steps: Iterable[StepLine]) -> dict[str, str]:
     """Return the labels of the steps that call child sagas, by step name."""
     return {step.name: label for step in steps if (label := label_step(step.name)) != step.name}
+
+
+def label_mentioned_steps(messages: Iterable[str]) -> dict[str, str]:
+    """Like `label_steps`, for the names and ids of steps in Syncpoint's own messages."""
+    matches = (match for text in messages for match in _MENTIONED_STEP.finditer(text))
+    return {match[0]: label_step(match[1]) for match in matches}
 
 
 async def find_labels(journal: Journal, messages: Iterable[str]) -> dict[str, str]:

@@ -125,8 +125,8 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
     if detail.activity in (QUEUED, SLEEPING):
         state += f", now {detail.activity}"
     summary = detail.explain()
-    labels = detail.labels
     blocker = detail.blocker
+    labels = detail.labels | (blocker.unescaped if blocker else {})
     cause = timeline.cause
     if blocker and blocker.is_named_in(cause):
         cause = blocker.describe()
@@ -171,7 +171,7 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
     _print_inputs(detail, console)
     for command in _list_commands(detail):
         console.print(f"{'command':13} {command}", soft_wrap=True)
-    console.print(_build_tree(detail))
+    console.print(_build_tree(detail, labels))
     if failed := find_last_failure(timeline):
         _print_traceback(
             console, apply_labels(name_operation(*failed), labels), failed[1].traceback
@@ -181,7 +181,7 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
         _print_traceback(console, blocker.place, blocker.traceback or blocker.error)
 
 
-def _build_tree(detail: SagaDetail) -> Tree:
+def _build_tree(detail: SagaDetail, labels: Mapping[str, str]) -> Tree:
     tree = Tree(detail.run.start.definition)
     steps = detail.line.steps
     shown = set(range(len(steps)))
@@ -196,7 +196,7 @@ def _build_tree(detail: SagaDetail) -> Tree:
     for index in sorted(shown):
         if omitted := index - previous - 1:
             tree.add(f"... {omitted} more steps; --json shows them all")
-        _add_step(tree, steps[index], detail.began_ms, detail.labels)
+        _add_step(tree, steps[index], detail.began_ms, labels)
         previous = index
     return tree
 

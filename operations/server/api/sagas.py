@@ -35,7 +35,7 @@ from syncpoint.saga.journal.text_search import SearchCoverage
 from ...admin.bulk import BulkTarget, SearchGap, format_filter, iter_run_targets, iter_saga_targets
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
 from ...admin.roles import SAGA_RULES
-from ...admin.saga_labels import find_labels, label_saga
+from ...admin.saga_labels import find_labels, label_mentioned_steps, label_saga
 from ...admin.saga_summary import list_held_events
 from ...admin.saga_values import InvalidResult, parse_step_result
 from ...admin.sagas import (
@@ -306,7 +306,8 @@ async def intervene(
         raise HTTPProblem(404, f"there is no saga {saga}", "check the list of sagas")
     result = await _apply(journal, run, intervention, confirmed=None)
     version = _compute_version(run, result)
-    labels = await find_labels(journal, result.consequences)
+    messages = result.proposal, result.message, *result.consequences
+    labels = label_mentioned_steps(messages) | await find_labels(journal, messages)
     if label := await label_saga(journal, run):
         labels[saga] = f'"{label}"'
     if request.version in ("", version):
