@@ -25,7 +25,7 @@ DAEMON_SETTINGS = {**SETTINGS, "overdue_after": 5}
 READ_INTERVAL = 0.5
 OVERVIEW_BOUND = 40.0
 """The time in which the overview must show a change."""
-ORDER_ID = re.compile(r"^saga-[a-z-]+/\d+$")
+ORDER_ID = re.compile(r"^saga-[a-z-]+\/\d+$")  # Playwright needs the slash escaped
 
 
 class Observer:
