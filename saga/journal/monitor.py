@@ -22,6 +22,7 @@ from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
 
 from ..core.failing import FailingOperation, FailureThreshold
+from ..core.model import CHILD_STEP_PREFIX, ParentLink
 from ..core.status import SagaActivity, SagaStatus
 from ..core.timeline import Timeline
 from .codec import is_lra
@@ -100,8 +101,16 @@ def create_status(run: SagaRun, *, is_lra: bool = False) -> SagaStatus:
         service=service.name if service else "",
         activity=SagaActivity.WAITING,
         mark_ms=run.due_ms,
-        parent_run=parent.run if parent and not parent.detached else "",
+        parent_run=_get_parent_run(run, parent),
     )
+
+
+def _get_parent_run(run: SagaRun, link: ParentLink | None) -> str:
+    if link is not None:
+        return "" if link.detached else link.run
+    # Without the payload codec, only a generated id shows the parent.
+    parent, is_child, _ = run.start.saga.partition(f"/{CHILD_STEP_PREFIX}")
+    return parent if is_child else ""
 
 
 def _note_wakeup(status: SagaStatus, run: SagaRun, now_ms: int) -> SagaStatus:

@@ -70,7 +70,7 @@ MIN_FAILED = 5
 FAILED_SHARE = 0.1
 MIN_UNKNOWN = 3
 UNKNOWN_SHARE = 0.01
-_LEADING_ALERTS = ("not looking", "participant away")
+_LEADING_ALERTS = ("not looking", "participant away", "member failing")
 """Outages cause other alerts, and the banner of a page shows only the first."""
 
 

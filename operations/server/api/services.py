@@ -68,7 +68,7 @@ class ServiceResponse(ServiceSummary, frozen=True, kw_only=True):
 
 
 def list_service_summaries(poller: ClusterPoller, alerts: Sequence[Alert]) -> list[ServiceSummary]:
-    """Return the services with recent processes, sagas or problems; those with problems first."""
+    """Return the services with recent processes, sagas or problems, in the order of `alerts`."""
     problems: dict[str, list[Alert]] = {}
     for alert in alerts:
         for detail in alert.details:
@@ -96,7 +96,8 @@ def list_service_summaries(poller: ClusterPoller, alerts: Sequence[Alert]) -> li
                 problems=problems.get(name, []),
             )
         )
-    return sorted(summaries, key=lambda summary: (not summary.problems, summary.service))
+    ranks = {name: rank for rank, name in enumerate(problems)}
+    return sorted(summaries, key=lambda each: (ranks.get(each.service, len(ranks)), each.service))
 
 
 def show_service(

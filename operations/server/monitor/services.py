@@ -140,7 +140,11 @@ class ServiceHistory:
 
     def add(self, heartbeat: Heartbeat, previous: MemberCounters, now_ms: int) -> None:
         """Note a live member, and its failures since the `previous` counters."""
-        failures = _count_failures(heartbeat.tally) - _count_failures(previous)
+        tally = heartbeat.tally
+        has_worked = tally.committed or tally.aborted or tally.unknown
+        if not (has_worked or heartbeat.saga_workers or heartbeat.sweeps):
+            return  # a command, or a daemon that is starting, under the application's name
+        failures = _count_failures(tally) - _count_failures(previous)
         for service in list_services(heartbeat):
             self.seen_ms[service] = now_ms
             self._failed_ms |= {(counter, label, service): now_ms for counter, label in failures}

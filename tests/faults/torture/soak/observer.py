@@ -78,7 +78,10 @@ class Observer:
             self._phase = self.seen.after
             if not self._expected.explanation:
                 await asyncio.to_thread(self._save_overview, "during")
-                return
+
+    async def investigate(self) -> None:
+        """Look for the cause and an affected order in a browser, while the fault lasts."""
+        if self._expected.explanation:
             await asyncio.to_thread(self._follow_alert)
             work = self._stage.round.work.items()
             self.affected = {name for name, each in work if each.is_affected and not each.finished}

@@ -132,18 +132,18 @@ def build_outage(
     )
 
 
-NO_STOCK_WORKER = Expectation(
-    ["no worker", "sagas overdue: .*reserve"], explanation=r"stock has no worker; \d+ sagas wait"
+def expect_outage(explanation: str, *causes: str) -> Expectation:
+    """Expect an outage that fails HTTP orders, and may last a minute while the browser runs."""
+    effects = ["in doubt for long", "keeps failing"]
+    return Expectation(causes, effects, ["frequent aborts"], explanation)
+
+
+NO_STOCK_WORKER = expect_outage(
+    r"stock has no worker; \d+ sagas wait", "no worker", "sagas overdue: .*reserve"
 )
-NO_ORDERS_WORKER = Expectation(["no worker"], explanation="orders has no worker")
-NO_DATABASE = Expectation(
-    ["member failing: .*cannot be reached"], explanation="payments: db cannot be reached"
-)
-READ_ONLY_STOCK = Expectation(
-    ["member failing: .*read-only"],
-    lingering=["frequent aborts"],
-    explanation="stock: database stock is read-only",
-)
+NO_ORDERS_WORKER = expect_outage("orders has no worker", "no worker")
+NO_DATABASE = expect_outage("payments: db cannot be reached", "member failing: .*cannot be reached")
+READ_ONLY_STOCK = expect_outage("stock: database stock is read-only", "member failing: .*read-only")
 PARKED_PAYMENTS = replace(PARKED_ORDERS, explanation="payments: .*parked.*UndefinedTable in debit")
 
 SCENARIOS = {
