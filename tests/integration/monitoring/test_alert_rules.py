@@ -116,6 +116,17 @@ def test_each_alert_fires_only_for_its_cause(tmp_path):
     assert "SyncpointInDoubt" in check_alerts(tmp_path, (HEALTHY, ["SyncpointInDoubt"]))
 
 
+def test_in_doubt_alert_fires_once_when_the_service_is_known(tmp_path):
+    name = 'syncpoint_in_doubt_decided_oldest_seconds{branch_service="stock",participant="db"}'
+    both = {name: "61x10", 'syncpoint_in_doubt_oldest_seconds{participant="db"}': "61x10"}
+    cases = [
+        (HEALTHY | {name: "61x10"}, ["SyncpointInDoubt"]),
+        (HEALTHY | both, ["SyncpointInDoubt"]),
+        (HEALTHY | {name: "59x10"}, []),
+    ]
+    assert check_alerts(tmp_path, *cases) == ""
+
+
 def test_due_work_that_cannot_be_counted_alerts(tmp_path):
     unknown = {'syncpoint_due_work_unknown{kind="outbox",name="events"}': "1x10"}
     assert check_alerts(tmp_path, (HEALTHY | unknown, ["SyncpointWorkOverdue"])) == ""
