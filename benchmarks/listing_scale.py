@@ -28,7 +28,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -126,9 +126,10 @@ def server_cpu(parent: int) -> float:
 async def list_page(log, fields: dict[str, str]) -> int:
     selection = select_sagas(**fields, include_ended=True, newest_first=True)
     count = 0
-    async for _ in iter_selected_sagas(SagaReader(log, {}), selection):
-        if (count := count + 1) == PAGE_SIZE:
-            break
+    async with aclosing(iter_selected_sagas(SagaReader(log, {}), selection)) as selected:
+        async for _ in selected:
+            if (count := count + 1) == PAGE_SIZE:
+                break
     return count
 
 

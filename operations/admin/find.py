@@ -10,7 +10,7 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from urllib.parse import quote, urlencode
 from uuid import UUID
 
@@ -296,10 +296,11 @@ class _Search:
         )
         coverage = SearchCoverage.for_request()
         reader = await self._get_reader(self._engine.log)
-        async for run, view in iter_selected_sagas(reader, selection, coverage):
-            self._add_saga_view(run, view, _BY_ID_PART if ids_only else _BY_TEXT)
-            if len(self.matches) > MAX_MATCHES:
-                break
+        async with aclosing(iter_selected_sagas(reader, selection, coverage)) as selected:
+            async for run, view in selected:
+                self._add_saga_view(run, view, _BY_ID_PART if ids_only else _BY_TEXT)
+                if len(self.matches) > MAX_MATCHES:
+                    break
         self.gaps += coverage.describe_gaps()
         return len(self.matches) <= MAX_MATCHES and not coverage.stopped_after
 

@@ -7,8 +7,8 @@ is *parked*, that is, stopped until an operator acts. Only the decision log is r
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from contextlib import aclosing, suppress
 from functools import cached_property, partial
 from typing import Any, cast
 
@@ -419,7 +419,7 @@ async def _list_blocker_choices(journal: Journal, blocker: Blocker) -> list[Saga
 
 async def iter_selected_sagas(
     reader: SagaReader, selection: SagaSelection, coverage: SearchCoverage | None = None
-) -> AsyncIterator[tuple[SagaRun, SagaView]]:
+) -> AsyncGenerator[tuple[SagaRun, SagaView], None]:
     """Yield the selected runs with their views, reading the log on demand."""
     coverage = coverage or SearchCoverage()
     summarize = partial(build_saga_view, reader)
@@ -427,13 +427,14 @@ async def iter_selected_sagas(
     matching = iter_matching_sagas(
         reader.journal, selection, summarize, coverage, failure_tags=tags
     )
-    async for run, view in matching:
-        if selection.activity not in ("", view.activity):
-            continue
-        if selection.matches_failures(view.failures, view.undone_by):
-            yield run, view
-        elif _has_encoded_failure(run, view):
-            coverage.encoded_failures += 1
+    async with aclosing(matching):
+        async for run, view in matching:
+            if selection.activity not in ("", view.activity):
+                continue
+            if selection.matches_failures(view.failures, view.undone_by):
+                yield run, view
+            elif _has_encoded_failure(run, view):
+                coverage.encoded_failures += 1
 
 
 def _has_encoded_failure(run: SagaRun, view: SagaView) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
+from contextlib import aclosing
 from typing import Any
 
 import msgspec
@@ -377,15 +378,16 @@ async def _iter_views(
     count = 0
     batch: list[SagaView] = []
     coverage = SearchCoverage()
-    async for _, view in iter_selected_sagas(sagas, selection, coverage):
-        batch.append(view)
-        count += 1
-        if count == limit:
-            break
-        if len(batch) == CONCURRENT_READS:
-            for explained in await explain_views(sagas, batch):
-                yield explained
-            batch.clear()
+    async with aclosing(iter_selected_sagas(sagas, selection, coverage)) as selected:
+        async for _, view in selected:
+            batch.append(view)
+            count += 1
+            if count == limit:
+                break
+            if len(batch) == CONCURRENT_READS:
+                for explained in await explain_views(sagas, batch):
+                    yield explained
+                batch.clear()
     for explained in await explain_views(sagas, batch):
         yield explained
     for gap in coverage.describe_gaps():

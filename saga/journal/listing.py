@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Sequence
 from contextlib import aclosing
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
@@ -288,6 +288,7 @@ _Summary = TypeVar("_Summary", bound=FilterableSummary)
 MIN_BATCH_SIZE = 51
 MAX_BATCH_SIZE = 500
 MAX_CONCURRENT_READS = 20
+MAX_RARE_RUNS = 150
 UNFILTERED_RUNS = 200
 """Runs that a query for parked sagas reads in full, because a damaged journal counts as parked."""
 
@@ -349,7 +350,7 @@ async def iter_matching_sagas(
     coverage: SearchCoverage,
     *,
     failure_tags: Sequence[bytes] = (),
-) -> AsyncIterator[tuple[SagaRun, _Summary]]:
+) -> AsyncGenerator[tuple[SagaRun, _Summary], None]:
     """Yield the selected runs with their summaries, reading the log on demand.
 
     `failure_tags` are those of other events after which `summarize` may report a saga as failing.
@@ -364,18 +365,19 @@ async def iter_matching_sagas(
         candidates = _iter_text_candidates(journal, selection, search, text, coverage)
     else:
         candidates = _iter_candidates(journal, selection, search)
-    async for run in candidates:
-        if run is not None and _matches_start(selection, run):
-            batch.append(run)
-        if run is None or len(batch) == MAX_CONCURRENT_READS:
-            if selection.containing:
-                matches = await asyncio.gather(*(text.matches(journal, item) for item in batch))
-                batch = list(compress(batch, matches))
-            summaries = await asyncio.gather(*map(summarize, batch))
-            for candidate, summary in zip(batch, summaries, strict=True):
-                if not selection.state or is_in_state(summary, selection.state):
-                    yield candidate, summary
-            batch = []
+    async with aclosing(candidates):
+        async for run in candidates:
+            if run is not None and _matches_start(selection, run):
+                batch.append(run)
+            if run is None or len(batch) == MAX_CONCURRENT_READS:
+                if selection.containing:
+                    matches = await asyncio.gather(*(text.matches(journal, item) for item in batch))
+                    batch = list(compress(batch, matches))
+                summaries = await asyncio.gather(*map(summarize, batch))
+                for candidate, summary in zip(batch, summaries, strict=True):
+                    if not selection.state or is_in_state(summary, selection.state):
+                        yield candidate, summary
+                batch = []
 
 
 def _matches_start(selection: SagaSelection, run: SagaRun) -> bool:
@@ -394,8 +396,20 @@ async def _iter_text_candidates(
     search: RunSearch,
     text: TextSearch,
     coverage: SearchCoverage,
-) -> AsyncIterator[SagaRun | None]:
+) -> AsyncGenerator[SagaRun | None, None]:
     """Like `_iter_candidates`, for only the runs that may contain a text."""
+    # The log finds a rare state faster. It would also match an error's name in masked values.
+    if selection.state and not selection.failure.error:
+        in_state = []
+        async for run in _iter_candidates(journal, selection, search):
+            if run is not None:
+                in_state.append(id_to_number(run.start.run))
+            if len(in_state) > MAX_RARE_RUNS:
+                break
+        if not in_state:
+            return
+        if len(in_state) <= MAX_RARE_RUNS:
+            search = search.among(in_state)
     async with aclosing(text.iter_candidates(journal, search, coverage)) as batches:
         async for runs in batches:
             async for run in _iter_candidates(journal, selection, search.among(runs)):
@@ -404,7 +418,7 @@ async def _iter_text_candidates(
 
 async def _iter_candidates(
     journal: Journal, selection: SagaSelection, search: RunSearch
-) -> AsyncIterator[SagaRun | None]:
+) -> AsyncGenerator[SagaRun | None, None]:
     """Yield the runs of a search, and None before each further request and at the end."""
     searches = [search]
     size = MIN_BATCH_SIZE
@@ -511,10 +525,11 @@ async def list_summaries(
     summaries: list[ListedSaga] = []
     summarize = partial(_summarize, journal, threshold)
     coverage = SearchCoverage()
-    async for _, summary in iter_matching_sagas(journal, selection, summarize, coverage):
-        summaries.append(summary)
-        if len(summaries) == limit:
-            break
+    async with aclosing(iter_matching_sagas(journal, selection, summarize, coverage)) as selected:
+        async for _, summary in selected:
+            summaries.append(summary)
+            if len(summaries) == limit:
+                break
     if coverage.has_encoded_arguments:
         raise PayloadCodecError(
             "the arguments of some sagas are encrypted and cannot be searched: set payload_codec "

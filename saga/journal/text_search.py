@@ -39,7 +39,7 @@ from ..core.timeline import mask_timeline, read_timeline
 from . import codec, store
 from .relatives import is_generated
 
-BATCH_SIZE = 1_000
+BATCH_SIZE = 500
 MAX_SAGAS_PER_REQUEST = 200_000
 """The sagas after which a search of the daemon or of `syncpoint find` stops."""
 
@@ -70,6 +70,8 @@ class TextSearch:
         """Yield the runs that may match, in order and in batches that are not empty."""
         async with aclosing(_iter_batches(journal, search, coverage)) as batches:
             async for starts in batches:
+                if search.runs:
+                    starts = [start for start in starts if start.run in search.runs]
                 if search.prefix or search.definition or search.in_body:
                     starts = [
                         start
@@ -78,7 +80,7 @@ class TextSearch:
                     ]
                 if runs := [start.run for start in starts if self._may_match(start, coverage)]:
                     yield runs
-                await asyncio.sleep(0)  # a batch may need no I/O
+                await asyncio.sleep(0)  # let other tasks run, including a log's read-ahead
 
     async def matches(self, journal: Journal, run: SagaRun) -> bool:
         """Test a candidate's id and masked arguments. Raises `LogUnavailable`."""

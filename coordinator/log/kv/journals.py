@@ -61,7 +61,7 @@ GroupWrite = Callable[[KVTransaction], Awaitable[bool]]
 """Performs a write in a request that it may share, and returns whether its conditions held."""
 
 
-class RunValue(msgspec.Struct, array_like=True, frozen=True):
+class RunValue(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The value of `run/RUN`. Later versions may add fields."""
 
     saga: str

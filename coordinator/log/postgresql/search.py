@@ -9,10 +9,14 @@ window first intersects a scan per condition, and only the remaining runs are lo
 
 from __future__ import annotations
 
+import asyncio
+from binascii import unhexlify
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from operator import attrgetter
 
 import msgspec
 
+from ...runtime.scheduling import stop_tasks
 from ...stores.postgresql.session import Rows
 from ..codec import TRANSACTION_BYTES
 from ..journal import MAX_SCAN_BYTES, MAX_SCAN_RUNS, RunSearch, ScannedStart, pack_number
@@ -76,12 +80,20 @@ async def iter_candidates(
 async def scan_starts(
     select: Callable[[str], Awaitable[Rows]], table: str, layout: Keyspace, search: RunSearch
 ) -> AsyncGenerator[list[ScannedStart], None]:
-    """Implement `Journal.scan_starts`."""
-    while rows := await select(_PLANNER_SETTINGS + _Queries(table, layout, search).first_starts()):
-        starts = to_scanned_starts(_starts_decoder.decode(bytes.fromhex(rows[0][0])))
-        starts.sort(key=lambda start: start.run, reverse=search.newest_first)
-        yield starts
-        search = search.after(starts[-1].run)
+    """Implement `Journal.scan_starts`. The server reads a batch ahead of the caller."""
+
+    async def read(rest: RunSearch) -> Rows:
+        return await select(_PLANNER_SETTINGS + _Queries(table, layout, rest).first_starts())
+
+    reading = asyncio.create_task(read(search))
+    try:
+        while rows := await reading:
+            starts = to_scanned_starts(_starts_decoder.decode(unhexlify(rows[0][0])))
+            starts.sort(key=attrgetter("run"), reverse=search.newest_first)
+            reading = asyncio.create_task(read(search.after(starts[-1].run)))
+            yield starts
+    finally:
+        await stop_tasks([reading], grace=1.0)  # cancelling it would close its connection
 
 
 class _Queries(msgspec.Struct, frozen=True):

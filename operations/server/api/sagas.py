@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import aclosing
 from hashlib import blake2s
 from typing import Annotated, Any, Literal
 from uuid import UUID
@@ -223,11 +224,12 @@ async def list_sagas(
     after = None
     reader = await get_saga_reader(coordinator)
     coverage = SearchCoverage.for_request()
-    async for _, view in iter_selected_sagas(reader, selection, coverage):
-        if len(views) == limit:
-            after = views[-1].run
-            break
-        views.append(view)
+    async with aclosing(iter_selected_sagas(reader, selection, coverage)) as selected:
+        async for _, view in selected:
+            if len(views) == limit:
+                after = views[-1].run
+                break
+            views.append(view)
     views = await explain_views(reader, views)
     after = after or coverage.stopped_after
     gaps = coverage.describe_gaps()

@@ -16,7 +16,7 @@ from syncpoint.coordinator.errors import PayloadCodecError
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.coordinator.runtime.scheduling import now_ms
-from syncpoint.saga.journal import text_search
+from syncpoint.saga.journal import listing, text_search
 from syncpoint.saga.journal.envelopes import with_payload_codec
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.saga.many_sagas import JOURNALS, StoredSaga
@@ -80,7 +80,7 @@ async def test_search_ignores_an_argument_that_a_step_receives_as_a_secret():
     coordinator = Coordinator("memory:", cluster="shop")
     sagas = Sagas(coordinator)
 
-    @sagas.step(retriable=True)
+    @sagas.step(harmless=True)
     async def log_in(password: str) -> None:
         pass
 
@@ -96,6 +96,7 @@ async def test_search_ignores_an_argument_that_a_step_receives_as_a_secret():
 
 async def test_search_combines_with_filters_and_pages(monkeypatch):
     monkeypatch.setattr(text_search, "BATCH_SIZE", 4)
+    monkeypatch.setattr(listing, "MAX_RARE_RUNS", 4)
     coordinator = Coordinator("memory:", cluster="shop")
     sagas = Sagas(coordinator)
     async with coordinator:
@@ -113,6 +114,7 @@ async def test_search_combines_with_filters_and_pages(monkeypatch):
             {"service": "stock"},
             {"prefix": "1"},
             {"state": "parked"},
+            {"state": "completed"},
             {"state": "failed-to-compensate"},
         ):
             expected = [saga for saga in await sagas.list(**filters) if int(saga.id) % 2]
