@@ -82,6 +82,9 @@ class BlockerSearch:
 
     def _describe(self, run: SagaRun, line: Timeline) -> Blocker:
         status = create_status(run).with_timeline(line)
+        if status.classify(self._now_ms, self._reader.alive) == QUEUED:
+            # If the end of a child woke it, its journal does not show that it is due.
+            status = replace(status, due_ms=status.began_ms)
         label = label_function(status.function, status.service)
         summary = SagaExplainer(
             line=line, began_ms=status.began_ms, now_ms=self._now_ms, owner_alive=True

@@ -18,7 +18,7 @@ from syncpoint.saga.journal.store import find_run, get_service_name
 
 MAX_LOOKUPS = 20
 
-_MENTIONED_ID = re.compile(r"\bsaga (\S*\w)")
+_WORD = re.compile(r"\w\S*\w")
 _MENTIONED_STEP = re.compile(rf"((?:{REMOTE_STEP_PREFIX}|{CHILD_STEP_PREFIX})[^\s:]*\w)(:\w+:\d+)?")
 
 
@@ -65,8 +65,8 @@ def label_mentioned_steps(messages: Iterable[str]) -> dict[str, str]:
 
 async def find_labels(journal: Journal, messages: Iterable[str]) -> dict[str, str]:
     """Return the function and service of the children that messages mention, by generated id."""
-    mentioned = dict.fromkeys(saga for text in messages for saga in _MENTIONED_ID.findall(text))
-    generated = list(filter(is_generated, mentioned))[:MAX_LOOKUPS]
+    words = dict.fromkeys(word for text in messages for word in _WORD.findall(text))
+    generated = [word for word in words if word.isprintable() and is_generated(word)][:MAX_LOOKUPS]
     runs = await asyncio.gather(*(find_run(journal, saga) for saga in generated))
     return {
         run.start.saga: label_function(run.start.definition, get_service_name(run))

@@ -21,7 +21,7 @@ from .store import find_run, get_service_name, note_enqueued, read_entries
 
 CONCURRENT_READS = 20
 UNKNOWN_STATE = "UNKNOWN"
-_GENERATED_ID = re.compile(r"[-0-9a-f]{16}.*/(step|compensation)\b")
+_GENERATED_ID = re.compile(r"[-0-9a-f]{16}/.+/(step|compensation)\b")
 """Matches the idempotency key of a step, from which the ids of its children are derived."""
 
 

@@ -127,11 +127,15 @@ class Shop(AsyncExitStack):
     async def show_everywhere(self, capsys):
         """Return the order's page, the list, and both commands' output without the commands."""
         shown = await self.run(capsys, show_saga, "ORD-400")
+        table = await self.run(capsys, print_saga_list, SagaSelection(include_ended=True), None)
+        lines = table.splitlines()
+        column = lines[1].index("activity")
+        unwrapped = " ".join(line[column:].strip() for line in lines)
         return [
             text(await self.page()),
             text(await self.page("?ended=true")),
             re.sub("syncpoint sagas .*", "", shown),
-            await self.run(capsys, print_saga_list, SagaSelection(include_ended=True), None),
+            table + unwrapped,
         ]
 
 
@@ -152,7 +156,7 @@ async def test_waiting_order_names_the_child_that_has_no_worker(shop, capsys, fo
     saga = await shop.until_status("has no worker")
     outputs = await shop.show_everywhere(capsys)
     for output in outputs:
-        assert re.search(r"waits for reserve in stock, which(\s+order .*)? has no worker", output)
+        assert "waits for reserve in stock, which has no worker" in output
         assert not RAW_NAMES.search(output)
     [child] = saga["children"]
     matches = (await shop.browser.get("/search?q=chair")).text
