@@ -64,7 +64,7 @@ async def iter_candidates(
         has_few = not await select_runs(_Queries(keys_table, layout, search).nth_active_run(size))
     while True:
         keys = _Queries(keys_table, layout, search)
-        ends = [] if has_few else await select_runs(keys.nth_run(size))
+        ends = [] if has_few or search.runs else await select_runs(keys.nth_run(size))
         end = int.from_bytes(ends[0], "big") if ends else None
         window = _Queries(table, layout, search if end is None else search.through(end))
         runs = await select_runs(window.matching_runs(limit, scans=not has_few))

@@ -13,7 +13,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 
-from ...admin.bulk import BulkResult, BulkTarget
+from ...admin.bulk import BulkResult, BulkTarget, SearchGap
 from ...admin.find import SearchResult
 from ...admin.roles import BULK_SAGA_RULES, SAGA_RULES, SCHEDULE_RULES, Role
 from ...admin.starts import SCHEDULE_ACTIONS, list_schedule_views
@@ -413,7 +413,7 @@ def _schedule_endpoint(verb: str) -> ActionEndpoint:
 def _bulk_saga_endpoint(verb: str, summary: str) -> ActionEndpoint:
     def find(
         context: APIContext, runs: Sequence[str] | None, request: BulkSagaRequest, by: str
-    ) -> AsyncIterator[BulkTarget]:
+    ) -> AsyncIterator[BulkTarget | SearchGap]:
         return iter_bulk_targets(context.coordinator, verb, request, by, runs)
 
     path = f"/sagas/{verb}"

@@ -151,6 +151,7 @@ async def write_sagas(journal, *arguments) -> None:
 
 async def test_search_of_arguments_needs_the_operator_role(server):
     await write_sagas(server.log, {"customer": "Globex"})
+    server.desk.poller.latest = await server.desk.poller._poll()
     operator = await server.browser(Role.OPERATOR)
     assert (await operator.get("/search?q=globex")).headers["location"] == "/sagas/new-0"
     page = (await operator.get("/sagas?containing=globex")).text
