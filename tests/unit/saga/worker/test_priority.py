@@ -260,7 +260,8 @@ async def test_head_start_does_not_wait_for_a_full_worker(cluster, client):
     await cluster.add()
     await client.fill()
     await asyncio.sleep(5)
-    for name in "abcdef":
+    for name in "abcdefgh":  # the full worker ranks first for about half of them
+        await asyncio.sleep(1)
         await client.job.ahead(HOUR).enqueue(name)
         assert await cluster.count_calls_before(name) == 0
 
@@ -278,6 +279,7 @@ async def test_head_start_is_found_behind_the_cursor(cluster, client, monkeypatc
     await client.fill()
     await asyncio.sleep(9)
     for name in "abcd":
+        await asyncio.sleep(STEP_SECONDS + 0.5)  # an ordinary saga moves the cursor on
         await client.job.ahead(HOUR).enqueue(name)
         assert await cluster.count_calls_before(name) == 0
 
