@@ -5,7 +5,6 @@ Every role sees them, so they have the classes of exceptions, but not their mess
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from urllib.parse import quote
 
@@ -54,17 +53,19 @@ def explain_missing_workers(survey: ServiceSurvey) -> Iterator[AlertDetail]:
 
 
 def explain_parked(survey: ServiceSurvey) -> Iterator[AlertDetail]:
-    """Yield a detail for each service with parked sagas, which names their commonest failure."""
+    """Yield a detail for each service with parked sagas, which names the oldest one's failure."""
     for name, state in survey.states.items():
-        failures = Counter(get_failure(saga.status) for saga in state.stuck if saga.status.parked)
-        for failure, count in failures.most_common(1):
-            total = failures.total()
-            text = f"{total:,} saga{'s are' if total > 1 else ' is'} parked until an operator acts"
-            cause = " in ".join(filter(None, (failure.error, failure.step)))
-            if cause:
-                text += f" ({cause})" if count == total else f" ({count:,} for {cause})"
-            page = get_service_page(name, WaitReason.PARKED) if name else "/needs"
-            yield create_detail([name], text, page)
+        parked = [saga.status for saga in state.stuck if saga.status.parked]
+        if not parked:
+            continue
+        failure = get_failure(parked[0])
+        cause = " in ".join(filter(None, (failure.error, failure.step))) or "cause unknown"
+        if len(parked) == 1:
+            text = f"1 saga is parked until an operator acts ({cause})"
+        else:
+            text = f"{len(parked):,} sagas are parked until an operator acts (the oldest: {cause})"
+        page = get_service_page(name, WaitReason.PARKED) if name else "/needs"
+        yield create_detail([name], text, page)
 
 
 def explain_failing(survey: ServiceSurvey) -> Iterator[AlertDetail]:

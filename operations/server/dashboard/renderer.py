@@ -87,6 +87,7 @@ class Dashboard:
         }
         self._templates.globals |= {
             "now_ms": now_ms,
+            "label_saga": lambda saga: context.poller.latest.services.label_saga(saga),
             "find_last_failure": find_last_failure,
             "name_operation": name_operation,
             "saga_chart": build_saga_chart,

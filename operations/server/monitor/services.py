@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
+from functools import cached_property
 
 import msgspec
 
@@ -17,9 +18,11 @@ from syncpoint.coordinator.members.base import Heartbeat, MemberCounters, SagaCo
 from syncpoint.coordinator.model import MemberId
 from syncpoint.saga.core.status import QUEUED, SagaStatus
 from syncpoint.saga.journal.monitor import StuckSaga
+from syncpoint.saga.journal.relatives import is_generated
 from syncpoint.saga.journal.workers import has_function, list_workers
 
 from ...admin.due import measure_sagas
+from ...admin.saga_labels import label_function
 from ...admin.sagas import SagaSurvey
 
 COMMAND_SERVICE = "syncpoint"
@@ -105,6 +108,18 @@ class ServiceSurvey:
         root = self._roots.get(status.run, status)
         self._roots |= dict.fromkeys(children, root)
         return root
+
+    def label_saga(self, saga: str) -> str:
+        """Return a saga's id, or a label if it is an unfinished child with a generated id."""
+        child = self._children.get(saga) if is_generated(saga) else None
+        if child is None:
+            return saga
+        return f"{label_function(child.function, child.service)}, for {self.find_root(child).saga}"
+
+    @cached_property
+    def _children(self) -> Mapping[str, SagaStatus]:
+        statuses = self._statuses
+        return {each.saga: each for each in statuses.values() if each.parent_run in statuses}
 
 
 class ServiceState(msgspec.Struct):
