@@ -147,7 +147,7 @@ async def test_half_commit_is_reported_with_its_service(shop, databases, owner_a
     assert states == {"orders": "ended", "stock": "to be ended"}
 
     page = (await shop.client.get(f"/transactions/{transaction}")).text
-    assert "by <b>orders</b>" in page and '"Service">stock<' in page
+    assert "by <b>orders</b>" in page and "in service stock" in page
 
     await shop.start("stock")
     await until(lambda: not shop.stores["stock"].prepared)
