@@ -26,13 +26,20 @@ if TYPE_CHECKING:
 ADVANCE_INTERVAL = 0.5
 ADVANCE_LAG_MS = 100
 """How far the search stays behind the clock, since a due time is chosen before it is written."""
-SEARCH_DELAY_FACTOR = 20
-"""The delay after a read that only serves head starts, as a multiple of its time."""
-MAX_SEARCH_DELAY = 1.0
+SEARCH_DELAY = 1.0
+MAX_SEARCH_DELAY = 5.0
+MIN_SEARCH_DELAY_FACTOR = 20
+MAX_SEARCH_DELAY_FACTOR = 100
 MAX_PASSING = 32
 """The sagas with a head start that a worker claims out of order at a time."""
 
 _T = TypeVar("_T")
+
+
+def choose_search_delay(read_seconds: float) -> float:
+    """Return the delay after a search for head starts: a second, unless it is cheap or costly."""
+    delay = max(SEARCH_DELAY, read_seconds * MIN_SEARCH_DELAY_FACTOR)
+    return min(delay, read_seconds * MAX_SEARCH_DELAY_FACTOR, MAX_SEARCH_DELAY)
 
 
 class HeadStartSearch:
@@ -73,7 +80,7 @@ class HeadStartSearch:
         runnable = [*filter(host.queue.can_run, await anext(pages))]
         found = [*takewhile(get_ahead_ms, runnable[:room])]
         if not found:
-            self._list_at = clock() + min((clock() - began) * SEARCH_DELAY_FACTOR, MAX_SEARCH_DELAY)
+            self._list_at = clock() + choose_search_delay(clock() - began)
         return found
 
 

@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import blake2b
-from itertools import dropwhile
+from itertools import dropwhile, islice
 from math import inf, log2
 from typing import TYPE_CHECKING
 
@@ -63,7 +63,7 @@ from ..log_records import log_saga
 from ..serialization.values import InputArguments
 from .backlog import MAX_KEY_WAITERS, MAX_UNCOUNTED_WAITERS, LimitBacklogs
 from .executor import logger
-from .priority import SEARCH_DELAY_FACTOR, HeadStartSearch
+from .priority import HeadStartSearch, choose_search_delay
 
 if TYPE_CHECKING:
     from ..sagas import Sagas
@@ -183,8 +183,9 @@ class WorkQueue:
         async def mark() -> None:
             with suppress(LogUnavailable):  # a scan passes it on
                 found = await self._host.journal.find_saga(start.saga)
-                if found is not None and not (found.due_ms or found.entries):
-                    await self._host.journal.mark_waiting(start.run, 0, start.due_ms)
+                due_ms = self._advance_if_due(SagaRun(start), start.due_ms)
+                if found is not None and not (found.entries or 0 < found.due_ms <= due_ms):
+                    await self._host.journal.mark_waiting(start.run, 0, due_ms)
             self.on_enqueued(start)
 
         self._engine.run_until_closed(mark())
@@ -218,11 +219,13 @@ class WorkQueue:
 
     async def put(self, saga_run: SagaRun, due_ms: int) -> None:
         """Put a saga without an owner into the queue."""
-        if due_ms <= self._host.clock.now_ms():
-            due_ms = advance_mark(saga_run, due_ms)
+        due_ms = self._advance_if_due(saga_run, due_ms)
         with suppress(LogUnavailable):  # the next scan retries
             await self._host.journal.mark_waiting(saga_run.start.run, saga_run.entries, due_ms)
         self.on_marked(due_ms)
+
+    def _advance_if_due(self, saga_run: SagaRun, due_ms: int) -> int:
+        return advance_mark(saga_run, due_ms) if due_ms <= self._host.clock.now_ms() else due_ms
 
     def on_marked(self, due_ms: int) -> None:
         """Look at the queue from a mark that this process has written."""
@@ -307,6 +310,8 @@ class WorkQueue:
         if chosen and not self._has_passed:  # they must not take every slot that becomes free
             if self.has_backlog and chosen[-1].due_ms < WOKEN_AHEAD:
                 passing = await self._choose_ahead(room)
+            elif self.has_backlog and chosen[-1].due_ms == WOKEN_AHEAD:
+                passing = await self._choose_older(get_ahead_ms(chosen[-1]), room)
             if is_limited and not passing:
                 passing = await self._choose_newest(chosen[-1].due_ms, room)
         self._has_passed = len(passing) == room
@@ -366,6 +371,15 @@ class WorkQueue:
     async def _choose_ahead(self, room: int) -> list[SagaRun]:
         return [*filter(self._is_ready, await self.head_starts.list_first(room))]
 
+    async def _choose_older(self, ahead_ms: int, room: int) -> list[SagaRun]:
+        """Return the sagas that have waited beyond a head start, which woken ones would starve."""
+        last_ms = self._host.clock.now_ms() - ahead_ms
+        names = self._sagas.functions.keys()
+        async for page in iter_due_pages(self._host.journal, WOKEN_AHEAD + 1, last_ms, names):
+            if older := [*islice(filter(self._is_ready, page), room)]:
+                return older
+        return []
+
     async def _choose_newest(self, after_ms: int, room: int) -> list[SagaRun]:
         """Return the sagas that became due last, so that they pass a burst for one limit key.
 
@@ -391,7 +405,11 @@ class WorkQueue:
         now_ms = host.clock.now_ms()
         first_ms = PASSED_ON
         if host.clock.source:
-            first_ms = self._cursor.get_first_ms(began, self._choose_rewind_factor())
+            is_called = self._call in (self._engine.duties.calls or ())
+            is_busy = self._is_active or is_called or self._has_seen_head_start
+            first_ms = self._cursor.get_first_ms(
+                began, is_busy=is_busy, has_backlog=self.has_backlog
+            )
         until_ms = now_ms + LOAD_AHEAD_MS if host.clock.source else DUE_AT_EVENT - 1
         names = self._sagas.functions.keys()
         pages = (
@@ -406,12 +424,6 @@ class WorkQueue:
         yield page
         async for page in pages:
             yield page
-
-    def _choose_rewind_factor(self) -> int:
-        if self.has_backlog or self._has_seen_head_start:
-            return SEARCH_DELAY_FACTOR  # a head start puts a saga behind the cursor
-        is_busy = self._is_active or self._call in (self._engine.duties.calls or ())
-        return REWIND_DELAY_FACTOR if is_busy else IDLE_REWIND_DELAY_FACTOR
 
     def _is_foreign(self, saga_run: SagaRun) -> bool:
         """Return whether a saga is another service's, although a function here has its name."""
@@ -538,10 +550,14 @@ class QueueCursor:
         self._whole_seconds = deque([0.0], maxlen=3)  # a single slow response proves nothing
         self._partial_seconds = 0.0
 
-    def get_first_ms(self, now: float, factor: int = IDLE_REWIND_DELAY_FACTOR) -> int:
+    def get_first_ms(self, now: float, *, is_busy: bool = False, has_backlog: bool = False) -> int:
         """Return the earliest due time that the next poll lists."""
         extra_seconds = min(self._whole_seconds) - self._partial_seconds
-        delay = min(extra_seconds * factor, MAX_REWIND_DELAY)
+        if has_backlog:  # a head start puts a saga behind the cursor
+            delay = choose_search_delay(extra_seconds)
+        else:
+            factor = REWIND_DELAY_FACTOR if is_busy else IDLE_REWIND_DELAY_FACTOR
+            delay = min(extra_seconds * factor, MAX_REWIND_DELAY)
         return PASSED_ON if now >= self._rewound_at + delay else self._first_ms
 
     def advance(self, first_ms: int, next_ms: int, seconds: float, now: float) -> None:

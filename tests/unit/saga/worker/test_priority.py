@@ -79,6 +79,10 @@ class Process:
                     await work(name, 10_000)
                 case "timer":
                     await asyncio.sleep(LONG_WAIT)
+                case "loop":
+                    while True:
+                        await asyncio.sleep(LONG_WAIT)
+                        await work(name, LONG_WAIT // 2)
                 case "event":
                     await sagas.event("go")
                 case "retry":
@@ -127,7 +131,7 @@ class Cluster(AsyncExitStack):
         """Return the number of steps that begin between now and the named one."""
         assert name not in self.calls
         earlier = len(self.calls)
-        async with asyncio.timeout(100):
+        async with asyncio.timeout(500):
             while name not in self.calls:
                 await asyncio.sleep(0.1)
         return self.calls.index(name) - earlier
@@ -164,6 +168,15 @@ async def test_head_start_passes_the_queue(cluster, way):
     await cluster.add(service="stock")
     await asyncio.sleep(3)
     await ENQUEUES[way](client)
+    assert await cluster.count_calls_before() == 0
+
+
+async def test_head_start_applies_if_the_start_time_precedes_the_commit(cluster, client):
+    await client.fill()
+    await cluster.add()
+    async with client.coordinator.transaction():
+        await client.job.ahead(HOUR).at(timedelta(seconds=1)).enqueue("urgent")
+        await asyncio.sleep(3)
     assert await cluster.count_calls_before() == 0
 
 
@@ -231,6 +244,16 @@ async def test_head_start_passes_woken_sagas(cluster, client, idle_seconds, is_w
     assert await cluster.count_calls_before() <= 1
 
 
+async def test_woken_head_starts_do_not_starve_older_work(cluster):
+    worker = await cluster.add()
+    for _ in range(5):  # together they need more than the worker's slot
+        await worker.job.ahead(timedelta(seconds=1)).enqueue("urgent", "loop")
+        await asyncio.sleep(3)
+    await asyncio.sleep(LONG_WAIT)
+    await worker.job.enqueue("ordinary")
+    assert await cluster.count_calls_before("ordinary") <= 2
+
+
 async def test_head_start_passes_the_unloaded_backlog_of_a_limit(cluster, client, monkeypatch):
     monkeypatch.setattr("syncpoint.saga.worker.backlog.MAX_KEY_WAITERS", 2)
     await cluster.add()
@@ -266,22 +289,50 @@ async def test_head_start_does_not_wait_for_a_full_worker(cluster, client):
         assert await cluster.count_calls_before(name) == 0
 
 
-async def test_head_start_is_found_behind_the_cursor(cluster, client, monkeypatch):
-    journal = (await cluster.add()).sagas.engine().journal
+def slow_down_rewinds(worker, monkeypatch, seconds=0.05, first_ms=store.PASSED_ON):
+    """Make reads from the start of the queue slow, and return a list that records them."""
+    rewinds = []
+    journal = worker.sagas.engine().journal
     read = journal.runnable_sagas
 
     async def read_past_other_services(last_ms, after, *arguments, **options):
-        if after is not None and after.due_ms == store.PASSED_ON:
-            await asyncio.sleep(0.05)
+        if after is not None and after.due_ms == first_ms:
+            rewinds.append(last_ms)
+            await asyncio.sleep(seconds)
         return await read(last_ms, after, *arguments, **options)
 
     monkeypatch.setattr(journal, "runnable_sagas", read_past_other_services)
+    return rewinds
+
+
+async def test_head_start_is_found_behind_the_cursor(cluster, client, monkeypatch):
+    slow_down_rewinds(await cluster.add(), monkeypatch)
     await client.fill()
     await asyncio.sleep(9)
     for name in "abcd":
         await asyncio.sleep(STEP_SECONDS + 0.5)  # an ordinary saga moves the cursor on
         await client.job.ahead(HOUR).enqueue(name)
         assert await cluster.count_calls_before(name) == 0
+
+
+@pytest.mark.parametrize(("seconds", "most"), [(0.01, 10), (0.5, 2)])
+async def test_search_without_result_is_rarely_repeated(cluster, monkeypatch, seconds, most):
+    worker = await cluster.add()
+    reads = slow_down_rewinds(worker, monkeypatch, seconds, store.WOKEN_AHEAD)
+    for _ in range(90):
+        await worker.sagas.engine().queue.head_starts.list_first(1)
+        await asyncio.sleep(0.1)
+    assert 0 < len(reads) <= most
+
+
+async def test_idle_worker_rarely_rereads_other_queues_after_a_head_start(cluster, monkeypatch):
+    worker = await cluster.add(slots=10)
+    await (await worker.job.ahead(HOUR).enqueue("urgent")).result()
+    rewinds = slow_down_rewinds(worker, monkeypatch)
+    await asyncio.sleep(10)
+    rewinds.clear()
+    await asyncio.sleep(20)
+    assert 0 < len(rewinds) <= 5
 
 
 @pytest.mark.parametrize(
