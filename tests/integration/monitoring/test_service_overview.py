@@ -149,7 +149,7 @@ async def test_renamed_service_has_the_sagas_of_its_former_name(shop):
 async def test_stopped_service_without_work_keeps_its_row_and_raises_no_alert(shop):
     async def has_processes(count):
         row = await shop.read_row()
-        return row.get("processes") == count == sum(row["releases"].values())
+        return row.get("seen_ms") and row["processes"] == count == sum(row["releases"].values())
 
     async with shop.create_stock(), shop.create_stock():
         await until(lambda: has_processes(2))
