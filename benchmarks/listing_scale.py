@@ -15,7 +15,8 @@ start records, and for a state filter journals, until the page is full. With a p
 `parked`, `failing` and `failed-to-compensate` decode every unfinished journal.
 
 `--search` measures only searches by a value in the arguments, for which the client reads the start
-records on every log. It exits 1 if one takes more than two seconds on SQLite or PostgreSQL.
+records on every log. The rows `box=` include the other lookups of the search box, in a log without
+transactions. It exits 1 if one takes more than two seconds on SQLite or PostgreSQL.
 """
 
 from __future__ import annotations
@@ -34,13 +35,16 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.log_scale import start_store
-from syncpoint._operations.admin.sagas import SagaReader, iter_selected_sagas
+from syncpoint import Coordinator
+from syncpoint._operations.admin.find import find
+from syncpoint._operations.admin.sagas import SagaReader, SagaSurvey, iter_selected_sagas
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import LogIdentity
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.kv.copy import import_log
 from syncpoint.coordinator.log.sqlite.copy import KEYSPACE, open_importer
 from syncpoint.coordinator.model import LogId, id_floor
+from syncpoint.coordinator.values import stored
 from syncpoint.saga.journal.listing import select_sagas
 from tests.support.coordinator.job_costs import DAY_MS, Cost, counting_proxies, write_in_bulk
 from tests.support.saga.many_sagas import StoredSaga, saga_puts
@@ -57,6 +61,9 @@ SEARCHES = (
     {"containing": "customer"},  # a field name
     {"containing": "tok_live"},  # a masked value
     {"containing": "globex", "state": "compensated"},
+    {"box": "nobody"},
+    {"box": "jörg müller"},
+    {"box": "buyer777@"},
 )
 FILTERS = (
     {},
@@ -79,13 +86,16 @@ FILTERS = (
 
 
 def build_arguments(number: int) -> bytes:
+    """Return arguments as they are stored for a pydantic model with a default."""
     name = "Jörg Müller" if number < len(RARE) else "Globex Corporation"
     order = {
         "customer": {"name": name, "email": f"buyer{number % 2000}@example.com"},
         "items": [{"sku": f"SKU-{number % 300}", "quantity": 2}],
         "total": "19.90",
+        stored.UNSET: {"currency": "EUR"},
     }
-    return msgspec.json.encode({"order": order, "card_token": f"tok_live_{number:08}"})
+    arguments = {"order": order, "card_token": f"tok_live_{number:08}"}
+    return stored.COMPATIBLE + msgspec.json.encode(arguments)
 
 
 def generate(size: int, *, unfinished: bool) -> Iterator[StoredSaga]:
@@ -123,7 +133,10 @@ def server_cpu(parent: int) -> float:
     return seconds
 
 
-async def list_page(log, fields: dict[str, str]) -> int:
+async def list_page(coordinator: Coordinator, fields: dict[str, str]) -> int:
+    if "box" in fields:  # the daemon passes the survey of its latest poll
+        return len((await find(coordinator, fields["box"], (), survey=SagaSurvey())).matches)
+    log = coordinator.engine().log
     selection = select_sagas(**fields, include_ended=True, newest_first=True)
     count = 0
     async with aclosing(iter_selected_sagas(SagaReader(log, {}), selection)) as selected:
@@ -143,23 +156,33 @@ async def opened(url: str):
         await log.close()
 
 
+@asynccontextmanager
+async def connected(url: str):
+    coordinator = Coordinator(url, cluster="shop")
+    await coordinator.open(sweep=False)
+    try:
+        yield coordinator
+    finally:
+        await coordinator.close()
+
+
 async def measure(url: str, kind: str, fields: dict[str, str], rounds: int, parent: int) -> float:
     """Print the cost of one filter and return its seconds. The servers descend from `parent`."""
     samples = []
     traffic = Cost()
-    async with opened(url) as log:
+    async with connected(url) as coordinator:
         for _ in range(rounds):
             server = server_cpu(parent)
             began = time.perf_counter()
             cpu = time.process_time()
-            count = await list_page(log, fields)
+            count = await list_page(coordinator, fields)
             wall = time.perf_counter() - began
             cpu = time.process_time() - cpu
             samples.append((wall, cpu, server_cpu(parent) - server))
     # The proxies run in this process, so they get a round of their own.
-    async with counting_proxies(url, traffic) as proxied, opened(proxied) as log:
+    async with counting_proxies(url, traffic) as proxied, connected(proxied) as coordinator:
         traffic.bytes = 0
-        await list_page(log, fields)
+        await list_page(coordinator, fields)
     times = " | ".join(f"{min(column):.2f}" for column in zip(*samples, strict=True))
     name = ", ".join(map("=".join, fields.items())) or "none"
     print(f"| {kind} | {name} | {count} | {times} | {traffic.bytes / 1e6:.1f} |", flush=True)

@@ -701,7 +701,8 @@ class Sagas:
             state: A `SagaState`, "parked" or "failing".
             prefix: The beginning of the saga id.
             containing: A part of the saga id, or of a string or number in the arguments. Case and
-                accents are ignored. Field names and masked values are not searched.
+                accents are ignored. Field names and masked values are not searched. Arguments
+                that this process cannot decrypt are skipped, and a warning is logged.
             since: The earliest start: a `datetime`, an age as a `timedelta`, or text such as "2h".
             until: The time before which the saga started, in the same forms.
             include_ended: Include ended sagas that have not been purged. Ignored with `state`.
@@ -715,7 +716,6 @@ class Sagas:
         Raises:
             ConfigurationError: An argument is invalid.
             LogUnavailable: The log did not respond.
-            PayloadCodecError: With `containing`, the arguments of a saga cannot be decoded.
         """
         if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
             raise ConfigurationError(f"limit is {limit!r:.80}: give a whole number of at least 1")

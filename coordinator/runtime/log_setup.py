@@ -210,8 +210,10 @@ def describe_error_type(error: BaseException) -> str:
 
 def format_traceback_locations(error: BaseException) -> str:
     """Format the source locations of an exception's traceback, without any exception text."""
-    frames = traceback.extract_tb(error.__traceback__)
-    return " > ".join(f"{frame.filename}:{frame.lineno} {frame.name}" for frame in frames)
+    return " > ".join(
+        f"{frame.f_code.co_filename}:{line} {frame.f_code.co_name}"
+        for frame, line in traceback.walk_tb(error.__traceback__)  # reads no source files
+    )
 
 
 _handler: logging.Handler | None = None

@@ -9,6 +9,7 @@ readable for processes that lack the key: they display the state and purge ended
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 
@@ -47,6 +48,9 @@ from ..core.model import (
 )
 from ..replay.context_variables import without_values
 from . import codec
+
+STARTS_PER_DECODE = 100
+"""The start records that a scan passes to the payload codec before other tasks may run."""
 
 
 class JournalOutline(msgspec.Struct, array_like=True):
@@ -274,7 +278,10 @@ class EncodedJournal:
     async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
         async with aclosing(self._journal.scan_starts(search)) as batches:
             async for starts in batches:
-                yield [self._decode_scanned(start) for start in starts]
+                for first in range(0, len(starts), STARTS_PER_DECODE):
+                    part = starts[first : first + STARTS_PER_DECODE]
+                    yield [self._decode_scanned(start) for start in part]
+                    await asyncio.sleep(0)
 
     async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
         return await self._journal.mark_waiting(run, entries, due_ms)

@@ -7,6 +7,7 @@ in them. That narrows the runs to a superset of the matches, and only those are 
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Sequence
 from contextlib import aclosing
@@ -19,14 +20,10 @@ import msgspec
 from msgspec.msgpack import encode
 from msgspec.structs import astuple, replace
 
-from syncpoint.coordinator.errors import (
-    ConfigurationError,
-    LogUnavailable,
-    PayloadCodecError,
-    TransactionError,
-)
+from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
 from syncpoint.coordinator.log.journal import ID_LIMIT, Journal, RunSearch, SagaRun, id_to_number
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms, parse_transaction_id
+from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.payloads import PREFIX
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
@@ -39,6 +36,8 @@ from . import store
 from .codec import DELIVERY_FUNCTION
 from .store import get_service
 from .text_search import SearchCoverage, TextSearch
+
+logger = logging.getLogger("syncpoint.sagas")
 
 # Times, as operators type them.
 
@@ -521,7 +520,7 @@ class ListedSaga(msgspec.Struct, frozen=True, kw_only=True):
 async def list_summaries(
     journal: Journal, selection: SagaSelection, limit: int, threshold: FailureThreshold
 ) -> list[ListedSaga]:
-    """Return the first `limit` selected sagas. Raises `LogUnavailable` or `PayloadCodecError`."""
+    """Return the first `limit` selected sagas. Raises `LogUnavailable`."""
     summaries: list[ListedSaga] = []
     summarize = partial(_summarize, journal, threshold)
     coverage = SearchCoverage()
@@ -531,10 +530,11 @@ async def list_summaries(
             if len(summaries) == limit:
                 break
     if coverage.has_encoded_arguments:
-        raise PayloadCodecError(
-            "the arguments of some sagas are encrypted and cannot be searched: set payload_codec "
+        message = (
+            "the arguments of some sagas are encrypted and were not searched: set payload_codec "
             "to the codec of their service, or exclude them with service=, function= or since="
         )
+        emit(logger, logging.WARNING, "search-incomplete", message)
     return summaries
 
 

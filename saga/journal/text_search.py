@@ -14,9 +14,9 @@ from __future__ import annotations
 import asyncio
 import re
 import unicodedata
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, suppress
-from functools import lru_cache
+from itertools import chain
 from typing import Any
 from uuid import UUID
 
@@ -31,15 +31,18 @@ from syncpoint.coordinator.log.journal import (
     id_to_number,
 )
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.passwords import VALUE_MASK, is_secret, iter_items
+from syncpoint.coordinator.passwords import VALUE_MASK, is_secret, iter_items, mask_in_text
 from syncpoint.coordinator.runtime.payloads import is_encoded
-from syncpoint.coordinator.values.stored import to_plain
+from syncpoint.coordinator.values.stored import parse, to_plain
 
 from ..core.timeline import mask_timeline, read_timeline
 from . import codec, store
+from .envelopes import without_payload_codec
 from .relatives import is_generated
 
 BATCH_SIZE = 500
+GROUP_BYTES = 32 * 1024
+"""The size of the start records that are tested together, before other tasks may run."""
 MAX_SAGAS_PER_REQUEST = 200_000
 """The sagas after which a search of the daemon or of `syncpoint find` stops."""
 
@@ -48,6 +51,7 @@ _IGNORED = re.compile("[\u0300-\u036f\u00ad\u200b\u2060\ufeff]")
 """Accents and invisible characters."""
 _EQUIVALENTS = {"\u2018": "'", "\u2019": "'", "\u201c": '"', "\u201d": '"', "\u0131": "i"}
 _QUOTED = re.compile(r"""(["'`]) ?(\S.*?) ?\1""")
+_NEEDS_CONVERSION = re.compile(rb'\$(?!unset"|secret")[a-z]')
 _DECIMAL = re.compile(r"-?[0-9]+\.[0-9]+")
 
 
@@ -68,6 +72,8 @@ class TextSearch:
         self, journal: Journal, search: RunSearch, coverage: SearchCoverage
     ) -> AsyncGenerator[list[int], None]:
         """Yield the runs that may match, in order and in batches that are not empty."""
+        if self._ids_only:
+            journal = without_payload_codec(journal)
         async with aclosing(_iter_batches(journal, search, coverage)) as batches:
             async for starts in batches:
                 if search.runs:
@@ -78,9 +84,12 @@ class TextSearch:
                         for start in starts
                         if search.matches_start(start.saga, start.definition, start.body)
                     ]
-                if runs := [start.run for start in starts if self._may_match(start, coverage)]:
+                runs = []
+                for group in _iter_groups(starts):
+                    runs += self._select(group, coverage)
+                    await asyncio.sleep(0)  # let other tasks run, including a log's read-ahead
+                if runs:
                     yield runs
-                await asyncio.sleep(0)  # let other tasks run, including a log's read-ahead
 
     async def matches(self, journal: Journal, run: SagaRun) -> bool:
         """Test a candidate's id and masked arguments. Raises `LogUnavailable`."""
@@ -98,28 +107,38 @@ class TextSearch:
             return False
         return self._is_in(timeline.arguments)
 
-    def _may_match(self, start: ScannedStart, coverage: SearchCoverage) -> bool:
-        if start.definition == codec.DELIVERY_FUNCTION:
-            return False
-        if self._is_in_id(start.saga, start.run):
-            return True
-        if self._ids_only:
-            return False
-        if is_encoded(start.body):
-            coverage.has_encoded_arguments = True
-            return False
-        try:
-            return self._is_in(to_plain(codec.peek_arguments(start.body)))
-        except (ValueError, RecursionError):
-            return False
+    def _select(self, starts: list[ScannedStart], coverage: SearchCoverage) -> list[int]:
+        """Return the runs that may match. Most groups have none, which a single test shows."""
+        starts = [start for start in starts if start.definition != codec.DELIVERY_FUNCTION]
+        runs = set()
+        if self._is_in_text(_SEPARATOR.join([start.saga for start in starts])):
+            runs = {start.run for start in starts if self._is_in_id(start.saga, start.run)}
+        arguments = {}
+        for start in () if self._ids_only else starts:
+            if is_encoded(start.body):
+                coverage.has_encoded_arguments |= start.run not in runs
+                continue
+            try:
+                arguments[start.run] = _read_arguments(start.body)
+            except (ValueError, RecursionError):
+                continue
+        if self._is_in(*arguments.values()):
+            runs.update(run for run, value in arguments.items() if self._is_in(value))
+        return [start.run for start in starts if start.run in runs]
 
     def _is_in_id(self, saga: str, run: int) -> bool:
         """Test an id unless it is generated, as its random digits would match many numbers."""
         return self._is_in_text(saga) and not is_generated(saga, str(UUID(int=run)))
 
-    def _is_in(self, arguments: Any) -> bool:
-        values = _list_values(arguments)
-        if self._is_in_text(_SEPARATOR.join(values).replace(VALUE_MASK, _SEPARATOR)):
+    def _is_in(self, *arguments: Any) -> bool:
+        values = _list_values(list(arguments))
+        text = _SEPARATOR.join(values)
+        if _may_embed_secret(text):
+            text = _SEPARATOR.join(
+                mask_in_text(value, VALUE_MASK) if _may_embed_secret(value) else value
+                for value in set(values)
+            )
+        if self._is_in_text(text.replace(VALUE_MASK, _SEPARATOR)):
             return _SEPARATOR not in self._text
         return bool(self._numbers) and not self._numbers.isdisjoint(values)
 
@@ -184,6 +203,37 @@ async def _iter_batches(
     yield batch
 
 
+def _iter_groups(starts: list[ScannedStart]) -> Iterator[list[ScannedStart]]:
+    group = []
+    size = 0
+    for start in starts:
+        group.append(start)
+        size += len(start.body)
+        if size >= GROUP_BYTES:
+            yield group
+            group = []
+            size = 0
+    yield group
+
+
+def _read_arguments(body: bytes) -> Any:
+    """Return a start record's arguments for `_list_values`. Raises `ValueError`.
+
+    Converting them to plain data would double the time of a search, and most have the same values
+    without it: `$secret` is a secret name, and `$unset` matters only if it parts a field `value`
+    from the field that names it.
+    """
+    data = codec.peek_arguments(body)
+    if _NEEDS_CONVERSION.search(data) or data.find(b'"value"') >= 0:
+        return to_plain(data)
+    return parse(data)
+
+
+def _may_embed_secret(text: str) -> bool:
+    """Test for the common forms only, because masking every value would be too slow."""
+    return "=" in text or "earer " in text or ("@" in text and "://" in text)
+
+
 def _normalize(text: str) -> str:
     """Remove differences of case, accents, Unicode form and quotation marks."""
     text = _IGNORED.sub("", unicodedata.normalize("NFKD", text))
@@ -192,31 +242,35 @@ def _normalize(text: str) -> str:
     return text.casefold()
 
 
-def _list_values(arguments: Any) -> list[str]:
-    """Return the strings and numbers in plain data, except those that are secret by name."""
+def _list_values(nodes: list[Any]) -> list[str]:
+    """Return the strings and numbers in plain data, except those that are secret by name.
+
+    It takes one level of nesting at a time, so that a key is tested once for many sagas.
+    """
     values = []
-    nodes = [arguments]
-    for node in nodes:
-        kind = type(node)
-        if kind is str:
-            values.append(node)
-        elif kind is dict and "value" not in node:
-            if secret_keys := _find_secret_keys(*node):
-                for key, item in node.items():
-                    if key not in secret_keys or not (type(item) is str or is_secret(key, item)):
-                        nodes.append(item)
-            else:
-                nodes += node.values()
-        elif kind is int or kind is float:
-            values.append(str(node))
-        elif kind is list and len(node) != 2:
-            nodes += node
-        elif kind is dict or kind is list:  # one item may name another, which is slower to test
-            nodes += [item for _, item, is_named in iter_items(node) if not is_named]
+    while nodes:
+        objects = []
+        children = []
+        for node in nodes:
+            kind = type(node)
+            if kind is str:
+                values.append(node)
+            elif kind is dict and "value" not in node:
+                objects.append(node)
+            elif kind is int or kind is float:
+                values.append(str(node))
+            elif kind is list and (len(node) != 2 or type(node[0]) is not str):
+                children += node
+            elif kind is dict or kind is list:  # one item may name another, which is slower to test
+                children += [item for _, item, is_named in iter_items(node) if not is_named]
+        if secret_keys := set(filter(is_secret, set().union(*objects))):
+            children += [
+                item
+                for node in objects
+                for key, item in node.items()
+                if key not in secret_keys or not (type(item) is str or is_secret(key, item))
+            ]
+        else:
+            children += chain.from_iterable(map(dict.values, objects))
+        nodes = children
     return values
-
-
-@lru_cache(maxsize=1024)
-def _find_secret_keys(*keys: str) -> frozenset[str]:
-    """Return the keys under which a string is secret."""
-    return frozenset(filter(is_secret, keys))

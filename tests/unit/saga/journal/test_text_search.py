@@ -12,13 +12,12 @@ from pydantic import BaseModel, SecretStr
 
 from syncpoint import ConfigurationError, Coordinator, Sagas
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.errors import PayloadCodecError
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.saga.journal import listing, text_search
 from syncpoint.saga.journal.envelopes import with_payload_codec
-from tests.support.coordinator.encryption import OLD_KEY, aes_codec
+from tests.support.coordinator.encryption import NEW_KEY, OLD_KEY, aes_codec
 from tests.support.saga.many_sagas import JOURNALS, StoredSaga
 from tests.support.virtual_time import virtual_clock
 
@@ -94,6 +93,35 @@ async def test_search_ignores_an_argument_that_a_step_receives_as_a_secret():
         assert not await sagas.list(containing="sesa")
 
 
+class Header(BaseModel):
+    name: str = "Authorization"
+    value: str
+
+
+class Login(Account):
+    country: str = "Norway"
+    password: str = "sesame"
+
+
+async def test_right_guess_of_a_secret_reads_no_journal(monkeypatch):
+    coordinator = Coordinator("memory:", cluster="shop")
+    sagas = Sagas(coordinator)
+
+    @sagas.saga
+    async def visit(login: Login, header: Header | None = None, other: Any = None) -> None:
+        pass
+
+    async with coordinator:
+        login = Login(holder="Ada", phrase=SecretStr("sesame"))
+        await visit(login)
+        await visit(login, Header(value="sesame"))
+        await visit(login, other=[("Cookie", "sesame"), {1: 2, "pin": "sesame"}, login])
+        await visit(login, other=["amqp://ada:sesame@mq", "/pay?token=sesame", "Bearer sesame123"])
+        assert len(await sagas.list(containing="norway")) == 4
+        monkeypatch.delattr(text_search.TextSearch, "matches")
+        assert await sagas.list(containing="sesame") == []
+
+
 async def test_search_combines_with_filters_and_pages(monkeypatch):
     monkeypatch.setattr(text_search, "BATCH_SIZE", 4)
     monkeypatch.setattr(listing, "MAX_RARE_RUNS", 4)
@@ -143,13 +171,42 @@ def mixed_log(tmp_path):
     return url
 
 
-def test_blocking_search_raises_for_encrypted_arguments(mixed_log):
-    coordinator = Coordinator(mixed_log, cluster="shop")
+@pytest.mark.parametrize("key", [None, NEW_KEY], ids=["no codec", "another key"])
+def test_search_skips_encrypted_arguments_with_a_warning(mixed_log, caplog, key):
+    coordinator = Coordinator(mixed_log, cluster="shop", payload_codec=key and aes_codec(key))
     sagas = Sagas(coordinator)
     with coordinator.blocking:
         assert [saga.id for saga in sagas.blocking.list(containing=42, service="shop")] == ["plain"]
-        with pytest.raises(PayloadCodecError, match="set payload_codec"):
-            sagas.blocking.list(containing=42)
+        assert "were not searched" not in caplog.text
+        assert [saga.id for saga in sagas.blocking.list(containing=42)] == ["plain"]
+        assert caplog.text.count("were not searched") == 1
+
+
+@pytest.mark.parametrize(
+    ("owner", "work", "count", "size"),
+    [(text_search.codec, "peek_arguments", 10, 50_000), (Payloads, "decode", 300, 1)],
+    ids=["large arguments", "payload codec"],
+)
+async def test_search_lets_other_tasks_run(monkeypatch, owner, work, count, size):
+    coordinator = Coordinator("memory:", cluster="shop", payload_codec=aes_codec(OLD_KEY))
+    sagas = Sagas(coordinator)
+    async with coordinator:
+        for _ in range(count):
+            await sagas.enqueue("reserve", {"note": "x" * size}, service="stock")
+        calls_per_iteration = [0]
+        original = getattr(owner, work)
+
+        def counted(*arguments):
+            calls_per_iteration[-1] += 1
+            return original(*arguments)
+
+        monkeypatch.setattr(owner, work, counted)
+        search = asyncio.create_task(sagas.list(containing="globex"))
+        while not search.done():
+            calls_per_iteration.append(0)
+            await asyncio.sleep(0)
+        assert await search == []
+        assert 0 < max(calls_per_iteration) < count / 2
 
 
 @pytest.mark.parametrize(
