@@ -485,7 +485,8 @@ class WorkQueue:
             with suppress(TransactionError):  # the driver parks the saga with the reason
                 valid = self._sagas.functions[start.definition].parameters.encode_input(given)
                 self._report_ignored(start, stored.parse(given))
-                if stored.to_plain(valid, reveal_secrets=True) != stored.parse(given):
+                # A secret always differs, so the journal tells operators' tools to mask it.
+                if stored.to_plain(valid) != stored.parse(given):
                     return valid
         return b""
 

@@ -93,6 +93,21 @@ async def test_search_ignores_an_argument_that_a_step_receives_as_a_secret():
         assert not await sagas.list(containing="sesa")
 
 
+async def test_search_ignores_a_typed_secret_of_a_saga_enqueued_by_name():
+    coordinator = Coordinator("memory:", cluster="shop")
+    sagas = Sagas(coordinator)
+
+    @sagas.saga
+    async def visit(user: str, word: SecretStr) -> bool:
+        return word.get_secret_value() == "sesame"
+
+    async with coordinator:
+        handle = await sagas.enqueue("visit", {"user": "Grace", "word": "sesame"})
+        assert await handle.result()
+        assert await sagas.list(containing="grace")
+        assert not await sagas.list(containing="sesa")
+
+
 class Header(BaseModel):
     name: str = "Authorization"
     value: str
