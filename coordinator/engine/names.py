@@ -215,11 +215,6 @@ class TransactionNames:
         heartbeat = alive.get(xid.member)
         return find_service(self._catalog, xid) or (heartbeat.service if heartbeat else "")
 
-    def is_called(self, xid: Xid) -> bool:
-        """Return whether a called service is known to have prepared a branch."""
-        entry = self.find_entry([xid])
-        return entry is not None and entry.kind == NameKind.CALLED
-
     async def load(self, xids: Iterable[Xid]) -> None:
         """Read the catalog if it lacks the name of a branch. Log errors are ignored."""
         if any(self.find_entry([xid]) is None for xid in xids):

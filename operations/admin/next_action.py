@@ -113,7 +113,7 @@ def predict_next_action(
     unreachable = sorted(
         {branch.participant for branch in view.branches} & snapshot.unreachable.keys()
     )
-    if view.state is TransactionViewState.IN_FLIGHT or (is_overdue and view.owner_alive):
+    if view.state is TransactionViewState.IN_FLIGHT or (is_overdue and view.has_live_process):
         return _next_for_in_flight(
             view, verdict, outcome + _once_reachable(unreachable), snapshot, settings
         )

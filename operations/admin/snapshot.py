@@ -145,6 +145,11 @@ class TransactionView(msgspec.Struct, frozen=True, gc=False):
         return sum(branch.state in COMPLETED_BRANCH_STATES for branch in self.branches)
 
     @property
+    def has_live_process(self) -> bool:
+        """True if its owner is alive, or another member, such as the owner's caller, runs it."""
+        return self.owner_alive or self.seconds_left is not None
+
+    @property
     def began_by(self) -> str:
         """The service that began it. Empty if unknown, as when only a callee's branch is left."""
         return "" if self.description.name == CALLED_NAME else self.description.service
@@ -173,7 +178,7 @@ class TransactionView(msgspec.Struct, frozen=True, gc=False):
     def version(self) -> str:
         """A hash of `state_key`, with which actions detect concurrent changes."""
         state, *rest = self.state_key
-        if state is TransactionViewState.IN_DOUBT and self.owner_alive:
+        if state is TransactionViewState.IN_DOUBT and self.has_live_process:
             state = TransactionViewState.IN_FLIGHT  # only time has passed
         encoded = repr((self.transaction, state, *rest)).encode()
         return blake2s(encoded, digest_size=6).hexdigest()
@@ -368,9 +373,9 @@ def build_view(
     driver, flight = snapshot.in_flight.get(transaction, (None, None))
     recorded = () if record is None else record.decision.named
     held = snapshot.held.get(transaction, ())
-    xids = [branch.xid for branch in (*recorded, *held)]
-    xids += [xid for xid in map(Xid.parse, incidents) if xid is not None]
-    owner = _find_owner(xids, driver, description, snapshot)
+    members = [branch.xid.member for branch in (*recorded, *held)]
+    members += [xid.member for xid in map(Xid.parse, incidents) if xid is not None]
+    owner = members[0] if members else driver
     owner_alive = owner in snapshot.members
     # A transaction known only from an operator decision finished long ago.
     ended = record.finished if record else not (held or incidents or flight)
@@ -401,21 +406,6 @@ def build_view(
         () if flight is None else flight.locks,
         _match_outcome(description, record),
     )
-
-
-def _find_owner(
-    xids: Sequence[Xid],
-    driver: MemberId | None,
-    description: TransactionDescription,
-    snapshot: ClusterSnapshot,
-) -> MemberId | None:
-    """Return the member that began a transaction or, if that has left no trace, one it called."""
-    for xid in xids:
-        if not (snapshot.names and snapshot.names.is_called(xid)):
-            return xid.member
-    if not xids or (driver and snapshot.members[driver].service == description.service):
-        return driver
-    return xids[0].member
 
 
 def _match_outcome(

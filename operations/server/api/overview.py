@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.engine.recovery_rules import IN_DOUBT_AFTER_MS
 from syncpoint.coordinator.engine.stats import DueWork, Histogram
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import incident_kind, is_restore
@@ -37,7 +38,6 @@ from .members import build_member_alerts, list_members
 from .saga_overview import FailingSaga, build_saga_overview
 from .schemas import (
     Alert,
-    AlertDetail,
     CheckReportResponse,
     CheckResponse,
     LogStatus,
@@ -47,6 +47,7 @@ from .schemas import (
 from .service_alerts import (
     create_detail,
     explain_failing,
+    explain_in_doubt,
     explain_missing_workers,
     explain_overdue,
     explain_parked,
@@ -58,7 +59,6 @@ from .transactions import summarize_transaction
 SLOT_USAGE_THRESHOLD = 0.8
 SLOW_LOG_SECONDS = 0.5
 IN_DOUBT_ALERT_SECONDS = 60.0
-MAX_AWAITED_SERVICES = 5
 MAX_LONGEST_WAITING = 6
 MAX_FAILING_SAGAS = 5
 MAX_POLL_AGE_SECONDS = 30.0
@@ -219,25 +219,23 @@ def _transaction_alerts(poll: PollResult) -> Iterator[Alert]:
 
 
 def _in_doubt_alerts(poll: PollResult) -> Iterator[Alert]:
+    """Report a decided transaction early, since only some of its writes may be visible."""
+    snapshot = poll.snapshot
     oldest = poll.oldest_in_doubt
-    if poll.snapshot is None or oldest is None or oldest.age_seconds <= IN_DOUBT_ALERT_SECONDS:
+    if snapshot is None or oldest is None:
         return
-    awaited = poll.snapshot.awaited_services[:MAX_AWAITED_SERVICES]
-    for each in awaited:
-        first = each.transactions[0]
-        if first.age_seconds > IN_DOUBT_ALERT_SECONDS:
-            count = len(each.transactions)
-            text = (
-                f"{count:,} transaction{'s are' if count > 1 else ' is'} in doubt in "
-                f"{each.participant}: {each.advice}"
-            )
-            page = f"/transactions/{first.transaction}"
-            details = [AlertDetail([each.service], text, page)]
-            yield Alert("in doubt for long", text, page, grave=not each.is_running, details=details)
-    if not awaited or awaited[0].transactions[0] != oldest:
+    if oldest.age_seconds > IN_DOUBT_ALERT_SECONDS:
+        name = "in doubt for long"
         text = f"The oldest transaction in doubt began {format_age(oldest.age_seconds)} ago"
-        alert = Alert("in doubt for long", text, f"/transactions/{oldest.transaction}")
-        yield name_services(alert, [oldest.began_by])
+    else:
+        in_doubt = (view for view in poll.views if view.state is TransactionViewState.IN_DOUBT)
+        oldest = next((view for view in in_doubt if view.transaction in snapshot.completing), None)
+        if oldest is None or oldest.age_seconds * 1000 < IN_DOUBT_AFTER_MS:
+            return
+        name = "in doubt"
+        text = f"A decided transaction is unfinished after {format_age(oldest.age_seconds)}"
+    details = list(explain_in_doubt(snapshot.awaited_services, oldest, text))
+    yield Alert(name, text, f"/transactions/{oldest.transaction}", details=details)
 
 
 def _congestion_alerts(totals: Mapping[str, float], poll: PollResult) -> Iterator[Alert]:

@@ -5,7 +5,7 @@ Every role sees them, so they have the classes of exceptions, but not their mess
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from urllib.parse import quote
 
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from syncpoint.saga.core.status import SagaStatus
 
 from ...admin.due import describe_due
 from ...admin.find import get_saga_page
+from ...admin.snapshot import COMPLETED_BRANCH_STATES, AwaitedService, TransactionView
 from ..monitor.services import ServiceState, ServiceSurvey, WaitReason
 from .schemas import Alert, AlertDetail
 
@@ -35,6 +36,22 @@ def create_detail(services: Iterable[str], text: str, page: str) -> AlertDetail:
     """Return a detail whose text begins with those of the services that have a name."""
     names = sorted(set(services) - {""})
     return AlertDetail(names, f"{_join(names)}: {text}" if names else text, page)
+
+
+def explain_in_doubt(
+    awaited: Sequence[AwaitedService], oldest: TransactionView, text: str
+) -> Iterator[AlertDetail]:
+    """Yield a detail for each awaited service, and one with `text` if `oldest` awaits none."""
+    for each in awaited:
+        count = len(each.transactions)
+        subject = f"{count:,} transaction{'s are' if count > 1 else ' is'}"
+        advice = f"{subject} in doubt in {each.participant}: {each.advice}"
+        page = f"/transactions/{each.transactions[0].transaction}"
+        yield AlertDetail([each.service], advice, page)
+    if not any(oldest in each.transactions for each in awaited):
+        pending = (each for each in oldest.branches if each.state not in COMPLETED_BRANCH_STATES)
+        services = [each.service for each in pending if each.service] or [oldest.began_by]
+        yield create_detail(services, text, f"/transactions/{oldest.transaction}")
 
 
 def explain_missing_workers(survey: ServiceSurvey) -> Iterator[AlertDetail]:

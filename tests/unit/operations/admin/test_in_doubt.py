@@ -82,7 +82,8 @@ class Shop:
 
     async def list_alerts(self):
         alerts = (await self.get("/overview"))["alerts"]
-        return [alert["text"] for alert in alerts if alert["name"] == "in doubt for long"]
+        in_doubt = [alert for alert in alerts if alert["name"].startswith("in doubt")]
+        return [detail["text"] for alert in in_doubt for detail in alert["details"]]
 
     async def list_alerting_series(self):
         for _ in range(2):
@@ -128,7 +129,7 @@ async def commit_half(orders, stock, *, writes=True):
 async def test_half_commit_is_reported_with_its_service(shop, databases, owner_alive, stock_alive):
     orders = await shop.start_orders()
     stock = await shop.start("stock")
-    owner = orders.engine().member
+    owner = stock.engine().member  # of the first branch in the record
     transaction = await commit_half(orders, stock)
     for service, is_alive in ((orders, owner_alive), (stock, stock_alive)):
         if not is_alive:
@@ -173,7 +174,31 @@ async def test_commands_name_the_services_of_a_half_commit(shop, capsys, writes)
     cli._print_transaction(lookup.detail, stdout_console())
     shown = " ".join(capsys.readouterr().out.split())
     assert "begun by orders" in shown and "in stock" in shown and RESTART in shown
-    assert f"owner {orders.engine().member} alive" in shown
+
+
+@pytest.mark.parametrize("caller_alive", [True, False])
+@pytest.mark.parametrize(
+    ("age_ms", "name", "text"),
+    [
+        (11_000, "in doubt", "A decided transaction is unfinished"),
+        (90_000, "in doubt for long", "The oldest transaction in doubt began"),
+    ],
+)
+async def test_first_poll_alerts_of_a_half_commit(shop, caller_alive, age_ms, name, text):
+    orders = await shop.start_orders(age_ms)
+    stock = await shop.start("stock")
+    await commit_half(orders, stock)
+    await stock.close()
+    if not caller_alive:
+        await orders.close()
+    await shop.start_daemon()
+    shop.server.desk.health.unready_reason = ""
+
+    overview = await shop.get("/overview")
+    assert not overview["healthy"]
+    (alert,) = overview["alerts"]
+    assert (alert["name"], alert["grave"]) == (name, False) and alert["text"].startswith(text)
+    assert RESTART in (await shop.client.get("/")).text
 
 
 @pytest.mark.parametrize("is_recorded", [True, False])
@@ -237,8 +262,14 @@ async def test_long_transactions_that_commit_normally_are_not_in_doubt(shop):
     assert states == {("in-flight", "committing")}
 
 
-async def test_half_commit_becomes_in_doubt_by_age_and_keeps_its_version(shop, monkeypatch):
-    await commit_half(await shop.start_orders(age_ms=0), await shop.start("stock"))
+@pytest.mark.parametrize("stock_alive", [True, False])
+async def test_half_commit_becomes_in_doubt_by_age_and_keeps_its_version(
+    shop, monkeypatch, stock_alive
+):
+    stock = await shop.start("stock")
+    await commit_half(await shop.start_orders(age_ms=0), stock)
+    if not stock_alive:
+        await stock.close()
     await shop.start_daemon()
     limit = "syncpoint._operations.admin.collect.IN_DOUBT_AFTER_MS"
     monkeypatch.setattr(limit, 3_600_000)
