@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable, Mapping
 
 from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.saga.core.interventions import InterventionResult
 from syncpoint.saga.core.model import CHILD_STEP_PREFIX, REMOTE_STEP_PREFIX
 from syncpoint.saga.core.timeline import StepLine
 from syncpoint.saga.journal.relatives import get_parent_link, is_generated
@@ -72,6 +73,17 @@ async def find_labels(journal: Journal, messages: Iterable[str]) -> dict[str, st
         run.start.saga: label_function(run.start.definition, get_service_name(run))
         for run in filter(None, runs)
     }
+
+
+async def label_intervention(
+    journal: Journal, run: SagaRun, result: InterventionResult
+) -> dict[str, str]:
+    """Return the labels for an action's messages. A refusal keeps the ids that it asks for."""
+    messages = () if result.is_rejected else (result.proposal, result.message, *result.consequences)
+    labels = label_mentioned_steps(messages) | await find_labels(journal, messages)
+    if label := await label_saga(journal, run):
+        labels[run.start.saga] = f'"{label}"'
+    return labels
 
 
 def apply_labels(text: str, labels: Mapping[str, str]) -> str:

@@ -197,7 +197,7 @@ class SagaView(msgspec.Struct, frozen=True):
     label: str = ""
     """For a child with a generated id, a name such as `reserve in stock, for ORD-400`."""
     labels: dict[str, str] = {}
-    """Readable names for the generated ids and the step names of children in the other fields."""
+    """Readable forms of children's ids, step names and escaped errors in the other fields."""
     pending_children: list[str] = []
     """The ids of up to five children of its operations in progress."""
     blocked_by: str = ""
@@ -333,12 +333,27 @@ async def explain_views(reader: SagaReader, views: Sequence[SagaView]) -> list[S
             if blocker := await search.find(view.run, view.pending_children):
                 view = replace(view, blocked_by=blocker.describe())
         messages = view.parked, view.cause, view.error, *view.doing
-        return replace(view, labels=view.labels | await find_labels(reader.journal, messages))
+        labels = view.labels | await find_labels(reader.journal, messages)
+        return replace(view, labels=labels | await _find_line_breaks(reader, view))
 
     explained: list[SagaView] = []
     for first in range(0, len(views), CONCURRENT_READS):
         explained += await asyncio.gather(*map(explain, views[first : first + CONCURRENT_READS]))
     return explained
+
+
+async def _find_line_breaks(reader: SagaReader, view: SagaView) -> dict[str, str]:
+    """Return a label that unescapes a descendant's error. Any other backslash is the user's."""
+    text = f"{view.parked} {view.cause} {view.error}"
+    if "\\n" not in text or (run := await reader.journal.find_saga(view.saga)) is None:
+        return {}
+    try:
+        timeline, _, masker = await reader.read_detailed(run)
+    except (ValueError, ProtocolError):
+        return {}
+    search = BlockerSearch(reader, MAX_DESCENDANTS_PER_ROW)
+    blocker = await search.find(view.run, (), list_failed(timeline))
+    return blocker.mask(masker).unescaped if blocker else {}
 
 
 def _awaited_service(reader: SagaReader, run: SagaRun, timeline: Timeline) -> str:

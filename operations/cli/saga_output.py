@@ -140,8 +140,8 @@ def _print_saga(detail: SagaDetail, console: Console) -> None:
         or any(work.awaited_limit for _, work in iter_operations(timeline))
     )
     fields = {
-        "saga": detail.label or detail.run.start.saga,
-        "id": detail.run.start.saga if detail.label else "",
+        "saga": detail.run.start.saga,
+        "label": detail.label,
         "function": detail.run.start.definition,
         "run": detail.run.start.run,
         "state": state,
@@ -416,10 +416,10 @@ def print_sagas(
     )
     for view in views[:limit]:
         table.add_row(
-            Group(view.run, view.label) if view.label else Group(view.saga, view.function),
+            Group(view.saga, view.label or view.function),
             format_age(view.age_seconds),
             Group(_describe_state(view), *_describe_owner(view)),
-            Group(*(apply_labels(text, view.labels) for text in _describe_activity(view))),
+            Group(*_describe_activity(view)),
             end_section=True,
         )
     print_table(console, table, wrap_last=True)
@@ -434,8 +434,6 @@ def print_sagas(
             f"... and {'older' if newest_first else 'younger'} ones; --json shows them all"
         )
         console.print(f"Next page: --after {views[limit - 1].run}", soft_wrap=True)
-    if any(view.label for view in views[:limit]):
-        console.print("Children are listed by run: `syncpoint sagas show RUN` prints their ids.")
     if any(view.parked for view in views):
         console.print("A parked saga needs attention: `syncpoint sagas show ID` shows what to run.")
 
@@ -455,8 +453,10 @@ def _describe_state(view: SagaView) -> str:
 def _describe_activity(view: SagaView) -> list[str]:
     waits = [f"waiting for a process of {view.waits_for}"] if view.waits_for else []
     progress = [] if view.progress is None else [format_progress(view.progress)]
-    doing = [*(view.describe_work() or [view.cause]), *filter(None, [one_line(view.error)[:200]])]
-    return [view.parked] if view.parked else waits + doing + progress
+    messages = view.parked, view.cause, view.error
+    parked, cause, error = (one_line(apply_labels(text, view.labels)) for text in messages)
+    doing = [*(view.describe_work() or [cause]), *filter(None, [error[:200]])]
+    return [parked] if parked else waits + doing + progress
 
 
 def _describe_owner(view: SagaView) -> list[str]:

@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -54,6 +54,7 @@ from ..admin.bulk import (
 from ..admin.interventions import Intervention, apply_intervention
 from ..admin.resolve import parse_reason
 from ..admin.roles import BULK_SAGA_RULES, SAGA_RULES
+from ..admin.saga_labels import apply_labels, label_intervention
 from ..admin.saga_values import parse_arguments, parse_step_result
 from ..admin.starts import SagaIdTaken, Started, start_saga
 from ..lra.journal import select_journal
@@ -398,17 +399,17 @@ def _intervene(
     value = None if result_json is None else parse_step_result(result_json)
     request = Intervention(verb, operator_name(), parse_reason(reason), step or "", value)
     coordinator = options.load_with_existing_log()
-    result = asyncio.run(intervene(coordinator, saga, request, dry_run=dry_run))
-    return _report_intervention(saga, result, dry_run=dry_run, as_json=options.json)
+    result, labels = asyncio.run(intervene(coordinator, saga, request, dry_run=dry_run))
+    return _report_intervention(saga, result, labels, dry_run=dry_run, as_json=options.json)
 
 
 async def intervene(
     coordinator: Coordinator, saga: str, request: Intervention, *, dry_run: bool
-) -> InterventionResult | None:
-    """Record or preview an operator's action; return None if there is no such saga."""
+) -> tuple[InterventionResult | None, dict[str, str]]:
+    """Record or preview an action. Return its result, or None for no such saga, and its labels."""
     async with open_journals(coordinator) as sagas:
         try:
-            return await apply_intervention(sagas.journal, saga, request, dry_run=dry_run)
+            result = await apply_intervention(sagas.journal, saga, request, dry_run=dry_run)
         except PayloadCodecError:
             raise
         except ValueError as error:
@@ -416,10 +417,19 @@ async def intervene(
                 f"the journal of saga {saga} cannot be read ({error}): use a version of syncpoint "
                 "that can, or `syncpoint sagas terminate`"
             ) from error
+        with suppress(TransactionError):  # a recorded action must be reported even without labels
+            if result and (run := await sagas.journal.find_saga(saga)):
+                return result, await label_intervention(sagas.journal, run, result)
+        return result, {}
 
 
 def _report_intervention(
-    saga: str, result: InterventionResult | None, *, dry_run: bool = False, as_json: bool
+    saga: str,
+    result: InterventionResult | None,
+    labels: Mapping[str, str],
+    *,
+    dry_run: bool = False,
+    as_json: bool,
 ) -> int:
     """Print the result of an intervention or its dry run, and return the exit code."""
     if result is None:
@@ -441,12 +451,13 @@ def _report_intervention(
             }
         )
     elif result.is_rejected:
-        notify(message)
+        notify(apply_labels(message, labels))
     else:
+        message = apply_labels(message, labels)
         text = f"dry run, nothing was changed: {message}" if dry_run else message
         print_line(f"{text[0].upper()}{text[1:]}.")
         for consequence in result.consequences if dry_run else ():
-            print_line(f"- {consequence}")
+            print_line(f"- {apply_labels(consequence, labels)}")
     return code
 
 
@@ -489,7 +500,9 @@ def _intervene_in_bulk(
     else:
         count = f"{result.done:,} of {result.matching:,} sagas"
         text = f"Dry run, nothing was changed: {count} would be" if dry_run else f"{count} were"
-        print_line(f"{text} processed{': ' if done else ''}{join_names(done)}.")
+        labels = {item.target: f'"{item.label}"' for item in result.planned if item.label}
+        processed = join_names([labels.get(saga, saga) for saga in done])
+        print_line(f"{text} processed{': ' if done else ''}{processed}.")
         for reason, names in result.skipped.items():
             print_line(f"Skipped {len(names):,} ({reason}): {join_names(names)}.")
     return code
@@ -622,7 +635,7 @@ def send(
     payload = None if value is None else store.parse_event_value(value)
     sent = store.create_event(event, payload, key, operator_name())
     result = asyncio.run(_send_event(options.load_with_existing_log(), saga, sent))
-    return _report_intervention(saga, result, as_json=options.json)
+    return _report_intervention(saga, result, {}, as_json=options.json)
 
 
 async def _send_event(

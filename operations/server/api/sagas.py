@@ -36,7 +36,7 @@ from syncpoint.saga.journal.text_search import SearchCoverage
 from ...admin.bulk import BulkTarget, SearchGap, format_filter, iter_run_targets, iter_saga_targets
 from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
 from ...admin.roles import SAGA_RULES
-from ...admin.saga_labels import find_labels, label_mentioned_steps, label_saga
+from ...admin.saga_labels import label_intervention
 from ...admin.saga_summary import list_held_events
 from ...admin.saga_values import InvalidResult, parse_step_result
 from ...admin.sagas import (
@@ -308,10 +308,7 @@ async def intervene(
         raise HTTPProblem(404, f"there is no saga {saga}", "check the list of sagas")
     result = await _apply(journal, run, intervention, confirmed=None)
     version = _compute_version(run, result)
-    messages = result.proposal, result.message, *result.consequences
-    labels = label_mentioned_steps(messages) | await find_labels(journal, messages)
-    if label := await label_saga(journal, run):
-        labels[saga] = f'"{label}"'
+    labels = await label_intervention(journal, run, result)
     if request.version in ("", version):
         request.check_version(f"saga {saga}", version)
     else:

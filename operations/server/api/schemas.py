@@ -561,6 +561,8 @@ def _redact_saga_view(view: SagaView) -> SagaView:
     progress = None if view.progress is None else REDACTED
     return replace(
         view,
+        # A label with a line break is a child's error message.
+        labels={name: label for name, label in view.labels.items() if "\n" not in label},
         parked=_strip_message(view.parked),
         cause=_strip_message(view.cause),
         error=_strip_message(view.error),

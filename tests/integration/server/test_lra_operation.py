@@ -50,7 +50,8 @@ API = "http://127.0.0.1:7979/api/v1"
 async def intervene(coordinator: Coordinator, run: str, verb: str, reason: str, step: str = ""):
     """Record an operator's action as `syncpoint sagas VERB` does."""
     request = Intervention(verb, "ann", reason, step)
-    return await sagas.intervene(coordinator, run, request, dry_run=False)
+    result, _ = await sagas.intervene(coordinator, run, request, dry_run=False)
+    return result
 
 
 @pytest.mark.parametrize("version", ["1.2", "2.0"])

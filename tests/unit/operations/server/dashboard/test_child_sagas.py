@@ -6,12 +6,14 @@ import asyncio
 import html
 import re
 from contextlib import AsyncExitStack
+from types import SimpleNamespace
 
 import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas
 from syncpoint._operations.admin.saga_labels import apply_labels
 from syncpoint._operations.admin.sagas import MAX_DESCENDANTS_PER_ROW, SagaReader
+from syncpoint._operations.cli import sagas as commands
 from syncpoint._operations.cli.saga_output import print_saga_list, show_saga
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.saga.journal.listing import SagaSelection
@@ -125,7 +127,7 @@ class Shop(AsyncExitStack):
         return capsys.readouterr().out
 
     async def show_everywhere(self, capsys):
-        """Return the order's page, the list, and both commands' output without the commands."""
+        """Return the order's page, the list, and both commands' output without ids to copy."""
         shown = await self.run(capsys, show_saga, "ORD-400")
         table = await self.run(capsys, print_saga_list, SagaSelection(include_ended=True), None)
         lines = table.splitlines()
@@ -135,7 +137,7 @@ class Shop(AsyncExitStack):
             text(await self.page()),
             text(await self.page("?ended=true")),
             re.sub("syncpoint sagas .*", "", shown),
-            table + unwrapped,
+            re.sub(r"(?m)^ \S+/step\S*", "", table) + unwrapped,
         ]
 
 
@@ -153,7 +155,8 @@ def text(page):
 @BOTH_FORMS
 async def test_waiting_order_names_the_child_that_has_no_worker(shop, capsys, form):
     await shop.place(form, "chair")
-    saga = await shop.until_status("has no worker")
+    await shop.until_status("has no worker")
+    saga = await shop.api()  # the child may have started during the previous request
     outputs = await shop.show_everywhere(capsys)
     for output in outputs:
         assert "waits for reserve in stock, which has no worker" in output
@@ -177,10 +180,10 @@ async def test_undone_order_shows_its_descendants_error(shop, capsys, form, sku,
     for output in (page, shown):
         assert f"step book of {function} in stock" in output and ", in book" in output
         assert re.search("no table <b>\n *LINE 1", output)
-        assert "LookupError: no table <b>\\n" not in output
+    assert "LookupError: no table <b>\\n" not in " ".join("".join(outputs).split())
     assert f"{function} in stock, for ORD-400" in listed
     assert not RAW_NAMES.search("".join(outputs))
-    assert PASSWORD not in f"{saga}{page}{shown}"
+    assert PASSWORD not in f"{saga}{page}{shown}{await shop.api('?ended=true&function=order')}"
     assert not saga["blocker_options"]
     reader = shop.server.visitor(shop.server.token(Role.READER))
     for path in ("/sagas/ORD-400", "/api/v1/sagas/ORD-400", "/api/v1/sagas?ended=true"):
@@ -223,6 +226,19 @@ async def test_previews_name_the_called_function(shop):
     for verb in ("succeed", "fail", "terminate"):
         preview = text((await client.post(f"/sagas/ORD-400/{verb}", data={"reason": "x"})).text)
         assert "reserve in stock" in preview and not RAW_NAMES.search(preview)
+
+
+async def test_commands_take_the_listed_id_and_answer_with_labels(shop, capsys):
+    await shop.place("remote", "chair")
+    await shop.until_status("has no worker")
+    table = await shop.run(capsys, print_saga_list, SagaSelection(function="reserve"), None)
+    child = table.splitlines()[3].split()[0]
+    assert (await shop.run(capsys, show_saga, child)).split()[:2] == ["saga", child]
+    options = SimpleNamespace(load_with_existing_log=shop._create_coordinator, json=False)
+    for verb, saga in (("cancel", child), ("terminate", "ORD-400"), ("fail", "ORD-400")):
+        assert await asyncio.to_thread(commands._intervene, verb, saga, "x", True, options) == 0
+        output = capsys.readouterr().out
+        assert "reserve in stock" in output and not RAW_NAMES.search(output)
 
 
 async def test_handled_failure_is_not_blamed_and_a_compensations_child_is(shop):
