@@ -55,6 +55,7 @@ REQUIRED_ROLES: dict[str, Role | None] = {
     **page_and_api("GET /participants", Role.READER),
     **page_and_api("GET /members", Role.READER),
     **page_and_api("GET /members/{target}", Role.READER),
+    **page_and_api("GET /services/{target:path}", Role.READER),
     **page_and_api("GET /locks", Role.READER),
     **page_and_api("GET /locks/{target:path}", Role.READER),
     **page_and_api("GET /audit", Role.READER),
