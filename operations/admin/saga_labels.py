@@ -21,6 +21,7 @@ MAX_LOOKUPS = 20
 
 _WORD = re.compile(r"\w\S*\w")
 _MENTIONED_STEP = re.compile(rf"((?:{REMOTE_STEP_PREFIX}|{CHILD_STEP_PREFIX})[^\s:]*\w)(:\w+:\d+)?")
+_CALLING_STEP = re.compile(rf"/{_MENTIONED_STEP.pattern}/step$")
 
 
 async def label_saga(journal: Journal, run: SagaRun) -> str:
@@ -51,6 +52,12 @@ def label_step(name: str) -> str:
         service, _, function = name.removeprefix(REMOTE_STEP_PREFIX).partition("/")
         return label_function(function, service)
     return name.removeprefix(CHILD_STEP_PREFIX)
+
+
+def label_id(saga: str) -> str:
+    """Return the called function that a child's generated id names, and otherwise the id."""
+    call = _CALLING_STEP.search(saga) if is_generated(saga) else None
+    return saga if call is None else label_step(call[1])
 
 
 def label_steps(steps: Iterable[StepLine]) -> dict[str, str]:

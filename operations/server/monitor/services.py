@@ -22,7 +22,7 @@ from syncpoint.saga.journal.relatives import is_generated
 from syncpoint.saga.journal.workers import has_function, list_workers
 
 from ...admin.due import measure_sagas
-from ...admin.saga_labels import label_function
+from ...admin.saga_labels import label_function, label_id
 from ...admin.sagas import SagaSurvey
 
 COMMAND_SERVICE = "syncpoint"
@@ -110,10 +110,10 @@ class ServiceSurvey:
         return root
 
     def label_saga(self, saga: str) -> str:
-        """Return a saga's id, or a label if it is an unfinished child with a generated id."""
+        """Return a saga's id, or a label if it is a child with a generated id."""
         child = self._children.get(saga) if is_generated(saga) else None
         if child is None:
-            return saga
+            return label_id(saga)  # it has ended, so its root is not known here
         return f"{label_function(child.function, child.service)}, for {self.find_root(child).saga}"
 
     @cached_property

@@ -16,6 +16,7 @@ from syncpoint._operations.admin.sagas import MAX_DESCENDANTS_PER_ROW, SagaReade
 from syncpoint._operations.cli import sagas as commands
 from syncpoint._operations.cli.saga_output import print_saga_list, show_saga
 from syncpoint._operations.server.access.tokens import Role
+from syncpoint._operations.server.monitor.services import ServiceSurvey
 from syncpoint.saga.journal.listing import SagaSelection
 from syncpoint.testing import QUICK
 from tests.support.operations.server_app import ServerHarness
@@ -279,6 +280,19 @@ async def test_list_reads_few_children_and_only_for_its_rows(shop, monkeypatch):
     )
     [row] = (await shop.api("?function=order&limit=1"))["sagas"]
     assert row["blocked_by"] and len(runs) == MAX_DESCENDANTS_PER_ROW
+
+
+async def test_child_that_the_poller_lacks_is_labelled_by_its_call(shop):
+    await shop.place("remote", "a")
+
+    async def list_children():
+        return (await shop.api("?function=reserve"))["sagas"]
+
+    await until(list_children)
+    [child] = await list_children()
+    assert ServiceSurvey().label_saga(child["saga"]) == "reserve in stock"
+    for other in ("ORD-400", f"{child['saga']}/ask_packing:1f:0/step"):
+        assert ServiceSurvey().label_saga(other) == other
 
 
 def test_labels_leave_longer_ids_whole():
