@@ -124,7 +124,9 @@ def audited(
 
         @functools.wraps(command)
         def run(*positional: Any, token: str | None = None, **keywords: Any) -> int:
-            arguments = signature.bind(*positional, **keywords).arguments
+            bound = signature.bind(*positional, **keywords)
+            bound.apply_defaults()
+            arguments = bound.arguments
             outcomes: list[tuple[str, Sequence[str]]] = []
             previous = _outcomes.set(outcomes)
             try:
