@@ -58,6 +58,7 @@ REQUIRED_FUNCTIONS = (
     "pg_stat_get_activity",
     "pg_terminate_backend",
     "pg_advisory_unlock_all",
+    "pg_conf_load_time",
     "pg_postmaster_start_time",
     "pg_control_checkpoint",
     "pg_stat_get_bgwriter_stat_reset_time",
@@ -67,6 +68,12 @@ RESTORE_DETECTION_FUNCTIONS = frozenset(REQUIRED_FUNCTIONS[-3:])
 """Optional, but without them a restore from a backup goes unnoticed. Without the last, a
 one-phase COMMIT whose response is lost is never reported as committed.
 """
+OPTIONAL_FUNCTIONS = {
+    RESTORE_DETECTION_FUNCTIONS: "an older copy of the server in its place would not be noticed, "
+    "or a COMMIT whose response is lost would have an unknown outcome",
+    frozenset({"pg_conf_load_time"}): "a write that a read-only server refuses is not retried",
+}
+"""The functions that transactions work without, and the consequence of lacking each group."""
 
 PROBE_CONNECT_TIMEOUT = 1.0
 PROBE_BEGIN_TIMEOUT = capacity.POOLER_RESPONSE_THRESHOLD / 2
@@ -384,10 +391,10 @@ def _check_role(server: PostgresSnapshot) -> Iterator[Finding]:
         )
         message = f"role {role} lacks the right to {', '.join(missing)}"
         fix = f"as a superuser, in database {server.database}: {grants}"
-        if server.sees_prepared and RESTORE_DETECTION_FUNCTIONS.issuperset(server.forbidden):
-            message += ": an older copy of the server in its place would not be noticed"
-            message += ", or a COMMIT whose response is lost would have an unknown outcome"
-            yield Finding("role", Level.NOTE, message, fix)
+        forbidden = set(server.forbidden)
+        if server.sees_prepared and not forbidden.difference(*OPTIONAL_FUNCTIONS):
+            consequences = [text for group, text in OPTIONAL_FUNCTIONS.items() if group & forbidden]
+            yield Finding("role", Level.NOTE, f"{message}: {'; '.join(consequences)}", fix)
         else:
             yield _must_change("role", message, fix)
     elif server.is_superuser:

@@ -225,6 +225,10 @@ async def test_check_reports_revoked_privileges_with_grants(private_database: st
         query(private_database, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
     findings = await run_check(url)
     assert findings["role"].level is NOTE and "an older copy" in findings["role"].message
+    assert "read-only" not in findings["role"].message
+    query(private_database, "REVOKE EXECUTE ON FUNCTION pg_conf_load_time FROM PUBLIC")
+    findings = await run_check(url)
+    assert findings["role"].level is NOTE and "read-only" in findings["role"].message
     participant = PostgreSQL("accounts", url)
     await participant.open(binding())  # all else works
     await participant.close()
