@@ -227,6 +227,7 @@ ERROR_KINDS = {
     ),
     ErrorKind.CONFIGURATION: (
         *("ConfigurationError", "LogCreationDenied", "ProtocolError", "PositionLost"),
+        "LogSealed",
     ),
 }
 """Syncpoint's exceptions that can reach a step or a saga function.
