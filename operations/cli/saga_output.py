@@ -212,11 +212,10 @@ def _print_traceback(console: Console, subject: str, traceback: str) -> None:
 def _describe_relative(relative: Relative, labels: Mapping[str, str]) -> str:
     activity = relative.activity if relative.activity in (QUEUED, SLEEPING, PARKED) else ""
     label = labels.get(relative.saga)
-    details = [relative.function, relative.state, activity, f"step {relative.step}"]
+    step = apply_labels(relative.step, labels).removeprefix(CHILD_STEP_PREFIX)
+    details = [relative.function, relative.state, activity, f"step {step}"]
     if label:
-        details = [relative.state, activity, f"run {relative.run}"]
-    elif relative.step.startswith(CHILD_STEP_PREFIX):
-        details.pop()
+        details.append(f"run {relative.run}")
     if relative.detached:
         details.append("detached")
     return f"{label or relative.saga} ({', '.join(filter(None, details))})"
