@@ -33,6 +33,7 @@ from ...admin.find import get_saga_page
 from ...admin.snapshot import TransactionView, TransactionViewState
 from ..monitor.history import TimeSeries, quantile
 from ..monitor.poller import ClusterPoller, PollResult
+from ..monitor.services import ServiceSurvey
 from ..monitor.undone import UNDECLARED_ALERT_MINUTES, UndoneSagas
 from .members import build_member_alerts, list_members
 from .saga_overview import FailingSaga, build_saga_overview
@@ -91,7 +92,7 @@ def build_overview(
         *_congestion_alerts(poller.history.totals, poll),
         *_outcome_alerts(poller.history, now_ms()),
         *_saga_alerts(poll),
-        *_due_work_alerts(() if stale else poller.due, poll),
+        *_due_work_alerts(() if stale else poller.due, poll.services),
         *_undeclared_error_alerts(poller.history),
         *_step_error_alerts(undone, poller.history),
         *_participant_alerts(summaries),
@@ -302,7 +303,7 @@ def _undeclared_error_alerts(history: TimeSeries) -> Iterator[Alert]:
         yield name_services(alert, history.services.list_failed("undeclared", since_ms, function))
 
 
-def _due_work_alerts(due: Iterable[DueWork], poll: PollResult) -> Iterator[Alert]:
+def _due_work_alerts(due: Iterable[DueWork], services: ServiceSurvey) -> Iterator[Alert]:
     """Yield one warning per kind, about its oldest work. A backlog may drain without help."""
     groups: dict[str, list[DueWork]] = {}
     for work in due:
@@ -315,7 +316,7 @@ def _due_work_alerts(due: Iterable[DueWork], poll: PollResult) -> Iterator[Alert
         text = describe_due(max(group, key=lambda work: work.oldest_seconds or 0))
         more = f" (and {len(group) - 1:,} more under Due work)" if len(group) > 1 else ""
         if name == "sagas overdue":
-            details = list(explain_overdue(poll.services))
+            details = list(explain_overdue(services))
         else:
             details = [create_detail((work.service for work in group), text + more, "/#due")]
         yield Alert(name, text + more, "/#due", details=details)

@@ -15,6 +15,7 @@ from syncpoint import Coordinator, Settings
 from syncpoint._operations.admin import due
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.api.overview import _due_work_alerts
+from syncpoint._operations.server.monitor.services import ServiceSurvey
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.model import RunId, id_floor
 from syncpoint.coordinator.participant import Level
@@ -138,8 +139,8 @@ async def test_outbox_that_the_role_may_not_read_is_listed_without_an_alert(data
     coordinator = Coordinator("memory:", cluster="shop", participants=[orders, events])
     work = (await due.measure_schedules_and_outboxes(coordinator))[-1]
     assert "permission denied" in work.problem
-    assert not list(_due_work_alerts([work]))
-    assert list(_due_work_alerts([replace(work, monitored=True)]))
+    assert not list(_due_work_alerts([work], ServiceSurvey()))
+    assert list(_due_work_alerts([replace(work, monitored=True)], ServiceSurvey()))
 
 
 async def test_check_applies_the_same_threshold(database, monkeypatch):
