@@ -80,6 +80,8 @@ logger = logging.getLogger("syncpoint.sagas")
 MAX_BACKOFF = 30.0
 """Seconds at which a backoff stops doubling. A longer `backoff` applies to every retry."""
 
+DEADLINE_MARGIN = 2.0
+"""Seconds by which a step's transaction outlasts the step, whose own timeout must expire first."""
 MAX_SHORTAGE_RETRIES = 10
 """After this many failures, which take minutes, a resource shortage is an ordinary failure."""
 
@@ -389,7 +391,9 @@ class StepExecutor:
         operation = self._create_operation(context.run, call)
         attempt = call.attempt
         operation.first_attempt = call.first_attempt
-        timeout = self._coordinator.settings.max_timeout  # the call's own deadline is earlier
+        timeout = self._coordinator.settings.max_timeout
+        if context.timeout.seconds is not None:  # the locks of a silent worker last until then
+            timeout = min(timeout, context.timeout.seconds + DEADLINE_MARGIN)
         if body.worker is None:
             async with operation.attempt(attempt, timeout=timeout) as transaction:
                 context.timeout.transaction = transaction
