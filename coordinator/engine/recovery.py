@@ -384,6 +384,8 @@ class RecoveryLoop:
         members_before = engine.known_members
         started_ms = smallest_clock_ms(members_before, now_ms())
         scans = await self._observe(report, kind is SweepKind.ELECTED, is_housekeeping_due)
+        if not dry_run:
+            await self._end_overdue_sessions(scans)
         quarantined = {incident.gid for incident in report.incidents}
         # Quarantined branches are not retried, and do not delay purging.
         prepared = {
@@ -566,6 +568,31 @@ class RecoveryLoop:
             records[record.transaction] = record
 
     # Acting.
+
+    async def _end_overdue_sessions(self, listed: Iterable[str]) -> None:
+        """Free the locks of unprepared branches whose owners have missed their deadlines."""
+        participants = {name: self._engine.participants[name] for name in listed}
+        await asyncio.gather(
+            *(
+                self._end_sessions_of(name, participant)
+                for name, participant in participants.items()
+                if isinstance(participant, SessionTerminator)
+            )
+        )
+
+    async def _end_sessions_of(self, name: str, participant: SessionTerminator) -> None:
+        subject = f"overdue sessions of {name}"
+        try:
+            async with asyncio.timeout(self._engine.settings.scan_timeout):
+                count = await participant._end_overdue_sessions()
+        except Exception as error:  # the next sweep retries, and this one has other work
+            reason = one_line(error) or type(error).__name__
+            self._logger.warn(subject, f"cannot be ended: {reason}", participant=name)
+            return
+        self._logger.clear_warning(subject)
+        if count:
+            reason = f"ended {count}, because their process did not roll back at the deadline"
+            _warn(subject, reason, participant=name)
 
     async def _drive(
         self,
@@ -827,6 +854,18 @@ class MarkerWriter(Protocol):
 
     async def _repair_lost_markers(self, log: Log, *, dry_run: bool) -> Mapping[Xid, str]:
         """Write the lost markers whose outcome is certain. Returns evidence for all, by branch."""
+
+
+@runtime_checkable
+class SessionTerminator(Protocol):
+    """A participant that can end the unprepared branches of other processes."""
+
+    async def _end_overdue_sessions(self) -> int:
+        """End the sessions that provably run an overdue branch of this log, and count them.
+
+        It follows a successful `recover` in every sweep but a dry run, so it should send a request
+        only if that listing has seen such a session.
+        """
 
 
 class RecoveryLogger:
