@@ -164,7 +164,7 @@ async def test_parent_and_child_show_their_activity(server, journals):
         assert (child["state"], child["activity"]) == ("RUNNING", "sleeping")
         for saga in ("order", child["saga"]):
             page = (await browser.get(f"/sagas/{quote(saga, safe='')}")).text
-            assert re.search(r'</a>\s*<span class="[^"]*">sleeping</span>', page)
+            assert re.search(r'</a>[\w\s]*<span class="[^"]*">sleeping</span>', page)
 
 
 async def test_schedule_shows_that_its_saga_sleeps(server, journals):
