@@ -213,6 +213,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
         parks: The step's failure is a configuration error, which parks the saga.
         not_before_ms: After a failure, the earliest time for the next attempt.
         is_outage: The failure leaves the step even its attempts for network errors.
+        stall: The reason to park the saga instead of retrying a call that blocks the event loop.
     """
 
     step: StepId
@@ -227,6 +228,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
     parks: bool = False
     not_before_ms: int = 0
     is_outage: bool = False
+    stall: str = ""
 
 
 class CallDeferred(msgspec.Struct, frozen=True, gc=False):
@@ -372,7 +374,7 @@ class CallStep(msgspec.Struct, frozen=True, gc=False):
         skip_backoff: An operator has asked for an immediate retry.
         first_attempt: After a failure, the first transaction, whose age counts in a deadlock.
         not_before_ms: The earliest time for the attempt, from `sagas.retry_after`.
-        outages: The number of `failures` that this owner has seen to be outages.
+        outages: The number of `failures` that were outages.
     """
 
     started: StepStarted

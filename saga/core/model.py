@@ -230,7 +230,8 @@ class AttemptFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed", 
     declared error is recorded here before the step is fenced, and becomes the outcome if fencing
     shows that no call took effect. `backoff_ms` is the delay before the next attempt, if there is
     one; releases up to 0.2.0 record neither that nor a traceback. `not_before_ms` is the time that
-    the attempt gave to `sagas.retry_after`; releases up to 0.3.0 ignore it.
+    the attempt gave to `sagas.retry_after`; releases up to 0.3.0 ignore it. With `is_outage`, the
+    step also keeps its attempts for network errors; releases up to 0.5.0 ignore that.
     """
 
     step: StepId
@@ -240,6 +241,7 @@ class AttemptFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed", 
     backoff_ms: int | None = None
     traceback: RecordedTraceback | None = None
     not_before_ms: int = 0
+    is_outage: bool = False
 
 
 class StepEnded(

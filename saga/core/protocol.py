@@ -681,7 +681,6 @@ class SagaStateMachine:
         if operation_state.wait is not None and will_retry(self.journal_state, step):
             self._record_end_of_wait(operation_state)  # the next call may be admitted directly
         operation_state.wait = None
-        operation_state.outages += event.is_outage
         self._clock_ms = max(self._clock_ms, event.clock_ms)
         if not step.undone:  # otherwise an operator has skipped its compensation
             self._apply_call_outcome(step, event)
@@ -694,6 +693,11 @@ class SagaStateMachine:
         elif event.parks and is_forward and will_retry(self.journal_state, step):
             assert isinstance(event.outcome, StepFailure)
             self._park(f"{step.started.name} raised {event.outcome.error}: {event.outcome.message}")
+        elif event.stall and event.operation is OperationKind.COMPENSATION:
+            if not (step.undone or step.is_parked):
+                self._record(SagaParked(event.stall, step.id))
+        elif event.stall and is_forward and will_retry(self.journal_state, step):
+            self._park(event.stall)
         self._advance()
 
     def _apply_call_outcome(self, step: StepState, event: CallCompleted) -> None:
@@ -701,7 +705,9 @@ class SagaStateMachine:
             case StepFailure() as failure:
                 traceback = self.journal_state.tracebacks.to_record(event.traceback)
                 details = event.counts, event.backoff_ms, traceback, event.not_before_ms
-                self._record(AttemptFailed(step.id, event.operation, failure, *details))
+                self._record(
+                    AttemptFailed(step.id, event.operation, failure, *details, event.is_outage)
+                )
                 self._park_if_exhausted(step, failure)
                 self._record_result_schema(step, event.result_schema)
             case StepResult(value) if event.operation is OperationKind.STEP:

@@ -355,6 +355,7 @@ class SagaJournalState:
         operation_state.not_before_ms = event.not_before_ms
         operation_state.failures += 1
         operation_state.counted_failures += event.counts
+        operation_state.outages += event.is_outage
         if event.operation is OperationKind.STEP:
             step.failure = event.failure
             step.in_doubt = True  # only a declared error proves that a call had no effect
@@ -546,7 +547,7 @@ class StepOperation:
         fenced: The current attempt has not taken effect and no longer can.
         failures: The number of failures since an operator last resumed the saga.
         counted_failures: The number of those failures that use up an attempt.
-        outages: The number of those failures that this owner has seen to be outages.
+        outages: The number of those failures that were outages.
         in_flight: The action that this owner's engine is performing for the operation.
         wait: Set while the call in flight has not begun.
         call_after: The number of events that must be durable before a call begins.

@@ -35,6 +35,7 @@ from syncpoint.coordinator.values.stored import EXACT
 
 from ..core.model import (
     CHILD_STEP_PREFIX,
+    AttemptFailed,
     ContextValue,
     JournalEntry,
     JournalEvent,
@@ -167,7 +168,9 @@ def _to_stored_entry(entry: JournalEntry) -> _StoredEntry:
     return _StoredEntryWithOptionalEvents(token, entry.clock_ms, required, (), optional)
 
 
-def _to_stored_event(event: JournalEvent) -> JournalEvent:
+def _to_stored_event(event: JournalEvent) -> JournalEvent | tuple[object, ...]:
+    if isinstance(event, AttemptFailed) and not event.is_outage:  # as 0.5.0 stores it
+        return event.__struct_config__.tag, *msgspec.structs.astuple(event)[:-1]
     if not isinstance(event, StepStarted):
         return event
     # `omit_defaults` ignores arrays.
