@@ -87,6 +87,7 @@ from .limiter import ConcurrencyLimiter
 from .locator import BranchLocator
 from .names import RegisteredName, TransactionNames, generate_branch_prefixes
 from .prepare_support import PrepareSupport
+from .reachability import ReachabilityMonitor
 from .read_only import ReadOnlyReporter
 from .recovery_rules import RecoveryCase
 from .stats import CoordinatorStats, count_stalled
@@ -161,6 +162,7 @@ class TransactionEngine:
         """True if this process only recovers for others and starts no transactions."""
         self.drain_state = DrainState(member)
         self.duties = Duties()
+        self.reachability = ReachabilityMonitor(self)
         self.read_only = ReadOnlyReporter(
             lambda name: self.participants.get(name), self.duties.note_problem
         )
@@ -640,6 +642,7 @@ class TransactionEngine:
             newest_id=self.newest_id,
             offers=tuple(sorted(self.duties.offered)),
             problems=self.duties.lasting_problems,
+            unreachable=tuple(sorted(self.reachability.unreachable)),
             release=RELEASE,
             counts_since_ms=self._counts_since_ms,
             saga_workers=tuple(describe() for describe in self.stats.sagas.workers.values()),

@@ -526,6 +526,8 @@ class RecoveryLoop:
             engine.has_worked = bool(engine.drivers)
         prepared, failures = await scan_participants(engine, names, self._failed_scans)
         self._failed_scans = failures.keys()
+        if engine.stats.sagas.workers:
+            engine.reachability.suspect(failures)
         report.unreachable.update(failures)
         for name, reason in failures.items():
             self._logger.warn(name, f"cannot list its branches: {reason}", participant=name)

@@ -188,6 +188,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """One entry for each of its running saga engines. None for releases before 0.5.0."""
     problems: tuple[str, ...] = ()
     """Why its background work or its writes keep failing. For display only."""
+    unreachable: tuple[str, ...] | None = None
+    """The participants that its saga workers cannot connect to. None for releases up to 0.5.0."""
 
     def describe_release(self) -> str:
         """Return its release, or the releases that write the fields of this heartbeat."""

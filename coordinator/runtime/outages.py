@@ -10,6 +10,7 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from ..errors import TransactionAborted, TransactionError
 from ..model import TransactionId
@@ -27,6 +28,9 @@ from .temporary_errors import (
 
 PROBE_TIMEOUT = 1.0
 
+used_participants: ContextVar[set[str] | None] = ContextVar("syncpoint_used", default=None)
+"""Collects the participants of a step's call, since a timeout does not say which one hung."""
+
 
 class OutageProbe:
     """A participant that can tell whether its server caused an error of the application."""
@@ -41,6 +45,12 @@ class OutageProbe:
 
         Raises `TransactionError` if the server cannot be asked.
         """
+
+
+def note_use(participant: str) -> None:
+    """Note that the current step, if any, needs a participant. Call this before connecting."""
+    if (used := used_participants.get()) is not None:
+        used.add(participant)
 
 
 @contextmanager

@@ -228,6 +228,19 @@ def is_network_error(error: BaseException) -> bool:
     return any(map(indicates_network_error, walk_causes(error)))
 
 
+def is_database_conflict(error: BaseException) -> bool:
+    """Return whether a database has asked for a retry, which shows that it can be reached."""
+    return any(Fault.ABORT in _classify_database_error(cause) for cause in walk_causes(error))
+
+
+def is_rejected_connection(error: BaseException) -> bool:
+    """Return whether a driver may have failed to connect for a lasting reason, like a password."""
+    return any(
+        is_driver_error(cause) and _REJECTION.search(get_error_message(cause))
+        for cause in walk_causes(error)
+    )
+
+
 def find_read_only_errors(error: BaseException) -> list[BaseException]:
     """Return PostgreSQL's refusals of a write among an error and its causes."""
     causes = filter(_is_postgresql_error, walk_causes(error))

@@ -55,7 +55,12 @@ from ..participant import Participant
 from ..runtime import asyncio_compat
 from ..runtime.log_setup import describe_error_type
 from ..runtime.loop_thread import run_on_loop
-from ..runtime.outages import mark_effect_of_abort, mark_failed_response, mark_participant_outage
+from ..runtime.outages import (
+    mark_effect_of_abort,
+    mark_failed_response,
+    mark_participant_outage,
+    note_use,
+)
 from ..runtime.scheduling import Mutex
 from ..sanitize import get_error_message
 from .diagnosis import (
@@ -469,6 +474,7 @@ class GlobalTransaction:
         driver = self._driver
         name = participant.name
         self._check_enlistment(participant, name, last_resource)
+        note_use(name)
         branch = BranchId(next(engine.branch_prefixes) + driver.name.branch_suffix)
         xid = Xid(self.log_id, engine.member, driver.core.id, branch)
         carries = name in driver.context.logging_resources

@@ -156,6 +156,11 @@ class MySQLDatabase:
         self._control.release(session)
         return result
 
+    async def probe_login(self) -> None:
+        """Open a new session and close it."""
+        session = await self._connect(_CONTROL_SETUP, blocking=False)
+        session.close()
+
     async def expect_branch(self) -> None:
         """Keep sessions open for further branches, and catch up on skipped housekeeping."""
         self.is_used = True

@@ -413,6 +413,9 @@ class MySQL:
         xids = await branches.recovery.list_in_doubt(self._log)
         return [Branch(xid, self._name) for xid in xids]
 
+    async def _probe_login(self) -> None:
+        await self._require_open().database.probe_login()
+
     async def _open_reader(self, *, blocking: bool) -> MySQLReader:
         database = self._require_open().database
         reader = MySQLReader(self._orm_database, database, self._log, blocking=blocking)

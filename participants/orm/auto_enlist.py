@@ -34,7 +34,7 @@ from syncpoint.adapter import (
     lend_slot,
 )
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
-from syncpoint.coordinator.runtime.outages import mark_database_outage
+from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction.context import active_transaction, current, current_snapshot
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
@@ -179,6 +179,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
             admit(transaction)  # or two full pools could deadlock
             transaction.has_external_connection = True
             pool = get_own_pool(engine)
+            note_use(database.participant.name)
             # The pool may be held by those who wait for a slot.
             with lend_slot(transaction), mark_database_outage():
                 proxy = type(pool).connect(pool)

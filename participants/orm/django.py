@@ -31,7 +31,7 @@ from django.utils.connection import ConnectionProxy
 
 from syncpoint.adapter import Outcome, TransactionAborted, TransactionError, one_line
 from syncpoint.coordinator.runtime import process_hooks
-from syncpoint.coordinator.runtime.outages import mark_database_outage
+from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -502,6 +502,7 @@ class _Block:
                 self._hooks.test_writes.ensure_none()
                 self._test_savepoint = connection.savepoint()
                 return
+            note_use(database.participant.name)
             connection.close_if_health_check_failed()
             with mark_database_outage():
                 connection.ensure_connection()

@@ -42,7 +42,7 @@ from syncpoint.adapter import (
     one_line,
     require_await,
 )
-from syncpoint.coordinator.runtime.outages import mark_database_outage
+from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction.retries import is_retryable
 
 from . import auto_enlist as automatic
@@ -295,6 +295,7 @@ class SQLAlchemyIntegration:
         engine = self.engine
         assert engine is not None
         get_own_pool(engine)
+        note_use(self._get_database().participant.name)
         try:
             return _check_out(self.pool or engine, transaction)
         except TransactionError:
@@ -382,6 +383,7 @@ def _begin(
 ) -> ConnectionGuard:
     """Begin the branch on a connection or engine. With `closes`, a failure or the end closes it."""
     if isinstance(connection, Engine):
+        note_use(database.participant.name)
         connection = _check_out(connection, scope.transaction)
         closes = True
     guard: ConnectionGuard | None = find_guard(connection, scope.transaction)

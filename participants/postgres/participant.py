@@ -63,6 +63,7 @@ from .connection.pool import DEFAULT_IDLE_TIMEOUT
 from .connection.server_connection import Configure
 from .diagnostics import lock_waits
 from .diagnostics.check import build_schema, check_database, role_sql
+from .diagnostics.read_only_session import open_read_only
 from .fencing import PostgresFences, fenced, fenced_blocking
 from .orm.database import PostgresDatabase
 from .orm.snapshots import PostgresReader
@@ -584,6 +585,10 @@ class PostgreSQL(OutageProbe):
     def _has_lost_branch(self, transaction: TransactionId) -> bool:
         branches = () if self._manager is None else self._manager.find_branches(transaction)
         return any(branch.is_lost for branch in branches)
+
+    async def _probe_login(self) -> None:
+        async with open_read_only(self._factory) as reader:
+            await reader.end()
 
     async def _was_read_only(self, since: float, transaction: TransactionId | None) -> bool:
         return await self._require_open().was_read_only(since, transaction)

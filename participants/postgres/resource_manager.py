@@ -24,6 +24,7 @@ from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.model import Branch, BranchId, LogLocation, TransactionId
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.runtime.log_setup import log_transaction
+from syncpoint.coordinator.runtime.outages import note_use
 from syncpoint.coordinator.runtime.scheduling import Mutex
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -424,6 +425,7 @@ class PostgresResourceManager:
 
     async def _acquire(self, transaction: GlobalTransaction, deadline: float) -> ServerConnection:
         nested = transaction.outer is not None
+        note_use(self._name)
         try:
             return await self.pool.acquire(deadline, nested=nested)
         except TimeoutError as error:

@@ -213,6 +213,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
         parks: The step's failure is a configuration error, which parks the saga.
         not_before_ms: After a failure, the earliest time for the next attempt.
         is_outage: The failure leaves the step even its attempts for network errors.
+        participants: If it may have failed to connect, those that it is known to need.
         stall: The reason to park the saga instead of retrying a call that blocks the event loop.
     """
 
@@ -228,6 +229,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
     parks: bool = False
     not_before_ms: int = 0
     is_outage: bool = False
+    participants: frozenset[str] | None = None
     stall: str = ""
 
 

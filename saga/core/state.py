@@ -21,6 +21,7 @@ from syncpoint.coordinator.model import TransactionId
 from .events import CallStep, SagaAction
 from .model import (
     CHILD_STEP_PREFIX,
+    UNLOADED,
     AttemptFailed,
     AttemptRetried,
     CancellationRaised,
@@ -111,6 +112,8 @@ class SagaJournalState:
         self.tracebacks = TracebackIndex()
         self.entries = 0
         """The number of entries that `apply_entries` has read."""
+        self.moves = 0
+        """How often an owner has given the saga up since a step or compensation began or ended."""
         self.has_raised_cancellation = False
         self.has_marker = False
         self.is_marker_written = False
@@ -202,6 +205,8 @@ class SagaJournalState:
         self._position += 1
         if isinstance(event, _ENDS_IDLE):
             self.idle = None
+        if isinstance(event, _RESETS_MOVES):
+            self.moves = 0
         if isinstance(event, _HAS_TRACEBACK):
             self.tracebacks.add(event.traceback)
         match event:
@@ -333,6 +338,7 @@ class SagaJournalState:
 
     def _apply_owner(self, event: OwnerChanged) -> None:
         self.parked = ""
+        self.moves += event == UNLOADED
         if event.member and not event.is_renewal:  # a new owner calls without a further record
             for step in self.open.values():
                 step.calls = 1
@@ -709,6 +715,7 @@ class StepState:
 
 
 _HAS_TRACEBACK = (AttemptFailed, SagaParked, SagaCompensating)
+_RESETS_MOVES = (StepStarted, StepEnded, CompensationStarted, CompensationEnded, SagaResumed)
 _ENDS_IDLE = (StepStarted, StepEnded, TimerFired, EventReceived, SagaCompensating, SagaFinished)
 """The events that invalidate the last `SagaIdle`."""
 

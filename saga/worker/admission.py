@@ -98,6 +98,8 @@ class Admission:
         finally:
             if rate is not None:
                 rate.count_delayed(-1)
+        if (release := self._host.fitness.releasing.get(self._driver.run)) is not None:
+            await release.wait()
         self.is_admitted = True
         # The state machine regards a waiting call as not made, and may have given it up.
         if self._is_reported:

@@ -91,6 +91,7 @@ from ..core.model import (
     SagaParked,
     StepAbandoned,
     StepId,
+    StepMode,
     StepResult,
     WriterToken,
 )
@@ -148,6 +149,7 @@ class SagaDriver:
         self.machine = SagaStateMachine(
             self.token, host.engine.member, started_ms, saga.timeout, self.keys.assign
         )
+        self.created_at = host.engine.loop.time()
         self.is_stopped = False
         self.is_started_directly = False
         self.admissions: dict[StepId, Admission] = {}
@@ -166,6 +168,8 @@ class SagaDriver:
         self._is_posting = False
         self._tasks: set[asyncio.Future[Any]] = set()
         self._calls: dict[StepId, tuple[CallStep, asyncio.Task[None]]] = {}
+        self._failing: dict[StepId, frozenset[str]] = {}
+        """The participants of each step whose last call or fence may have failed to connect."""
         self._timers: dict[StepId, CancellableTimer] = {}
         self._committed: StepId | None = None
         """The latest transactional step that this driver has seen commit."""
@@ -228,6 +232,27 @@ class SagaDriver:
             return None
         has_work = self._tasks or self._events or machine.journal_state.children.attached
         return None if has_work or machine.has_timers else admission.queue.backlog_mark
+
+    def find_failing_participants(self) -> set[str] | None:
+        """Return what the steps that cannot connect need, or None if the saga must stay here.
+
+        The next owner can fence a retry that is running, unless it is of a plain step.
+        """
+        if not self._failing or self.is_leaving() or not self.machine.is_written:
+            return None
+        working = set(self._iter_working_calls())
+        for step, (call, task) in self._calls.items():
+            is_waiting = step in self.admissions and not self.admissions[step].is_admitted
+            can_fence = step in self._failing and call.started.kind.mode is not StepMode.PLAIN
+            if task in working and not (is_waiting or can_fence or call.started.name == LOCK_STEP):
+                return None
+        steps = self.machine.journal_state.steps
+        retried = [
+            names
+            for step, names in self._failing.items()
+            if step in steps and steps[step].current.in_flight is not None
+        ]
+        return set[str]().union(*retried) if retried else None
 
     @property
     def expects_entries(self) -> bool:
@@ -782,7 +807,10 @@ class SagaDriver:
             self._calls.pop(step, None)
             self.admissions.pop(step, None)
         failpoint.reach("call:after", self)
+        self._failing.pop(step, None)
         if isinstance(completion, CallCompleted):
+            if completion.participants is not None:
+                self._failing[step] = completion.participants
             held = self._marker.held
             # An application that shuts down may already have closed what the call needs.
             if self._is_draining or (held is not None and held.is_awaited):
@@ -805,7 +833,16 @@ class SagaDriver:
     async def _fence(self, action: FenceStep) -> None:
         failpoint.reach("close:before", self)
         step = action.started
-        fence = partial(self._host.executor.fence, self.run, action)
+
+        async def fence() -> bytes | None:
+            try:
+                return await self._host.executor.fence(self.run, action)
+            except TransactionError:
+                if step.kind.resource:
+                    self._failing[step.step] = frozenset([step.kind.resource])
+                    self._host.engine.reachability.suspect([step.kind.resource])
+                raise
+
         result = await self._retry_indefinitely(step.kind.resource or "the log", fence)
         failpoint.reach("close:after", self)
         self.post(StepFenced(step.step, action.operation, result, self._host.clock.now_ms()))

@@ -49,6 +49,7 @@ from .child_calls import ChildWaits
 from .clock import WorkerClock
 from .driver import PARKED_REASON, SagaDriver
 from .executor import StepExecutor, logger
+from .fitness import WorkerFitness
 from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
 from .priority import ADVANCE_INTERVAL
@@ -103,6 +104,7 @@ class SagaEngine:
         self.takeovers = SagaTakeovers(self, sagas)
         self.scheduler = Scheduler(self, sagas, coordinator.payloads)
         self.child_waits = ChildWaits(self)
+        self.fitness = WorkerFitness(self)
         self.queue = WorkQueue(self, sagas)
         self.capacity = SagaCapacity(self.engine.settings.saga_concurrency, self.queue.on_room)
         self._purge_sagas = partial(purge_sagas, coordinator, cursors={})
@@ -136,6 +138,7 @@ class SagaEngine:
             ),
             run_job("saga-head-starts", self.queue.head_starts.advance_due, ADVANCE_INTERVAL),
             run_job("saga-unload", self._unload_idle, UNLOAD_INTERVAL),
+            run_job("saga-release", self.fitness.release_blocked, UNLOAD_INTERVAL),
             run_job("saga-parked", partial(self.takeovers.retry_parked, set()), interval),
             run_job("saga-parked-timers", self.takeovers.wake_parked, WAKE_PARKED_INTERVAL),
             run_job("saga-purge", self._purge, self._wait_for_purge, report=_report_failed_purge),
@@ -374,13 +377,13 @@ class SagaEngine:
         if not self._should_unload(driver):
             return  # it got work while earlier batches were written
         due_ms = choose_idle_mark(driver.machine.journal_state, driver.machine.idle_until_ms)
-        await self._give_up(driver, due_ms)
+        await self.give_up(driver, due_ms)
 
     async def _move_to_backlog(self, run: RunId) -> None:
         if (driver := self.drivers.get(run)) is not None and (mark := driver.find_backlog_mark()):
-            await self._give_up(driver, mark)
+            await self.give_up(driver, mark)
 
-    async def _give_up(self, driver: SagaDriver, due_ms: int) -> None:
+    async def give_up(self, driver: SagaDriver, due_ms: int) -> None:
         """Unload a saga. The driver stays until that is recorded, since another entry may win."""
         run = driver.run
         number = driver.machine.next_entry

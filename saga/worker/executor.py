@@ -36,7 +36,7 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.log_setup import format_traceback_locations, retry_level
-from syncpoint.coordinator.runtime.outages import mark_participant_outage
+from syncpoint.coordinator.runtime.outages import mark_participant_outage, used_participants
 from syncpoint.coordinator.runtime.retry import exponential_delay, is_resource_exhaustion
 from syncpoint.coordinator.runtime.temporary_errors import (
     RETRIED_BY_STEPS,
@@ -44,7 +44,9 @@ from syncpoint.coordinator.runtime.temporary_errors import (
     classify,
     find_read_only_errors,
     get_mark,
+    is_database_conflict,
     is_network_error,
+    is_rejected_connection,
 )
 
 from ..core.events import CallCompleted, CallDeferred, CallStep, CheckMark, FenceStep
@@ -110,6 +112,7 @@ class StepExecutor:
     ) -> None:
         self._get_saga_id = get_saga_id
         self._coordinator = coordinator
+        self._engine = coordinator.engine()
         self._sagas = sagas
         self.clock = clock
         self.limiter = StepLimiter(coordinator.engine(), lambda: self.clock)
@@ -206,6 +209,8 @@ class StepExecutor:
         context.renew = partial(self.renew, run, call)
         context.take_slot = admission.take_slot
         context.recorded_key = call.started.key
+        used = {call.started.kind.resource} if call.started.kind.resource else set()
+        used_participants.set(used)
         start = asyncio.get_running_loop().time()
         if worker is not None and context.timeout.seconds is not None:
             worker.deadline = start + context.timeout.seconds
@@ -232,6 +237,13 @@ class StepExecutor:
             is_condition = kind is ErrorKind.CONDITION or await self._is_outage(
                 call, step, error, start
             )
+            participants = None
+            if _may_have_failed_to_connect(error, used, is_condition=is_condition):
+                participants = frozenset(used)
+                if not (is_condition or _has_attempt_limit(call, step)):
+                    is_condition = await self._engine.reachability.is_any_unreachable(participants)
+                if call.failures:  # a single failure is common, as on a stale connection
+                    self._engine.reachability.suspect(self._engine.participants)
             is_temporary = context.not_before_ms > 0 or is_network_error(error)
             counts = not (parks or is_condition or (is_temporary and _has_free_retry(call, step)))
             is_final = isinstance(error, PERMANENT_ERRORS)
@@ -253,6 +265,7 @@ class StepExecutor:
                 parks=parks,
                 not_before_ms=not_before_ms,
                 is_outage=is_condition,
+                participants=participants,
             )
 
     def report_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
@@ -472,6 +485,17 @@ class RetryObserver(ABC):
     @abstractmethod
     def on_function_parked(self, name: str, error: BaseException) -> None:
         """Handle a configuration error in the saga function `name`, which has parked its saga."""
+
+
+def _may_have_failed_to_connect(
+    error: BaseException, used: set[str], *, is_condition: bool
+) -> bool:
+    """Return whether an unreachable participant could explain the error of a call."""
+    if is_database_conflict(error):
+        return False
+    if is_condition or classify(error) & (Fault.DISCONNECT | Fault.REFUSAL):
+        return True
+    return is_rejected_connection(error) or (bool(used) and is_network_error(error))
 
 
 def _has_attempt_limit(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:

@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import blake2b
-from itertools import dropwhile, islice
+from itertools import dropwhile, filterfalse, islice
 from math import inf, log2
 from typing import TYPE_CHECKING
 
@@ -90,6 +90,8 @@ NEWEST_INTERVAL_MS = 500
 MAX_NEWEST_AGE_MS = 5_000
 MAX_NEWEST = 32
 """The newest sagas that are claimed out of order per interval, while a limit has a backlog."""
+UNFIT_SWEEPS = 3
+"""Sweep intervals by which a process that lacks a participant claims after the last rank."""
 UNSHARED_SAGAS = 4
 """The sagas that the first elected process runs regardless of rank, while no other one polls."""
 
@@ -352,7 +354,8 @@ class WorkQueue:
                 peers = self._list_peers()
             is_alone = engine.duties.leads(self._call.removeprefix(CALL))
             is_alone = is_alone and not engine.duties.is_called(self._call)
-            unshared = UNSHARED_SAGAS - len(host.drivers) if is_alone else 0
+            is_last = host.fitness.has_fitter_peer()
+            unshared = UNSHARED_SAGAS - len(host.drivers) if is_alone and not is_last else 0
             for saga_run in ready:
                 run = saga_run.start.run
                 seen_at[run] = self._seen_at.get(run, now)
@@ -361,6 +364,8 @@ class WorkQueue:
                     turn += interval  # the call has yet to reach the others after an idle period
                 if turn and self.has_backlog and get_ahead_ms(saga_run):
                     turn = 0  # the processes that rank before this one may be full
+                if is_last:
+                    turn = interval * (UNFIT_SWEEPS + log2(1 + len(peers)))
                 if now - seen_at[run] >= turn or len(chosen) < unshared:
                     chosen.append(saga_run)
             if chosen or len(seen_at) >= size:
@@ -436,6 +441,8 @@ class WorkQueue:
         if run in host.drivers or not self.can_run(saga_run):
             return False
         self._worked_at = self._engine.loop.time()
+        if host.fitness.is_left_to_peer(run):
+            return False
         body = codec.decode_start(saga_run.start.body, run=run)
         self._has_seen_head_start |= body.ahead_ms > 0
         if body.at_ms <= host.clock.now_ms() or saga_run.due_ms in _PASSED_MARKS:  # or cancelled
@@ -446,6 +453,10 @@ class WorkQueue:
         return False
 
     def _list_peers(self) -> list[MemberId]:
+        return [*filterfalse(self._host.fitness.is_fitter_than, self.list_workers())]
+
+    def list_workers(self) -> list[MemberId]:
+        """Return the other processes that have the same code and accept sagas."""
         duty = self._call.removeprefix(CALL)
         return [
             member

@@ -112,6 +112,8 @@ class SagaTakeovers:
         record = self._watched.get(run)
         if record is not None and record.should_retake:
             return False
+        if self._host.fitness.has_fitter_peer() or self._host.fitness.is_left_to_peer(run):
+            return True
         if may_share and self._host.queue.should_pass_on(run):
             return True
         return self._host.queue.count_room() <= self._watched.changing_owner
