@@ -242,7 +242,7 @@ class Membership(Protocol):
         """Wait until `has_changes` may have a new answer, and return this member's assignment."""
 
     async def register_holder(self, seconds: float) -> None:
-        """Announce that this member may hold locks for the next `seconds`; see `find_holder`."""
+        """Announce that this member may hold locks or sagas for `seconds`; see `find_holder`."""
 
     async def find_holder(self, member: MemberId) -> Heartbeat | None:
         """Return a heartbeat for a lock's holder, or None if the holder has certainly ended.

@@ -83,7 +83,7 @@ class HolderRegistration(msgspec.Struct, frozen=True):
 
 
 class HolderRegistry:
-    """The members that take locks, as the keys `holder/MEMBER` below the prefix of a log.
+    """The members that take locks or take over sagas, as the keys `holder/MEMBER` of a log.
 
     A member's heartbeat key is deleted after a short silence, which does not prove its death. Its
     registration stays until it leaves, or until a process on its machine sees that it has exited.

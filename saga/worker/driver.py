@@ -154,6 +154,8 @@ class SagaDriver:
         self.is_started_directly = False
         self.admissions: dict[StepId, Admission] = {}
         """The calls that have not begun."""
+        self.stalled_calls: tuple[tuple[StepId, OperationKind], ...] = ()
+        """The calls that have failed here because they stalled the event loop."""
         self._trace = tracing.SagaSpan("saga", body.trace, saga=saga.name, run=run)
         self._marker = MarkerWriter(self.machine, self.post, host.engine.settings.timeout)
         self._start = start

@@ -21,6 +21,7 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -62,6 +63,7 @@ from ..core.model import (
 from ..definition.options import NETWORK_ATTEMPTS
 from ..definition.signature import UserFunction
 from ..definition.step import StepFunction
+from ..journal.store import read_entries
 from ..log_records import log_saga
 from ..replay.runner import to_step_failure
 from ..serialization.exceptions import ErrorKind, classify_error, safe_str
@@ -69,6 +71,8 @@ from ..serialization.tracebacks import capture_traceback
 from .admission import Admission
 from .clock import WorkerClock
 from .limits import StepLimiter, derive_key
+from .ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
+from .stalls import MonitoredCall, StallMonitor
 from .step_context import NULL_RESULT, AttemptTimeout, MarkerWriter, NeverAwaited, StepContext
 from .thread_pool import StepThread
 from .transactional import TransactionalOperation
@@ -116,6 +120,9 @@ class StepExecutor:
         self._sagas = sagas
         self.clock = clock
         self.limiter = StepLimiter(coordinator.engine(), lambda: self.clock)
+        self._stalls = StallMonitor(
+            coordinator.engine().loop, coordinator.settings.failure_detection_timeout
+        )
         self._in_threads: set[asyncio.Task[Any] | None] = set()
         self.backoffs: set[asyncio.Task[Any]] = set()
         self.running: set[Admission] = set()
@@ -214,14 +221,16 @@ class StepExecutor:
         start = asyncio.get_running_loop().time()
         if worker is not None and context.timeout.seconds is not None:
             worker.deadline = start + context.timeout.seconds
+        name = context.name if admission in self.running else ""
+        monitored = self._stalls.add(name, is_threaded=worker is not None)
+        context.timeout.read_lost_seconds = monitored.read_lost_seconds
         try:
-            if refusal is not None:
-                raise refusal
-            async with context.timeout:
-                return completed(
-                    StepResult(await self._perform(call, step, context, worker)),
-                    self.clock.now_ms(),
-                )
+            with monitored:
+                if refusal is not None:
+                    raise refusal
+                async with context.timeout:
+                    result = await monitored.measure(self._perform(call, step, context, worker))
+                    return completed(StepResult(result), self.clock.now_ms())
         except (StepUnavailable, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # sys.exit() would otherwise kill each worker in turn
@@ -237,15 +246,23 @@ class StepExecutor:
             is_condition = kind is ErrorKind.CONDITION or await self._is_outage(
                 call, step, error, start
             )
-            participants = None
-            if _may_have_failed_to_connect(error, used, is_condition=is_condition):
-                participants = frozenset(used)
-                if not (is_condition or _has_attempt_limit(call, step)):
-                    is_condition = await self._engine.reachability.is_any_unreachable(participants)
-                if call.failures:  # a single failure is common, as on a stale connection
-                    self._engine.reachability.suspect(self._engine.participants)
+            participants = await self._find_needed_participants(
+                call, error, frozenset(used), is_condition=is_condition and not parks
+            )
+            if participants:
+                is_condition |= parks or not _has_attempt_limit(call, step)
+                parks = False  # another worker may have a valid login
             is_temporary = context.not_before_ms > 0 or is_network_error(error)
             counts = not (parks or is_condition or (is_temporary and _has_free_retry(call, step)))
+            is_aborted = call.started.kind.mode is not StepMode.PLAIN and (
+                is_condition or isinstance(error, TransactionAborted | TimeoutError)
+            )
+            stall = ""
+            if context.timeout.has_expired or is_aborted:
+                stall = await self._explain_stall(run, call, monitored)
+            if monitored.is_victim and not context.timeout.has_expired:
+                # Its transaction or its own timeouts have expired during the stall.
+                counts &= not (is_aborted or isinstance(error, TimeoutError))
             is_final = isinstance(error, PERMANENT_ERRORS)
             failures = call.failures + 1
             delay = backoff_delay(step.options.backoff, failures)
@@ -265,8 +282,35 @@ class StepExecutor:
                 parks=parks,
                 not_before_ms=not_before_ms,
                 is_outage=is_condition,
+                stall=stall,
                 participants=participants,
             )
+
+    async def _explain_stall(self, run: RunId, call: CallStep, monitored: MonitoredCall) -> str:
+        """Return why a call that ran out of time must not be repeated, or an empty string."""
+        host = self._sagas.running
+        is_involved = monitored.has_blocked or monitored.is_suspect
+        if not is_involved or host is None or (driver := host.drivers.get(run)) is None:
+            return ""
+        operation = call.started.step, call.operation
+        driver.stalled_calls += (operation,)
+        displaced = 0
+        with suppress(TransactionError, ValueError):  # the driver reports a failing log
+            alive = await host.engine.read_members(promptly=True)
+            *earlier, last = list_claimants(await read_entries(host.journal, run), alive)
+            if last != host.engine.member:
+                return ""
+            displaced = sum(member in alive for member in earlier)
+        calls = displaced + driver.stalled_calls.count(operation)
+        # A recorded failure ends the grace period, so a retry would pass through three more owners.
+        if calls < MAX_STALLED_CALLS and not (displaced and monitored.has_blocked):
+            return ""
+        driver.stalled_calls = ()
+        verb = "blocks" if monitored.has_blocked else "seems to block"
+        return (
+            f"{monitored.name} {verb} the event loop until its attempt is aborted: {BLOCKING_FIX}. "
+            "Then run `syncpoint sagas resume`"
+        )
 
     def report_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
         """Log a failed attempt, and pass it to the retry observer if there is one."""
@@ -442,6 +486,19 @@ class StepExecutor:
             raise TransactionAborted(f"{name} cannot be reached yet", retryable=True)
         raise no_barriers_error(name)
 
+    async def _find_needed_participants(
+        self, call: CallStep, error: BaseException, used: frozenset[str], *, is_condition: bool
+    ) -> frozenset[str] | None:
+        """Return `used` if the call may have failed to connect to a participant, or else None."""
+        reachability = self._engine.reachability
+        if not _may_have_failed_to_connect(error, used, is_condition=is_condition):
+            return None
+        if used and not is_condition and not await reachability.is_any_unreachable(used):
+            return None
+        if call.failures:  # a single failure is common, as on a stale connection
+            reachability.suspect(self._engine.participants)
+        return used
+
     async def _is_outage(
         self, call: CallStep, step: StepFunction[..., Any, Any], error: BaseException, start: float
     ) -> bool:
@@ -488,7 +545,7 @@ class RetryObserver(ABC):
 
 
 def _may_have_failed_to_connect(
-    error: BaseException, used: set[str], *, is_condition: bool
+    error: BaseException, used: frozenset[str], *, is_condition: bool
 ) -> bool:
     """Return whether an unreachable participant could explain the error of a call."""
     if is_database_conflict(error):

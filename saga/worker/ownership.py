@@ -17,12 +17,15 @@ group the first to be halved next time, and counts as a *strike* if the group is
 Consecutive strikes park the saga. A trial that is survived clears them, and makes the next one
 longer, since a step may crash late. A process that outlives the longest trial clears all crashes,
 so that the kills of separate deploys do not add up.
+
+A step that blocks the event loop makes each owner seem dead in turn. Its third owner therefore gets
+a *grace period*, unless there is more evidence of its death than silence.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
-from itertools import takewhile
+from itertools import groupby, takewhile
 from math import inf
 from typing import NamedTuple
 
@@ -50,6 +53,14 @@ MAX_STRIKES = 3
 INITIAL_TRIAL_SECONDS = 5.0
 MAX_TRIAL_EXTENSIONS = 4
 MAX_TRIAL_SECONDS = INITIAL_TRIAL_SECONDS * 4.0**MAX_TRIAL_EXTENSIONS
+
+MAX_STALLED_CALLS = 3
+"""Calls after which a step that stalls heartbeats must have finished, or is parked."""
+BLOCKING_FIX = (
+    "declare a step that blocks with `def`, or use `asyncio.to_thread`; run code that holds the "
+    "GIL in another process"
+)
+"""Also identifies the reason for which such a saga is parked, so it must not change."""
 
 _PROGRESS = (
     *(model.StepStarted, model.StepEnded, model.AttemptFailed, model.SagaIdle, model.TimerFired),
@@ -141,6 +152,8 @@ class Crashes(NamedTuple):
 
     def explain_parking(self, state: SagaJournalState) -> str:
         """Return why the saga must be parked, or an empty string."""
+        if BLOCKING_FIX in state.parked:
+            return state.parked  # a replay in each worker would block them all
         if self.strikes < MAX_STRIKES:
             return ""
         places = {
@@ -179,6 +192,47 @@ def find_crashes(entries: Iterable[JournalEntry], alive: Container[MemberId]) ->
     strikes = len(list(takewhile(lambda stage: stage == "on trial", reversed(dead))))
     failed = len(list(takewhile(lambda stage: stage in ("in group", "on trial"), reversed(dead))))
     return Crashes(stages, len(dead), failed, strikes, dead.count("survived"))
+
+
+def list_claimants(entries: Iterable[JournalEntry], alive: Container[MemberId]) -> list[MemberId]:
+    """Return the owner at a saga's last progress, and each member that has taken it over since.
+
+    A member that has only noted a takeover counts while it is silent: another saga may block it.
+    """
+    claimants: list[MemberId] = []
+    owner = MemberId("")
+    is_recovering = False  # the owner has not begun an attempt of its own
+    transactional = set[StepId]()
+    for entry in entries:
+        match entry.events:
+            case (model.StepEnded(ended), model.StepStarted(step, attempt=attempt)) if (
+                is_recovering and attempt and ended in transactional
+            ):
+                # The previous owner may have called this step already; see `find_early_call`.
+                claimants = claimants[-2:]
+                transactional.add(step)
+                is_recovering = False
+                continue
+        for event in entry.events:
+            match event:
+                case OwnerChanged(""):
+                    claimants = []
+                case model.TakeoverNoted(member, "closed"):
+                    claimants = [other for other in claimants if other != member]
+                case OwnerChanged(member, False):
+                    owner = member
+                    claimants.append(member)
+                    is_recovering = True
+                case model.TakeoverNoted(member) if member not in alive:
+                    claimants.append(member)
+                case model.AttemptRetried():
+                    is_recovering = False
+                case model.StepStarted(step, attempt=attempt) if attempt:
+                    transactional.add(step)
+            if isinstance(event, _PROGRESS):
+                claimants = [owner]
+                is_recovering = False
+    return [member for member, _ in groupby(claimants)]
 
 
 def is_waiting(state: SagaJournalState, now_ms: int) -> bool:

@@ -33,7 +33,7 @@ from syncpoint.coordinator.runtime.log_setup import (
 )
 from syncpoint.coordinator.runtime.scheduling import run_background_job
 
-from ..core.model import OwnerChanged
+from ..core.model import JournalEntry, OwnerChanged
 from ..core.service import ServiceIdentity
 from ..core.state import SagaJournalState
 from ..journal import codec
@@ -43,10 +43,10 @@ from ..journal.store import DUE_AT_DEPLOY, append_events, read_entries, read_out
 from ..log_records import log_saga
 from .executor import logger
 from .outbox import deliver
-from .ownership import Ownership, find_owner, is_waiting
+from .ownership import Ownership, find_owner, is_waiting, list_claimants
 from .polling import next_poll_delay, run_in_batches
 from .step_keys import is_stopped_by_key
-from .takeover_rules import compute_takeover_timeout, is_abandoned
+from .takeover_rules import compute_grace_period, compute_takeover_timeout, is_abandoned
 from .watch_list import Block, Handover, JournalInactivity
 
 if TYPE_CHECKING:
@@ -63,6 +63,8 @@ OVERDUE_MS = 10_000
 """How long a saga is in the queue before scans look for a reason to warn."""
 UNLIST_PARKED_AFTER = 60.0
 """Seconds for which scans still list a parked saga, so that a process with other code sees it."""
+
+MAX_DISCONNECTED = 1000
 
 RECONCILE_DELAY_FACTOR = 100
 MIN_RECONCILE_SCANS = 5
@@ -84,6 +86,8 @@ class SagaScanner:
         """Seconds that the current scan has waited to learn which members are alive."""
         self.alive: set[MemberId] = set()
         """The members that were live in the last scan, or have joined since."""
+        self._disconnected: list[MemberId] = []
+        """The members whose connections were closed when they were last listed."""
         self._reconciling: asyncio.Task[None] | None = None
         self._reconcile_at = 0.0
         self._reconciled_at = -inf
@@ -174,9 +178,13 @@ class SagaScanner:
         clock = asyncio.get_running_loop().time
         started_at = clock()
         try:
-            return await self._engine.read_members(promptly=True)
+            alive = await self._engine.read_members(promptly=True)
         finally:
             self._liveness_wait += clock() - started_at
+        gone = [member for member in self._disconnected if member not in alive]
+        closed = [member for member, beat in alive.items() if beat.is_disconnected]
+        self._disconnected = [*gone, *closed][-MAX_DISCONNECTED:]
+        return alive
 
     def _scan_order(self, saga_run: SagaRun) -> int:
         return hash((saga_run.start.run, self._engine.member))
@@ -231,7 +239,7 @@ class SagaScanner:
                     return  # another process is working on it
                 if is_waiting(state, self._engine.clock.now_ms()):
                     idle_sagas.append(saga_run)
-                else:
+                elif not await self._is_in_grace_period(saga_run, entries, alive):
                     self._host.takeovers.take_over(saga_run, entries, state, may_share=True)
         except ValueError as error:  # damaged or too new; continue with the other sagas
             has_codec = self._engine.payloads.codec is not None
@@ -262,6 +270,36 @@ class SagaScanner:
             jitter = random.uniform(0.5, 1.0)  # so that the processes do not all try together
             inactivity.takeover_timeout = compute_takeover_timeout(ownership) * jitter
         return is_abandoned(inactivity, alive, now)
+
+    async def _is_in_grace_period(
+        self, saga_run: SagaRun, entries: list[JournalEntry], alive: Mapping[MemberId, Heartbeat]
+    ) -> bool:
+        """Return whether a silent owner keeps the saga, because a step may be blocking it."""
+        claimants = list_claimants(entries, alive)
+        seconds = compute_grace_period(claimants, alive)
+        inactivity = self._observe(saga_run)
+        if self._engine.loop.time() - inactivity.since >= seconds:
+            return False
+        owner = claimants[-1]
+        if owner in self._disconnected or await self._engine.members.find_holder(owner) is None:
+            return False
+        if not inactivity.has_reported_grace:
+            inactivity.has_reported_grace = True
+            message = (
+                "several of its owners fell silent, perhaps because their event loops are blocked, "
+                "so member %s keeps it for up to %.0f s"
+            )
+            start = saga_run.start
+            log_saga(
+                logging.WARNING,
+                "grace",
+                start.saga,
+                start.run,
+                message,
+                member=owner,
+                seconds=seconds,
+            )
+        return True
 
     def _observe(self, saga_run: SagaRun) -> JournalInactivity:
         """Return the saga's period of inactivity, which restarts if its journal has grown."""

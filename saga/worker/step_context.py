@@ -239,11 +239,16 @@ class AttemptTimeout:
     """
 
     _timer: DeadlineTimer
+    _due_at: float
 
     def __init__(self, seconds: float | None) -> None:
         self.transaction: GlobalTransaction | None = None
         """The step's transaction, once it has started."""
         self.seconds = seconds
+        self.read_lost_seconds: Callable[[], float] = float
+        """Returns for how long other code has stalled the event loop, which does not count."""
+        self.has_expired = False
+        self._extension = 0.0
         self._timeout: asyncio.Timeout | None = None
 
     async def __aenter__(self) -> None:
@@ -252,7 +257,8 @@ class AttemptTimeout:
             await self._timeout.__aenter__()
             loop = asyncio.get_running_loop()
             self._timer = get_deadline_timer(loop)
-            self._timer.set(self, loop.time() + self.seconds, self._diagnose_and_expire)
+            self._due_at = loop.time() + self.seconds
+            self._timer.set(self, self._due_at, self._diagnose_and_expire)
 
     async def __aexit__(
         self,
@@ -274,6 +280,11 @@ class AttemptTimeout:
             raise TimeoutError(message) from error
 
     def _diagnose_and_expire(self) -> None:
+        if (lost := self.read_lost_seconds()) > self._extension:
+            self._extension = lost
+            self._timer.set(self, self._due_at + lost, self._diagnose_and_expire)
+            return
+        self.has_expired = True
         if self.transaction is None:
             self._expire()
         else:

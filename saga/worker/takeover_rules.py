@@ -13,7 +13,7 @@ from syncpoint.coordinator.model import MemberId
 
 from ..core.model import JournalEntry
 from ..core.state import SagaJournalState
-from .ownership import Ownership, find_crashes, find_owner
+from .ownership import MAX_STALLED_CALLS, Ownership, find_crashes, find_owner
 from .watch_list import JournalInactivity
 
 INITIAL_TAKEOVER_TIMEOUT = 600.0
@@ -82,6 +82,20 @@ def _may_pass_on(
 def is_abandoned(inactivity: JournalInactivity, alive: Container[MemberId], now: float) -> bool:
     """Return whether a saga has no live owner, or one that has written nothing for too long."""
     return inactivity.owner not in alive or now - inactivity.since > inactivity.takeover_timeout
+
+
+def compute_grace_period(claimants: Sequence[MemberId], alive: Container[MemberId]) -> float:
+    """Return the seconds for which the last of a saga's claimants may send no heartbeat.
+
+    The third one gets them on suspicion, since its predecessors may still be blocked. Later ones do
+    only if a predecessor has proved to be alive, so that a crash loop is delayed just once.
+    """
+    excess = len(claimants) - MAX_STALLED_CALLS
+    if excess < 0 or claimants[-1] in alive:
+        return 0.0
+    if excess and not any(member in alive for member in claimants):
+        return 0.0
+    return INITIAL_TAKEOVER_TIMEOUT * 2.0 ** min(excess, MAX_DOUBLINGS)
 
 
 def compute_takeover_timeout(ownership: Ownership) -> float:

@@ -268,6 +268,8 @@ class SagaTakeovers:
         """Note the takeover first, since a replay runs the saga function before it writes."""
         run = saga.start.run
         note = TakeoverNoted(self._engine.member, stage)
+        with suppress(Exception):  # without it, this process only gets no grace period
+            await self._engine.members.register_holder(self._engine.settings.key_retention)
         self._watched.watch(run).may_have_note = True  # even a failed write may have been applied
         is_noted = await self._append(run, len(entries), note)
         self._watched.end_owner_change(run)

@@ -122,6 +122,7 @@ class JournalInactivity(msgspec.Struct, gc=False):
         owner: The saga's owner, once it has been read. Empty if it has none.
         takeover_timeout: Seconds of inactivity after which the saga is taken from a live owner.
         has_warned: This process has reported that the saga waits for another service.
+        has_reported_grace: It has reported that a silent owner keeps the saga.
     """
 
     entries: int
@@ -129,6 +130,7 @@ class JournalInactivity(msgspec.Struct, gc=False):
     owner: MemberId | None = None
     takeover_timeout: float = 0.0
     has_warned: bool = False
+    has_reported_grace: bool = False
 
 
 class Block(msgspec.Struct, frozen=True, gc=False):

@@ -5,16 +5,22 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.saga.core.model import (
+    UNLOADED,
+    AttemptRetried,
     JournalEntry,
     OwnerChanged,
     SagaIdle,
     SagaParked,
+    StepEnded,
+    StepResult,
+    StepStarted,
     TakeoverNoted,
 )
 from syncpoint.saga.core.state import SagaJournalState
-from syncpoint.saga.worker.ownership import Ownership
+from syncpoint.saga.worker.ownership import Ownership, list_claimants
 from syncpoint.saga.worker.takeover_rules import (
     Takeover,
+    compute_grace_period,
     compute_takeover_timeout,
     decide_takeover,
     is_abandoned,
@@ -85,3 +91,38 @@ def test_only_live_owner_gets_its_timeout(owner, now, expected):
 )
 def test_timeout_doubles_up_to_a_limit(takeovers, has_request, seconds):
     assert compute_takeover_timeout(Ownership("peer", takeovers, has_request)) == seconds
+
+
+def owners(*members):
+    return [OwnerChanged(member) for member in members]
+
+
+FIRST = StepStarted("first", "first", b"", None, attempt="1")
+SECOND = (
+    StepEnded("first", StepResult(b""), 0),
+    StepStarted("next", "next", b"", None, attempt="2"),
+)
+RETRY = AttemptRetried("first", "step")
+
+
+@pytest.mark.parametrize(
+    ("events", "expected"),
+    [
+        pytest.param(owners("a", "b"), 0, id="second owner"),
+        pytest.param(owners("a", "b", "c"), 600, id="third owner"),
+        pytest.param(owners("a", "peer", "a"), 600, id="two workers"),
+        pytest.param(owners("a", "b", "peer"), 0, id="hung owner"),
+        pytest.param(owners("a", "b", "c", "d"), 0, id="crash loop"),
+        pytest.param(owners("peer", "b", "c", "d"), 1200, id="false death"),
+        pytest.param(owners("a") + notes("started", "b", "c"), 600, id="blocked after a note"),
+        pytest.param(owners("a") + notes("started", "peer", "c"), 0, id="lost race"),
+        pytest.param(owners("a", "b") + notes("closed", "b") + owners("c"), 0, id="shutdown"),
+        pytest.param([*owners("a", "b"), UNLOADED, *owners("c")], 0, id="released"),
+        pytest.param([*owners("a", "b"), FIRST, *owners("c")], 0, id="progress"),
+        pytest.param([*owners("a"), FIRST, *owners("b"), SECOND, *owners("c")], 600, id="early"),
+        pytest.param([*owners("a"), FIRST, *owners("b"), RETRY, SECOND, *owners("c")], 0, id="own"),
+    ],
+)
+def test_grace_period_begins_with_the_third_silent_owner(events, expected):
+    entries = [JournalEntry("", 0, e if isinstance(e, tuple) else (e,)) for e in events]
+    assert compute_grace_period(list_claimants(entries, ALIVE), ALIVE) == expected
