@@ -30,6 +30,7 @@ from syncpoint.coordinator.members.base import RELEASE
 from syncpoint.coordinator.passwords import MASK, is_secret_address, mask_arguments
 from syncpoint.coordinator.runtime.log_setup import configure_logging
 
+from ..signals import set_handler
 from .catalog import LazyGroup
 
 PROGRAM = "syncpoint"
@@ -55,7 +56,7 @@ app = typer.Typer(
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the command line and return its exit code; the console script's entry point."""
-    signal.signal(signal.SIGTERM, _handle_sigterm)
+    set_handler(signal.SIGTERM, _handle_sigterm)
     if isinstance(sys.stdout, TextIOWrapper):  # its encoding may lack characters that we print
         with suppress(OSError):  # the caller may have replaced the file with a pipe
             sys.stdout.reconfigure(errors="backslashreplace")

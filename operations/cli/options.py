@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-import signal
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
@@ -23,9 +22,8 @@ from syncpoint.coordinator.runtime.log_setup import (
 )
 from syncpoint.coordinator.runtime.posix import require_posix
 
+from ..signals import handle_stop_signals
 from .loader import ConfigOptions
-
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 ConfigFile = Annotated[
     Path | None,
@@ -152,15 +150,7 @@ def _option(name: str, annotation: object, default: object = None) -> inspect.Pa
 def until_signal() -> Iterator[None]:
     """Cancel the current task on Ctrl-C or SIGTERM, and exit the block without an error."""
     require_posix("a command that runs until it is stopped")
-    loop = asyncio.get_running_loop()
     task = asyncio.current_task()
     assert task is not None
-    for number in STOP_SIGNALS:
-        loop.add_signal_handler(number, task.cancel)
-    try:
+    with handle_stop_signals(lambda _: task.cancel()), suppress(asyncio.CancelledError):
         yield
-    except asyncio.CancelledError:
-        pass
-    finally:
-        for number in STOP_SIGNALS:
-            loop.remove_signal_handler(number)

@@ -24,6 +24,7 @@ from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.scheduling import stop_tasks
 
+from ..signals import STOP_SIGNALS, handle_stop_signals
 from .access.authenticator import Authenticator
 from .access.limits import (
     KEEP_ALIVE_SECONDS,
@@ -40,7 +41,6 @@ from .health import HealthMonitor
 
 logger = logging.getLogger("syncpoint.server")
 
-SIGNALS = (signal.SIGTERM, signal.SIGINT)
 OPEN_RETRY_SECONDS = 1.0
 SHUTDOWN_GRACE_SECONDS = 2
 """Time allowed for in-progress requests to finish at shutdown."""
@@ -156,23 +156,21 @@ async def _open_coordinator(coordinator: Coordinator, health: HealthMonitor) -> 
 def _handle_signals(stop: Callable[[], None]) -> Iterator[None]:
     """Call `stop` on the first signal, and let the second terminate the process."""
     loop = asyncio.get_running_loop()
-    previous_handlers = {number: signal.getsignal(number) for number in SIGNALS}
+    previous_handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
 
     def on_signal(number: signal.Signals) -> None:
-        for handled in SIGNALS:
+        for handled in STOP_SIGNALS:
             loop.remove_signal_handler(handled)
             signal.signal(handled, signal.SIG_DFL)
         message = "received {signal}, shutting down; a second signal exits immediately"
         emit(logger, logging.INFO, "stopping", message, signal=number.name)
         stop()
 
-    for number in SIGNALS:
-        loop.add_signal_handler(number, on_signal, number)
     try:
-        yield
+        with handle_stop_signals(on_signal):
+            yield
     finally:
-        for number in SIGNALS:
-            loop.remove_signal_handler(number)
+        for number in STOP_SIGNALS:
             signal.signal(number, previous_handlers[number])
 
 
