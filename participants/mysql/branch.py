@@ -2,10 +2,10 @@
 
 A branch that writes takes these steps:
 
-    begin      XA START, and a named lock by which other sessions can find this one
+    begin      XA START, and named locks by which other sessions find this one and its deadline
     (the application's statements)
     prepare    INSERT of the marker, XA END, XA PREPARE
-    commit     XA COMMIT, and the release of the lock
+    commit     XA COMMIT, and the release of the locks
 
 The *marker* is a row from which recovery can tell whether the branch has committed; see `markers`.
 
@@ -42,6 +42,7 @@ from syncpoint.adapter import (
 
 from ..orm import is_retryable
 from .database import MySQLDatabase
+from .deadlines import GRACE_SECONDS, DeadlineLocks
 from .drivers import AsyncServerSession, BlockingServerSession, Rows, ServerSession
 from .errors import (
     CONNECTION_LOST,
@@ -59,7 +60,7 @@ from .statements import is_rollback_to_savepoint, may_change_session
 READ_ONLY_TOKEN = b"read-only"
 POLL_SECONDS = 0.2
 IDLE_GRACE_SECONDS = 60
-"""How long after the deadline the server ends the session of a process that has stalled."""
+"""How long after the deadline the server ends a stalled pooled session, if no sweep has."""
 _WRITES = ("Handler_write", "Handler_update", "Handler_delete")
 _COMMANDS = ("Com_set_option", "Com_xa_start", "Com_create_table")
 _RECOVERIES = ("Com_rollback_to_savepoint", "Com_call_procedure", "Com_compound_sql")
@@ -121,6 +122,8 @@ class MySQLBranch:
         self._xa_id = format_xa_id(xid, database.schema)
         self._xa_start = f"XA START {self._xa_id}"
         self._get_lock = f"GET_LOCK({format_lock_name(xid)}, 0)"
+        self._deadline_locks = DeadlineLocks(xid.log)
+        self._exemption: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._state = XAState.ACTIVE
         self._is_pooled = False
         self._has_changed_session = False
@@ -168,12 +171,17 @@ class MySQLBranch:
             ) from error
         self._is_pooled = True
 
+    @property
+    def _remaining_seconds(self) -> float:
+        return self.transaction.deadline - asyncio.get_running_loop().time()
+
     async def _start_pooled(self, session: ServerSession) -> None:
         session.connection.summaries = None
-        remaining = max(self.transaction.deadline - asyncio.get_running_loop().time(), 0)
+        remaining = max(self._remaining_seconds, 0)
         # By default, the branch of a stalled process would keep its locks for eight hours.
         limit = f"SET wait_timeout = {int(remaining + IDLE_GRACE_SECONDS)}"
-        start = limit, self._xa_start, select_on_primary(self._get_lock, "connection_id()")
+        locks = self._get_lock, self._deadline_locks.format_acquire(remaining)
+        start = limit, self._xa_start, select_on_primary(*locks, "connection_id()")
         previous = session.counters
         results: list[Rows] = []
         try:
@@ -192,7 +200,7 @@ class MySQLBranch:
                     undo = f"XA END {self._xa_id}", f"XA ROLLBACK {self._xa_id}"
                     await session.execute(*undo, "DO RELEASE_ALL_LOCKS()")
                     raise DatabaseUnavailable("a trigger or function has changed the session")
-            _, self._session_id = session.check_primary(rows)
+            _, _, self._session_id = session.check_primary(rows)
         except BaseException:
             session.close()
             raise
@@ -208,11 +216,13 @@ class MySQLBranch:
         session.is_enlisted = True
         session.is_direct = not database.has_proxy
         self.transaction.after_end(lambda _: self._give_back(session), first=True)
-        select = select_on_primary(self._get_lock, "database(), user(), connection_id()")
+        expiry = self._deadline_locks.format_acquire(max(self._remaining_seconds, 0))
+        select = select_on_primary(self._get_lock, "database(), user(), connection_id()", expiry)
         results: list[Rows] = []
         try:
             await session.execute(self._xa_start, select, self.counters_query, results=results)
-            _, schema, user, self._session_id = session.check_primary(results[1])
+            self._deadline_locks.expiry = results[1][0][-1]
+            _, schema, user, self._session_id, _ = session.check_primary(results[1])
             # The lock is visible only on the same server, and only the same user may KILL.
             owner = await database.find_lock_owner(format_lock_name(self.xid))
             expected = database.schema, database.user, self._session_id
@@ -229,6 +239,8 @@ class MySQLBranch:
                     raise ConfigurationError(problem) from error
                 raise
             self.is_demoted = isinstance(error, ReadOnlyServer)
+            if not self._deadline_locks.expiry:  # its locks cannot be released by name
+                self.release(close=True)
             await self._end_on_session(f"XA END {self._xa_id}", f"XA ROLLBACK {self._xa_id}")
             raise
 
@@ -390,7 +402,8 @@ class MySQLBranch:
             # Set before sending, because the server may prepare even if its response is lost.
             self._state = XAState.PREPARED
             # A demoted primary accepts XA PREPARE, but the new primary may lack the branch.
-            following = [f"XA PREPARE {self._xa_id}", select_on_primary()]
+            check = select_on_primary(self._deadline_locks.format_exempt())
+            following = [f"XA PREPARE {self._xa_id}", check]
         else:  # by this lock, `list_in_doubt` recognizes a one-phase commit on MySQL
             self._state = XAState.IDLE
             lock = f"DO GET_LOCK({format_one_phase_lock_name(self.xid)}, 0)"
@@ -410,12 +423,25 @@ class MySQLBranch:
         """Prepare the branch if it has written. A read-only one stays open, and keeps its locks."""
         try:
             if not await self._end_work(prepare=True):
+                loop = asyncio.get_running_loop()
+                self._exemption = loop.call_at(self.transaction.deadline, self._exempt_reader)
                 return Vote(VoteKind.READ_ONLY, READ_ONLY_TOKEN)
         except TransactionError as error:
             aborted = self._explain(error)
             # This is safe even if XA PREPARE took effect: `roll_back` or a sweep undoes it.
             return Vote(VoteKind.ABORTED, reason=str(aborted), retryable=aborted.retryable)
         return Vote(VoteKind.PREPARED)
+
+    def _exempt_reader(self) -> None:
+        """Keep a read-only branch's locks for a late decision, since this process is alive."""
+
+        async def exempt() -> None:
+            async with self.lock:
+                if self.session is not None:
+                    with suppress(TransactionError):
+                        await self.session.execute(f"DO {self._deadline_locks.format_exempt()}")
+
+        self._exemption = asyncio.create_task(exempt())
 
     async def commit(self) -> BranchOutcome:
         """Commit a branch that has voted."""
@@ -516,6 +542,7 @@ class MySQLBranch:
             else:  # the application may hold named locks of its own
                 locks = format_lock_name(self.xid), format_one_phase_lock_name(self.xid)
                 release = f"RELEASE_LOCK({locks[0]}), RELEASE_LOCK({locks[1]})"
+                release += f", {self._deadline_locks.format_release()}"
             reset = select_on_primary(release) if is_prepared else f"DO {release}"
         try:
             if session is not None:
@@ -525,6 +552,10 @@ class MySQLBranch:
                     session.check_primary(rows)
                 # A reset does not undo SET ROLE. An engine's pool closes its own connections.
                 is_clean = self.is_provided or not self._has_changed_session
+                # The KILL of a sweep may be under way, and must not reach the session's next user.
+                is_overdue = not is_prepared and self._remaining_seconds < -GRACE_SECONDS
+                if is_overdue and (self._is_pooled or self.is_provided):
+                    is_clean = False
         except TransactionError as error:
             self.is_demoted |= isinstance(error, ReadOnlyServer)
             if is_prepared:
@@ -536,6 +567,8 @@ class MySQLBranch:
 
     def release(self, *, close: bool) -> None:
         """Give up the session, if the branch still has one."""
+        if self._exemption is not None:
+            self._exemption.cancel()
         session, self.session = self.session, None
         if session is None:
             return

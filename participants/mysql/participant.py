@@ -49,6 +49,7 @@ from .branch import READ_ONLY_TOKEN, MySQLBranch
 from .check import check_database, format_user_sql
 from .connection import BlockingMySQLConnection, MySQLConnection
 from .database import MySQLDatabase
+from .deadlines import end_overdue_sessions
 from .lock_waits import LockWaitReader
 from .orm import MySQLORMDatabase, run_in_greenlet
 from .reader import MySQLReader
@@ -94,8 +95,9 @@ class MySQL:
     - `unix_socket`, `charset`, `connect_timeout`, `ssl_verify_cert`, `ssl_verify_identity` and
       `ssl_disabled`, as in PyMySQL.
 
-    If a process stalls before its vote, the server ends its pooled sessions after they have been
-    idle for the transaction's timeout plus 60 seconds.
+    If a process stalls before its vote, another process ends its sessions a few seconds after the
+    deadline. Without one, the server ends pooled sessions after they have been idle for the
+    transaction's timeout plus 60 seconds.
 
     Args:
         name: The participant's name in log records and messages.
@@ -412,6 +414,11 @@ class MySQL:
         branches.database.is_used = True
         xids = await branches.recovery.list_in_doubt(self._log)
         return [Branch(xid, self._name) for xid in xids]
+
+    async def _end_overdue_sessions(self) -> int:
+        """End the unprepared branches that have passed their deadline; see `SessionTerminator`."""
+        database = self._require_open().database
+        return len(await database.run(partial(end_overdue_sessions, self._log)))
 
     async def _probe_login(self) -> None:
         await self._require_open().database.probe_login()
