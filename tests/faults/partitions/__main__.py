@@ -7,6 +7,9 @@ The exit code is 1 if a check fails, and 2 if this machine cannot run the test.
 It needs iproute2 and nftables. Each partition lasts 3 to 12 seconds, in one direction or both, and
 senders get no error. It separates a coordinator from the log or a database, isolates one host, or
 splits the hosts in two. Both coordinators must then commit again without a restart.
+
+Three more partitions then cut off a coordinator that holds contended rows and running steps. Each
+lasts until the rows are free and the sagas have finished elsewhere, or their bounds have passed.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ def find_obstacle() -> str | None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.faults.partitions", description=__doc__)
     parser.add_argument("--log", choices=LOGS, nargs="+", default=LOGS, help="default: all")
-    parser.add_argument("--minutes", type=float, default=2.0, help="for each log")
+    parser.add_argument("--minutes", type=float, default=2.0, help="of random partitions per log")
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--planted", action="store_true", help="plant a bug; the run must fail")
     arguments = parser.parse_args()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import get_args
 
@@ -16,6 +17,8 @@ from syncpoint.participants.postgres.embedded import find_binaries
 from tests.faults.partitions.network import Host, Link, Network
 from tests.faults.partitions.servers import Cluster
 from tests.faults.timing import holds_within_blocking, pace_blocking
+from tests.faults.torture.contention.checker import check_contention
+from tests.faults.torture.contention.probe import ContentionProbe
 from tests.faults.torture.failover.checker import check, check_completion
 from tests.faults.torture.failover.model import ClientPlan, Effect, Evidence, Kind
 from tests.faults.torture.failover.processes import Client
@@ -26,6 +29,8 @@ RECOVERY_TIMEOUT = 150.0
 """Seconds after healing in which clients must resume, and in which all work must end."""
 PARTITION_SECONDS = (3.0, 12.0)
 """Shorter and longer than the transaction timeout of the workload."""
+LASTING = ("isolate-client", "client-from-database", "client-from-log")
+"""The partitions that also occur once while the client holds contended rows and running steps."""
 _EFFECTS = "SELECT position, operation, kind, step, branches, name, token, transaction FROM effect"
 
 Sides = tuple[Sequence[Host], Sequence[Host]]
@@ -51,9 +56,8 @@ def draw_sides(
     }
 
 
-def draw_links(draw: random.Random, sides: Sides) -> tuple[list[Link], str]:
+def list_links(sides: Sides, arrow: str) -> tuple[list[Link], str]:
     """Return the links to cut, in one direction or both, and their description."""
-    arrow = draw.choice(("->", "<-", "<->"))
     links = list(itertools.product(*sides)) if ">" in arrow else []
     links += itertools.product(*reversed(sides)) if "<" in arrow else []
     left, right = (" ".join(host.name for host in side) for side in sides)
@@ -68,12 +72,21 @@ def run(
     if log == "etcd":
         EmbeddedEtcd().prepare()
     with Network() as network:
-        runner = _Runner(network, Cluster(network, log), seed, directory)
-        return runner.run(seconds, report)
+        runner = _Runner(network, Cluster(network, log), seed, directory, report)
+        return runner.run(seconds)
 
 
 class _Runner:
-    def __init__(self, network: Network, cluster: Cluster, seed: int, directory: Path) -> None:
+    def __init__(
+        self,
+        network: Network,
+        cluster: Cluster,
+        seed: int,
+        directory: Path,
+        report: Callable[[str], None],
+    ) -> None:
+        self._result = Result()
+        self._report = report
         self._network = network
         self._cluster = cluster
         self._draw = random.Random(seed)
@@ -90,6 +103,7 @@ class _Runner:
                 log=cluster.log_url,
                 urls=urls,
                 barrier_url=urls[1],
+                has_contention=True,
             )
             host, client = network.add_host(name), Client(plan, directory, None)
             network.callback(client.kill)
@@ -97,8 +111,8 @@ class _Runner:
                 client.start()
             self._clients[host] = client
 
-    def run(self, seconds: float, report: Callable[[str], None]) -> Result:
-        result, cluster = Result(), self._cluster
+    def run(self, seconds: float) -> Result:
+        result, cluster = self._result, self._cluster
         databases = [database.machine for database in cluster.databases]
         self._expect_commits("the start", ["transfer"])
         deadline = time.monotonic() + seconds
@@ -106,25 +120,55 @@ class _Runner:
             choices = draw_sides(self._draw, list(self._clients), databases, cluster.log_hosts)
             fewest = min(result.faults[name] for name in choices)
             name = self._draw.choice([name for name in choices if result.faults[name] == fewest])
-            links, description = draw_links(self._draw, choices[name])
-            began = self._elapsed()
-            self._network.cut(links)
-            pace_blocking(self._draw.uniform(*PARTITION_SECONDS))
-            dropped, healed = self._network.heal(), self._elapsed()
-            self._expect_commits(f"{name} at {began:.0f} s", ["transfer"])
-            result.faults[name] += 1
-            report(
-                f"{began:5.1f} to {healed:5.1f} s  {name}: {description}; {dropped} packets "
-                f"dropped, resumed after {self._elapsed() - healed:.1f} s"
-            )
+            with self._partitioned(name, choices[name], self._draw.choice(("->", "<-", "<->"))):
+                pace_blocking(self._draw.uniform(*PARTITION_SECONDS))
+        for name in LASTING:
+            if not self._stalls:
+                self._partition_under_contention(name)
         if not self._stalls:
             kinds = [kind for kind in get_args(Kind) if kind != "snapshot"]  # no client reads
             self._expect_commits("the last partition", kinds)
         evidence = self._drain()
         (self._directory / "evidence.json").write_bytes(msgspec.json.encode(evidence))
         result.responses.update((r.kind, r.outcome) for r in evidence.responses)
-        result.violations = check(evidence)
+        for name, details in check(evidence).items():
+            result.violations.setdefault(name, []).extend(details)
         return result
+
+    @contextmanager
+    def _partitioned(self, name: str, sides: Sides, arrow: str) -> Iterator[None]:
+        """Drop packets during the block, and then wait until the clients commit again."""
+        links, description = list_links(sides, arrow)
+        began = self._elapsed()
+        self._network.cut(links)
+        yield
+        dropped, healed = self._network.heal(), self._elapsed()
+        self._expect_commits(f"{name} at {began:.0f} s", ["transfer"])
+        self._result.faults[name] += 1
+        self._report(
+            f"{began:5.1f} to {healed:5.1f} s  {name}: {description}; {dropped} packets "
+            f"dropped, resumed after {self._elapsed() - healed:.1f} s"
+        )
+
+    def _partition_under_contention(self, name: str) -> None:
+        cluster = self._cluster
+        host, victim = self._draw.choice(list(self._clients.items()))
+        servers = {
+            "isolate-client": [*(each.machine for each in cluster.databases), *cluster.log_hosts],
+            "client-from-database": [cluster.ledger.machine],
+            "client-from-log": cluster.log_hosts,
+        }
+        # The victim must have recovered from the previous partition, to start its work in time.
+        self._expect_commits(f"the partition before {name}", ["transfer", "saga"])
+        with closing(ContentionProbe(cluster.ledger.url(), victim.name)) as probe:
+            probe.prepare(lambda prefix: victim.send(f"hold {prefix}"))
+            # In both directions, or the victim's own rollback could free the rows.
+            with self._partitioned(name, ([host], servers[name]), "<->"):
+                probe.watch()
+        self._report(f"  {probe.evidence}")
+        (self._directory / f"{name}.json").write_bytes(msgspec.json.encode(probe.evidence))
+        for violation, detail in check_contention(probe.evidence):
+            self._result.violations.setdefault(violation, []).append(f"{name}: {detail}")
 
     def _expect_commits(self, event: str, kinds: Sequence[str]) -> None:
         """Record a stall for each client that commits no new operation of each kind in time."""

@@ -8,6 +8,7 @@ from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.etcd import EtcdNode as Node
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.faults.partitions.network import SUBNET, Host, Network
+from tests.faults.torture.contention.workload import CONTENTION_TABLES
 from tests.faults.torture.failover.model import DATABASES, SCHEMA
 from tests.faults.torture.failover.servers import SETTINGS
 from tests.support.servers.paxos import build_paxos_url
@@ -66,6 +67,8 @@ class Cluster:
             list(executor.map(lambda server: server.start(), servers))
         for database in self.databases:
             query(database.url(), SCHEMA)
+        self.ledger = self.databases[DATABASES.index("ledger")]
+        query(self.ledger.url(), CONTENTION_TABLES)
         if log == "etcd":
             self.log_url = etcd.url()
         elif log == "paxos":

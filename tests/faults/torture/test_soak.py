@@ -248,6 +248,8 @@ NAMED = Overview(False, (QUEUE, SCHEDULE))
 EFFECT = Overview(False, (Alert("stalled", "commits", grave=True),))
 ALARM = Overview(False, (Alert("late", "outbox", grave=True),))
 WARNING = Overview(False, (Alert("late", "outbox"),))
+HALF_COMMIT = Overview(False, (Alert("in doubt", "A decided transaction is unfinished"),))
+READ_ONLY = Overview(False, (Alert("member failing", "database ledger is read-only"),))
 EXPECTED = Expectation(["late: queue", "late: schedule"], ["stalled"], ["aborts"])
 PLANTED_IN_OVERVIEW = {
     "evidence: it is never read": {"during": []},
@@ -258,6 +260,8 @@ PLANTED_IN_OVERVIEW = {
     "cause: it names one of two": {"during": [Overview(False, (QUEUE,))]},
     "false alarm: during the fault": {"during": [ALARM, NAMED]},
     "false alarm: during the recovery": {"after": [ALARM, HEALTHY]},
+    "false alarm: no commit is held up": {"during": [HALF_COMMIT, NAMED]},
+    "false alarm: the database is writable": {"during": [READ_ONLY, NAMED]},
     "overview: the cause stays": {"after": [NAMED]},
     "overview: an effect stays": {"after": [EFFECT]},
     "overview: a warning stays": {"after": [WARNING]},

@@ -4,6 +4,7 @@ It prints one JSON response per line and reads commands from standard input:
 
     drain   start no more operations, but keep recovering transactions and sagas
     crash   exit in the next transaction that has committed one branch and not the other
+    hold X  lock rows and start slow steps, whose names have the prefix X
 
 The process exits at the end of its input, so it cannot outlive the runner.
 """
@@ -18,6 +19,7 @@ import random
 import sys
 import threading
 import time
+from collections.abc import Callable
 
 import msgspec
 
@@ -59,10 +61,11 @@ def crash_between_commits() -> None:
     failpoint.install(on_failpoint)
 
 
-def read_commands(draining: threading.Event) -> None:
-    commands = {"drain": draining.set, "crash": crash_between_commits}
+def read_commands(draining: threading.Event, hold: Callable[[str], None]) -> None:
+    commands = {"drain": draining.set, "crash": crash_between_commits, "hold": hold}
     for line in sys.stdin:
-        commands[line.strip()]()
+        name, *arguments = line.split()
+        commands[name](*arguments)
     os._exit(0)
 
 
@@ -79,8 +82,13 @@ async def work(workload: Workload, plan: ClientPlan, worker: int, draining: thre
 
 async def serve(plan: ClientPlan) -> None:
     draining = threading.Event()
-    threading.Thread(target=read_commands, args=(draining,), daemon=True).start()
+    loop = asyncio.get_running_loop()
     workload = Workload(plan)
+
+    def hold(prefix: str) -> None:
+        asyncio.run_coroutine_threadsafe(workload.contention.hold(prefix), loop)
+
+    threading.Thread(target=read_commands, args=(draining, hold), daemon=True).start()
     await workload.open()
     workers = [
         n for n, kinds in enumerate(WORKERS) if plan.takes_snapshots or "snapshot" not in kinds

@@ -37,6 +37,7 @@ class ClientPlan(msgspec.Struct, frozen=True, kw_only=True):
         skew: Seconds added to the wall clock of the process.
         transfers_only: Run no keys, locks or sagas, which a lossy failover may repeat.
         takes_snapshots: Also read both databases in snapshots, which no release before 0.4.0 can.
+        has_contention: Also define the sagas of `ContentionWorkload`.
     """
 
     name: str
@@ -48,6 +49,7 @@ class ClientPlan(msgspec.Struct, frozen=True, kw_only=True):
     skew: float = 0.0
     transfers_only: bool = False
     takes_snapshots: bool = False
+    has_contention: bool = False
 
     @property
     def kinds(self) -> set[Kind]:

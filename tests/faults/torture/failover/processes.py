@@ -37,14 +37,13 @@ class Client:
         """Start a process, after killing the previous one."""
         self.kill()
         self._starts += 1
-        name = f"{self.plan.name}{self._starts}"
-        plan = msgspec.structs.replace(self.plan, name=name, skew=skew)
+        plan = msgspec.structs.replace(self.plan, name=self.name, skew=skew)
         arguments = "-m", "tests.faults.torture.failover.client", msgspec.json.encode(plan).decode()
         command, environment = [sys.executable, *arguments], None
         if self._release is not None:
             command, environment = versions.command(*arguments), versions.environment(self._release)
             environment["PYTHONPATH"] += f"{os.pathsep}{versions.ROOT}"
-        with (self._directory / f"{name}.log").open("wb") as log:
+        with (self._directory / f"{self.name}.log").open("wb") as log:
             self._process = subprocess.Popen(
                 command,
                 cwd=self._release or versions.ROOT,
@@ -60,6 +59,11 @@ class Client:
         for line in process.stdout:
             if line.endswith(b"\n"):
                 self.responses.append(msgspec.json.decode(line, type=Response))
+
+    @property
+    def name(self) -> str:
+        """The name of the current process."""
+        return f"{self.plan.name}{self._starts}"
 
     @property
     def is_running(self) -> bool:

@@ -23,6 +23,7 @@ from syncpoint import (
 )
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.faults.timing import pace
+from tests.faults.torture.contention.workload import ContentionWorkload
 from tests.faults.torture.failover.model import DATABASES, ClientPlan, Kind, Outcome, Response
 
 SETTINGS = Settings(timeout=6, timeout_max=10, retention=120, sweep_interval=0.5, retry_most=1)
@@ -70,7 +71,11 @@ class Workload:
         self.coordinator = Coordinator(
             plan.log, cluster="torture", participants=[*self.databases.values()], settings=SETTINGS
         )
-        self._order = self._define_saga(Sagas(self.coordinator))
+        sagas = Sagas(self.coordinator)
+        self._order = self._define_saga(sagas)
+        if plan.has_contention:
+            ledger = self.databases["ledger"]
+            self.contention = ContentionWorkload(self.coordinator, sagas, ledger, plan.name)
 
     async def run(self, operation: str, kind: Kind, draw: random.Random) -> Response:
         """Run one operation and return its response."""

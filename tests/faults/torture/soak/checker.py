@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from tests.faults.torture.contention.checker import RECOVERY_BOUND, Contention, check_contention
 from tests.faults.torture.soak.model import (
     EFFECTS,
     PAYMENT_LIMIT,
@@ -22,8 +23,6 @@ from tests.faults.torture.soak.model import (
     kind_of,
 )
 
-RECOVERY_BOUND = 20.0
-"""The time in which one healthy process finishes the work of others."""
 MAX_BACKOFF = 30
 """The manual's longest delay before a failed step is retried."""
 RETRY_BOUND = MAX_BACKOFF + RECOVERY_BOUND
@@ -191,6 +190,7 @@ class Round(msgspec.Struct):
     held_effects: list[tuple[str, str]] | None = None
     """The rows just before the end of such a fault."""
     resumption: Resumption | None = None
+    contention: Contention | None = None
 
     def note_response(self, response: Response) -> None:
         work = self.work[response.work]
@@ -223,6 +223,8 @@ def check_fault(evidence: Round, steady_kinds: Collection[str], now: float) -> I
     """Check progress and resources while the fault still lasts."""
     yield from check_progress(evidence.work, now)
     yield from check_usage(evidence.usage)
+    if evidence.contention is not None:
+        yield from map(Violation._make, check_contention(evidence.contention))
     for kind in sorted(set(steady_kinds) - set(map(kind_of, evidence.work))):
         yield Violation("evidence", f"no work of kind {kind} ran")
     for name, work in evidence.work.items():

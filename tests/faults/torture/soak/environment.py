@@ -126,8 +126,9 @@ class SoakSlot(Slot):
         if self.ready is None:
             return {}
         directory = Path(f"/proc/{self.ready.pid}")
+        # In a black hole, cancel requests stay open too. Such links count only as descriptors.
         connections = {
-            name: sum(link.client.is_open for link in network.links)
+            name: sum(link.client.is_open and not link.is_broken for link in network.links)
             for name, network in self.networks.items()
         }
         with suppress(FileNotFoundError, ProcessLookupError):
@@ -162,6 +163,20 @@ def disconnected(slots: Sequence[SoakSlot], target: str) -> Iterator[None]:
     yield
     for slot in slots:
         slot.networks[target].refuses_connections = False
+
+
+@contextmanager
+def black_holed(slot: SoakSlot, target: str) -> Iterator[None]:
+    """Drop all traffic, so that the server keeps even the sessions that the process closes."""
+    network = slot.networks[target]
+    network.loses_requests = True
+    network.loses_answers = True
+    for link in network.links:
+        link.is_broken = True
+    yield
+    network.loses_requests = False
+    network.loses_answers = False
+    network.cut_broken()
 
 
 class SoakEnvironment(ABC):

@@ -131,6 +131,7 @@ class VersionedCodec:
 class Plan(msgspec.Struct, frozen=True):
     """The configuration of one process in the layout `single`."""
 
+    name: str
     port: int
     log: str
     urls: dict[str, str]

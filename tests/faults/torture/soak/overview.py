@@ -10,6 +10,9 @@ import msgspec
 from tests.faults.torture.soak.checker import Violation
 
 MAX_CLICKS = 2
+IN_DOUBT = "in doubt:"
+CHECKED_WARNINGS = (IN_DOUBT, "member failing: .*is read-only")
+"""The warnings that, like critical alerts, are false unless the scenario expects them."""
 
 
 class Alert(msgspec.Struct, frozen=True):
@@ -39,7 +42,7 @@ class Expectation(msgspec.Struct, frozen=True):
 
     Attributes:
         causes: The alerts that must appear together while the fault lasts.
-        effects: The critical alerts that the fault may also raise.
+        effects: The critical alerts and checked warnings that the fault may also raise.
         lingering: The alerts that count the last minutes' failures, and so may outlast the fault.
         explanation: A pattern for the service and the cause, in the link that an operator follows.
     """
@@ -95,7 +98,7 @@ def check_overview(seen: Observations, expected: Expectation) -> Iterator[Violat
         alert.name: alert
         for overview in (*seen.during, *seen.after)
         for alert in overview.alerts
-        if alert.grave and not alert.matches(*allowed)
+        if (alert.grave or alert.matches(*CHECKED_WARNINGS)) and not alert.matches(*allowed)
     }
     for alert in false_alarms.values():
         yield Violation("false alarm", str(alert))

@@ -24,7 +24,7 @@ from tests.faults.torture.soak.order_faults import (
     missing_migration,
     read_only,
 )
-from tests.faults.torture.soak.overview import Expectation
+from tests.faults.torture.soak.overview import IN_DOUBT, Expectation
 from tests.faults.torture.soak.services.environment import ServicesEnvironment
 from tests.faults.torture.soak.services.workload import ServicesWorkload
 from tests.faults.torture.soak.workload import CYCLE_SECONDS
@@ -134,7 +134,7 @@ def build_outage(
 
 def expect_outage(explanation: str, *causes: str) -> Expectation:
     """Expect an outage that fails HTTP orders, and may last a minute while the browser runs."""
-    effects = ["in doubt for long", "keeps failing"]
+    effects = [IN_DOUBT, "in doubt for long", "keeps failing"]
     return Expectation(causes, effects, ["frequent aborts"], explanation)
 
 

@@ -14,6 +14,7 @@ import msgspec
 
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.faults.torture.brokers import BROKERS, create_unreplicated_topic
+from tests.faults.torture.contention.workload import CONTENTION_TABLES
 from tests.faults.torture.databases import PostgreSQLDatabase
 from tests.faults.torture.soak.checker import ProviderCall, Round
 from tests.faults.torture.soak.environment import LOG, SoakEnvironment, SoakSlot
@@ -76,6 +77,7 @@ class ServiceSlot(SoakSlot):
             log = log.replace("//postgres:", f"//{OLDEST_ROLE}:")
         urls = {name: self.networks[name].url(stage.databases[name].url) for name in DATABASES}
         return Plan(
+            name=self.name,
             port=self._port,
             log=self.networks[LOG].url(log),
             urls={**urls, REPORTS: stage.databases[LEDGER].server.url()},
@@ -121,6 +123,7 @@ class SingleEnvironment(SoakEnvironment):
 
     Attributes:
         oldest: The processes that an election by age prefers. Most faults affect them.
+        holder: The one of them that holds rows and running steps when a fault begins.
         healthy: Younger processes, which also run the relay and the consumer.
         victim: A process that runs only in the scenarios that crash it.
         guest: A process that a scenario may start with other settings.
@@ -145,11 +148,13 @@ class SingleEnvironment(SoakEnvironment):
 
     async def start(self, stack: AsyncExitStack) -> None:
         await self._start_servers(stack, self.brokers)
+        await self.query(CONTENTION_TABLES, LEDGER)
         await asyncio.to_thread(self.brokers.create_topic, TOPIC, PARTITIONS)
         await create_unreplicated_topic(self.brokers, MINOR_TOPIC, self.minor_broker)
         password = self.databases[ACCOUNTS].server.password
         await self.query(f"CREATE ROLE {OLDEST_ROLE} SUPERUSER LOGIN PASSWORD '{password}'")
         self.oldest = [ServiceSlot(self, "oldest", number) for number in range(OLDEST)]
+        self.holder = self.oldest[-1]
         self.healthy = [ServiceSlot(self, "relay"), ServiceSlot(self, "consumer")]
         self.victim = ServiceSlot(self, "victim")
         self.guest = ServiceSlot(self, "guest")

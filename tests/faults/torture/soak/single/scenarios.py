@@ -5,26 +5,27 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AbstractContextManager, asynccontextmanager, closing, contextmanager
 from functools import partial
 
 from aiokafka import AIOKafkaProducer
 
 from tests.faults.timing import holds_within, pace
 from tests.faults.torture.brokers import find_leaders, wait_until_in_sync
+from tests.faults.torture.contention.probe import ContentionProbe
 from tests.faults.torture.network import OnRequest, Rule
 from tests.faults.torture.soak.checker import RECOVERY_BOUND, RETRY_BOUND
-from tests.faults.torture.soak.environment import LOG, disconnected
+from tests.faults.torture.soak.environment import LOG, SoakSlot, black_holed, disconnected
 from tests.faults.torture.soak.layout import Scenario
-from tests.faults.torture.soak.model import ACCOUNTS, LEDGER, TOPIC, Configure
+from tests.faults.torture.soak.model import ACCOUNTS, LEDGER, TOPIC, Configure, Request
 from tests.faults.torture.soak.order_faults import (
     HELD_ORDERS,
     PARKED_ORDERS,
     missing_migration,
     read_only,
 )
-from tests.faults.torture.soak.overview import Expectation
+from tests.faults.torture.soak.overview import IN_DOUBT, Expectation
 from tests.faults.torture.soak.single.clone import restore_and_clone
 from tests.faults.torture.soak.single.environment import (
     OLDEST_ROLE,
@@ -61,6 +62,34 @@ async def isolate_oldest(stage: SingleEnvironment, *, may_lose_sagas: bool) -> N
 
 
 @asynccontextmanager
+async def under_contention(
+    stage: SingleEnvironment, fault: AbstractContextManager[None]
+) -> AsyncIterator[None]:
+    """Begin a fault while the holder has contended rows and running steps, and watch them."""
+    loop = asyncio.get_running_loop()
+
+    def request(prefix: str) -> None:
+        loop.call_soon_threadsafe(stage.holder.send, Request("hold", prefix))
+
+    with closing(ContentionProbe(stage.databases[LEDGER].url, stage.holder.name)) as probe:
+        stage.round.contention = probe.evidence
+        await asyncio.to_thread(probe.prepare, request)
+        with fault:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(asyncio.to_thread(probe.watch))
+                yield
+
+
+@contextmanager
+def suspended(slots: Sequence[SoakSlot]) -> Iterator[None]:
+    for slot in slots:
+        slot.signal(signal.SIGSTOP)
+    yield
+    for slot in slots:
+        slot.signal(signal.SIGCONT)
+
+
+@asynccontextmanager
 async def outdated_password(stage: SingleEnvironment) -> AsyncIterator[None]:
     """Leave the oldest processes only their heartbeat connections, as after an idle period."""
     await isolate_oldest(stage, may_lose_sagas=True)
@@ -87,7 +116,7 @@ async def outdated_password(stage: SingleEnvironment) -> AsyncIterator[None]:
 async def unreachable_log(stage: SingleEnvironment) -> AsyncIterator[None]:
     await isolate_oldest(stage, may_lose_sagas=True)
     stage.is_reordered = True
-    with disconnected(stage.oldest, LOG):
+    async with under_contention(stage, disconnected(stage.oldest, LOG)):
         yield
 
 
@@ -106,8 +135,10 @@ async def missing_payload_key(stage: SingleEnvironment) -> AsyncIterator[None]:
 @asynccontextmanager
 async def unreachable_database(stage: SingleEnvironment) -> AsyncIterator[None]:
     await isolate_oldest(stage, may_lose_sagas=False)
-    with disconnected(stage.oldest, LEDGER):
-        yield
+    # A reset would release the holder's locks at once.
+    async with under_contention(stage, black_holed(stage.holder, LEDGER)):
+        with disconnected([slot for slot in stage.oldest if slot is not stage.holder], LEDGER):
+            yield
 
 
 @asynccontextmanager
@@ -125,11 +156,8 @@ async def overload(stage: SingleEnvironment) -> AsyncIterator[None]:
 async def pause(stage: SingleEnvironment) -> AsyncIterator[None]:
     await isolate_oldest(stage, may_lose_sagas=True)
     stage.is_reordered = True
-    for slot in stage.oldest:
-        slot.signal(signal.SIGSTOP)
-    yield
-    for slot in stage.oldest:
-        slot.signal(signal.SIGCONT)
+    async with under_contention(stage, suspended(stage.oldest)):
+        yield
 
 
 @asynccontextmanager
@@ -188,6 +216,8 @@ async def crash(workload: SingleWorkload) -> None:
     with disconnected([victim], LEDGER):
         await victim.stop(signal.SIGKILL)
     await workload.wait_for_work([saga, transfer])
+    if contention := workload.stage.round.contention:
+        await until(lambda: contention.is_settled)  # under load, and before the daemon returns
 
 
 async def restart_proxy(workload: SingleWorkload) -> None:
@@ -333,8 +363,8 @@ def expect_failing_members(problem: str) -> Expectation:
 
 
 LATE_OUTBOX = Expectation(["outbox overdue: .*events"])
-BROKER_FAILOVER = Expectation(effects=["participant away: events"])
-"""Transactions cannot be listed until the cluster has removed the broker."""
+BROKER_FAILOVER = Expectation(effects=["participant away: events", IN_DOUBT])
+"""Transactions cannot be listed or committed until the cluster has removed the broker."""
 UNWRITABLE_TOPIC = Expectation(LATE_OUTBOX.causes, BROKER_FAILOVER.effects)
 NO_WORKERS = Expectation(
     # The alert names only the oldest work, which may be an interrupted saga of the schedule.
@@ -349,12 +379,20 @@ LOG_OUTAGE = Expectation(
         "not looking",
         f"participant away: {ACCOUNTS}",
         "commits stalled",
+        IN_DOUBT,
         # Listing an open Kafka transaction reads the assignment of its id from the log.
         "participant away: events .*(scan_timeout|postgresql|etcd)",
     ],
     lingering=["frequent aborts", "unknown outcomes"],
 )
-READ_ONLY = Expectation(lingering=["frequent aborts"])
+READ_ONLY_LEDGER = Expectation(
+    [f"member failing: .*{LEDGER} is read-only"], lingering=["frequent aborts"]
+)
+READ_ONLY_ACCOUNTS = Expectation(
+    effects=[f"member failing: .*{ACCOUNTS} is read-only"], lingering=["frequent aborts"]
+)
+"""The alert is optional, because a read-only log accepts no heartbeat that could report it."""
+HELD_COMMIT = Expectation(effects=[IN_DOUBT])
 RETRIED_STEPS = dict.fromkeys(("purchase", "saga", "limit", "schedule"), RETRY_BOUND)
 
 SCENARIOS = {
@@ -392,11 +430,13 @@ SCENARIOS = {
     "dead-relay": Scenario(outage=kill_relay, seconds=5, overview=LATE_OUTBOX),
     "step-bug": Scenario(outage=break_step, seconds=5, overview=STEP_BUG),
     "read-only-server": Scenario(
-        event=partial(make_read_only, LEDGER), bounds={"purchase": RETRY_BOUND}, overview=READ_ONLY
+        event=partial(make_read_only, LEDGER),
+        bounds={"purchase": RETRY_BOUND},
+        overview=READ_ONLY_LEDGER,
     ),
     "read-only-outbox": Scenario(
-        event=partial(make_read_only, ACCOUNTS), bounds=RETRIED_STEPS, overview=READ_ONLY
+        event=partial(make_read_only, ACCOUNTS), bounds=RETRIED_STEPS, overview=READ_ONLY_ACCOUNTS
     ),
     "bad-deploy": Scenario(event=migrate_late, overview=PARKED_ORDERS),
-    "clone": Scenario(event=restore_and_clone, logs=["postgresql"]),
+    "clone": Scenario(event=restore_and_clone, logs=["postgresql"], overview=HELD_COMMIT),
 }

@@ -27,6 +27,7 @@ from syncpoint.kafka import Consumer, Kafka, Relay
 from syncpoint.postgres import PostgreSQL
 from syncpoint.schema import schema_statements
 from tests.faults.timing import pace, pace_blocking
+from tests.faults.torture.contention.workload import ContentionWorkload
 from tests.faults.torture.soak.model import (
     ACCOUNTS,
     LEDGER,
@@ -121,6 +122,7 @@ coordinator = Coordinator(
 )
 sagas = Sagas(coordinator, service="shop")
 payments = sagas.limit("payments", concurrency=PAYMENT_LIMIT)
+contention = ContentionWorkload(coordinator, sagas, ledger, plan.name)
 parking = {"exhausted": "park"} if plan.can_park else {}
 
 
@@ -289,6 +291,7 @@ HANDLERS: dict[str, Callable[[str], Awaitable[object]]] = {
     "checkout": lambda work: checkout.with_id(work).enqueue(work),
     "broken-checkout": lambda work: checkout.with_id(work).enqueue(work),
     "purchase": lambda work: purchase.with_id(work).enqueue(work),
+    "hold": contention.hold,
     "sweep": lambda _: coordinator.recover(),
 }
 NOT_IDEMPOTENT = (transfer, increment, publish)
