@@ -120,6 +120,7 @@ SLOW = (
     "unit/saga/worker/test_combined_backlog.py",
     "unit/saga/worker/test_conditions.py",
     "unit/saga/worker/test_crash_loop.py",
+    "unit/saga/worker/test_fitness.py",
     "unit/saga/worker/test_foreign_backlog.py",
     "unit/saga/worker/test_limits.py",
     "unit/saga/worker/test_lock_backlog.py",

@@ -79,6 +79,7 @@ EVENTS: tuple[JournalEvent, ...] = (
     AttemptRetried(STEP, OperationKind.COMPENSATION, ATTEMPT),
     AttemptFailed(STEP, OperationKind.STEP, FAILURE, counts=False),
     AttemptFailed(STEP, OperationKind.STEP, FAILURE, not_before_ms=7),
+    AttemptFailed(STEP, OperationKind.STEP, FAILURE, counts=False, is_outage=True),
     StepEnded(STEP, StepResult(b"{}"), 1),
     StepEnded(STEP, DeclaredError(b"[17]"), 2),
     StepEnded(STEP, FAILURE, 3),
