@@ -534,6 +534,11 @@ class PostgreSQL(OutageProbe):
         """
         return await self._require_open().recover()
 
+    async def _end_overdue_sessions(self) -> int:
+        """See `SessionTerminator`."""
+        manager = self._require_open()
+        return await manager.completer.end_overdue_sessions(manager.binding.log)
+
     async def read_clock(self) -> int:
         """Read the server's clock, or raise `DatabaseUnavailable`; see `ClockSource.read_clock`."""
         query = b"SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"

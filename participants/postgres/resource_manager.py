@@ -520,6 +520,8 @@ class PostgresResourceManager:
         transaction = self._transactions.pop(branch, None)
         if transaction is not None:
             self._entries.pop(transaction, None)
+        if open_branch.is_read_only:
+            open_branch.cancel_extension()
         if open_branch.pinned_session is not None:
             self.completer.pin(branch, open_branch.pinned_session)
         if open_branch.in_doubt is not None:

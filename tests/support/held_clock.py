@@ -16,6 +16,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from unittest.mock import patch
+
+from syncpoint.participants.postgres.twophase import connections
 
 _SLOWDOWN = 300
 """A deadline of 0.2 s passes after a minute, so a condition that never holds fails the test."""
@@ -60,7 +63,8 @@ def clock_held(until: Callable[[], object] | None = None) -> Iterator[Callable[[
     _replace_clock(_real_monotonic, clock.read)
     watcher.start()
     try:
-        yield clock.release
+        with patch.object(connections, "IDLE_GRACE_SECONDS", 60.0):  # a server's clock runs on
+            yield clock.release
     finally:
         clock.release()
         clock.is_installed = False  # for references that were taken during the block

@@ -42,6 +42,8 @@ then read BEGIN's result as its own, and the statement would be repeated on a ne
 _SHORT_TYPES = (int, float, type(None), Decimal, UUID, date, time, timedelta, Enum)
 _SHORT_LENGTH = 32
 _MAX_DEPTH = 16
+_BEGIN_TAGS = {b"BEG": b"BEGIN", b"SET": b"SET", b"SEL": b"SELECT 1", b"END": b"COMMIT"}
+"""The tag that confirms each command of a BEGIN, by the command's first three letters."""
 # Not COPY, nor the commands after which psycopg deallocates its prepared statements.
 _ORDINARY_COMMANDS = frozenset(
     ("select", "insert", "update", "delete", "merge", "with", "values", "table", "call", "lock",
@@ -168,7 +170,7 @@ class FirstExchange(msgspec.Struct, eq=False):
                     yield READ
                     pgconn.consume_input()
                 result = pgconn.get_result()
-                if result is None or not command.startswith(result.command_status or b"?"):
+                if result is None or result.command_status != _BEGIN_TAGS[command[:3]]:
                     raise BeginUnconfirmed
                 pgconn.get_result()  # the None that ends each command's results
         except psycopg.OperationalError as error:

@@ -26,6 +26,7 @@ from psycopg import BaseConnection, sql
 
 from ..sql.responses import PostgresReply
 from ..sql.statements import UNLOCK
+from ..sql.time_limits import IS_LIMIT_LOCK, UNLOCK_LIMITS
 from . import psycopg_compat
 
 
@@ -54,7 +55,8 @@ _STATE_KINDS = (
 )
 _LOCKS = (
     "(SELECT array_agg((classid, objid, objsubid, mode) ORDER BY classid, objid, objsubid, mode)"
-    "::text FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid())"
+    "::text FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid() "
+    f"AND NOT {IS_LIMIT_LOCK})"
 )
 _STATEMENTS = (
     "(SELECT array_agg(name ORDER BY name)::text FROM pg_prepared_statements WHERE from_sql)"
@@ -88,7 +90,9 @@ class SessionResetPlan(msgspec.Struct, frozen=True):
     """The SQL that restores the session's initial role; empty if that is the login role."""
 
     @classmethod
-    def from_baseline(cls, reply: PostgresReply, role: bytes | None) -> SessionResetPlan:
+    def from_baseline(
+        cls, reply: PostgresReply, role: bytes | None, *, uses_limit_locks: bool = False
+    ) -> SessionResetPlan:
         """Build the plan from the reply to `baseline_query`."""
         settings, *values, locks, statements, current_user, set_role = reply.rows[0]
         resets = ["RESET ALL"]
@@ -103,6 +107,9 @@ class SessionResetPlan(msgspec.Struct, frozen=True):
         roles = [set_role] if set_role else []  # a commit may have returned to the login role
         queries.append(UNLOCK if locks is None else _LOCKS)
         expected.append(locks or "")
+        if locks is not None and uses_limit_locks:
+            queries.append(f"{UNLOCK_LIMITS} >= 0")
+            expected.append("t")
 
         def build_step(queries: Sequence[str], expected: Sequence[str | None]) -> ResetStep:
             columns = ", ".join(("pg_my_temp_schema()", *queries, *filter(None, [settings])))

@@ -176,7 +176,11 @@ class ServerConnection:
             await session._verify_psycopg()
             reply = await session._execute_or_raise(statements.READ_SETTINGS)
             if reply.rows:
-                session.reports_cancelled_wait = statements.reports_cancelled_wait(*reply.rows[0])
+                level, mode, timeout = reply.rows[0]
+                session.reports_cancelled_wait = statements.reports_cancelled_wait(level, mode)
+                session.server_info = msgspec.structs.replace(
+                    session.server_info, transaction_timeout=int(timeout or 0)
+                )
             session.reset_plan = await session.read_reset_plan(setup_statements)
         except BaseException:
             session.close_socket()
@@ -189,7 +193,9 @@ class ServerConnection:
         if not reply.succeeded:
             raise DatabaseUnavailable(f"could not read the state of the new session: {reply}")
         role = self.pgconn.parameter_status(b"session_authorization")
-        return SessionResetPlan.from_baseline(reply, role)
+        return SessionResetPlan.from_baseline(
+            reply, role, uses_limit_locks=self.server_info.uses_limit_locks
+        )
 
     async def _verify_psycopg(self) -> None:
         try:
@@ -480,9 +486,12 @@ def parse_server_info(
     info = PostgresServerInfo.from_reply(reply)
     if earlier is None:
         return info
-    # The reply may have come from a transaction, which has its own `synchronous_commit`.
+    # The reply may have come from a transaction, which has its own settings.
     return msgspec.structs.replace(
-        info, synchronous_commit=earlier.synchronous_commit, may_change=True
+        info,
+        synchronous_commit=earlier.synchronous_commit,
+        transaction_timeout=earlier.transaction_timeout,
+        may_change=True,
     )
 
 

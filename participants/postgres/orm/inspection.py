@@ -27,19 +27,21 @@ from syncpoint.coordinator.errors import ConfigurationError
 from ...orm.interface import Statement, open_transaction_error
 from ...sql_scanner import strip_comments
 from ..connection.dsn import PostgresDSN
+from ..sql.time_limits import IS_LIMIT_LOCK
 
 _IN_FAILED_TRANSACTION = "25P02"
 _MOVE_AFTER_ENLIST = (
     "Run that statement after enlist(), or call commit() before enlist() if it is independent of "
     "this transaction"
 )
-_STATE = """
+_STATE = f"""
 SELECT pg_current_xact_id_if_assigned() IS NOT NULL AS has_xid,
        current_setting('transaction_isolation') AS isolation,
        (SELECT min(CASE locktype WHEN 'advisory' THEN 'an advisory lock'
                    ELSE mode || coalesce(' on ' || relation::regclass, '') END)
           FROM pg_locks
          WHERE pid = pg_backend_pid() AND locktype NOT IN ('virtualxid', 'transactionid')
+           AND NOT {IS_LIMIT_LOCK}
            AND (locktype = 'advisory' OR mode <> 'AccessShareLock')) AS held_lock,
        EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable) AS has_cursor,
        ARRAY(SELECT name FROM pg_settings WHERE source = 'session'

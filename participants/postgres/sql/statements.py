@@ -30,6 +30,13 @@ from syncpoint.coordinator.model import LogId, LogLocation, Xid
 from syncpoint.coordinator.stores.postgresql.sql import INCARNATION
 
 from .responses import PostgresReply
+from .time_limits import (
+    IS_LIMIT_LOCK,
+    MAX_LOCK_SECONDS,
+    TRANSACTION_TIMEOUT_VERSION,
+    USES_LIMIT_LOCKS,
+    take_limit_lock,
+)
 
 # Confirmation by synchronous standbys.
 
@@ -38,11 +45,16 @@ UNCONFIRMED = "committed, but no synchronous standby has confirmed it"
 SHOW_WARNINGS = "SET LOCAL client_min_messages = notice"
 """A cancelled wait is reported only as a warning, which the role's settings may hide."""
 
-READ_SETTINGS = (
-    b"SELECT current_setting('client_min_messages'), current_setting('synchronous_commit')"
+_TRANSACTION_TIMEOUT = (
+    "ceil(extract(epoch FROM current_setting('transaction_timeout', true)::interval))::int"
 )
+READ_SETTINGS = (
+    "SELECT current_setting('client_min_messages'), current_setting('synchronous_commit'), "
+    + _TRANSACTION_TIMEOUT
+).encode()
+"""The settings that matter to the protocol, and that `configure` may have changed."""
 SHOW_SETTINGS = (b"SHOW client_min_messages", b"SHOW synchronous_commit")
-"""The arguments of `reports_cancelled_wait`, as one row or as two cheaper statements."""
+"""The arguments of `reports_cancelled_wait`, as two cheap statements."""
 
 REPLICATED = ("on", "remote_apply")
 """The values of `synchronous_commit` with which a commit waits for the standbys' disks."""
@@ -95,7 +107,8 @@ SELECT pg_is_in_recovery(),
        {life}, {checkpoint}, {stats_reset}, current_setting('server_version_num'),
        CASE WHEN current_setting('default_transaction_read_only')::bool THEN (
            SELECT source IN ('database', 'global') FROM pg_settings
-            WHERE name = 'default_transaction_read_only') END
+            WHERE name = 'default_transaction_read_only') END,
+       {timeout}, {limit_locks}
 """
 _TIMELINE = """CASE WHEN pg_is_in_recovery() THEN '00000000'
             ELSE substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END"""
@@ -105,7 +118,12 @@ _STATS_RESET = "(extract(epoch FROM pg_stat_get_bgwriter_stat_reset_time()) * 10
 _CHECKPOINT = "(SELECT next_xid || ':' || (checkpoint_lsn = redo_lsn) FROM pg_control_checkpoint())"
 SERVER_INFO_QUERIES = tuple(
     _SERVER_INFO.format(
-        timeline=timeline, life=life, checkpoint=checkpoint, stats_reset=reset
+        timeline=timeline,
+        life=life,
+        checkpoint=checkpoint,
+        stats_reset=reset,
+        timeout=_TRANSACTION_TIMEOUT,
+        limit_locks=USES_LIMIT_LOCKS,
     ).encode()
     for reset in (_STATS_RESET, "NULL")
     for timeline, life, checkpoint in (
@@ -158,7 +176,7 @@ SELECT current_setting('syncpoint.branch', true),
 # foreign server commits with this one, so PREPARE must accept or reject it. So does a called
 # service's branch that holds explicit locks, which must last until the decision although its
 # session ends with the call.
-PRECOMMIT_CHECK_WITH_LOCKS = b"""
+PRECOMMIT_CHECK_WITH_LOCKS = f"""
 SELECT current_setting('syncpoint.branch', true),
        CASE WHEN current_setting('transaction_isolation') = 'serializable' OR writes_elsewhere
                  OR current_setting('syncpoint.called', true) = 'yes' AND holds_more
@@ -176,8 +194,8 @@ FROM (SELECT count(DISTINCT ftserver) AS foreign_servers,
              bool_or(locktype = 'advisory' OR locktype = 'relation' AND mode <> 'AccessShareLock')
                  AS holds_more
       FROM pg_locks LEFT JOIN pg_foreign_table ON ftrelid = relation
-      WHERE pid = pg_backend_pid()) AS held
-"""
+      WHERE pid = pg_backend_pid() AND NOT {IS_LIMIT_LOCK}) AS held
+""".encode()
 
 # The part of the check that matters if the branch has an xid and is about to be prepared, since
 # PREPARE itself rejects foreign tables and WITH HOLD cursors. It costs the server a fifth as much.
@@ -281,6 +299,10 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
     version: int = 0
     began_read_only: bool = False
     """The database was read-only when the session began, which the session stays until it ends."""
+    transaction_timeout: int = 0
+    """The session's own setting in seconds, or 0."""
+    uses_limit_locks: bool = False
+    """Sweeps end this server's overdue branches; see `time_limits`."""
 
     @property
     def identity(self) -> str:
@@ -296,7 +318,8 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
         recovery, system, timeline, synchronous, slots, database, process, backend_start, *rest = (
             reply.rows[0]
         )
-        incarnation, checkpoint, stats_reset, version, read_only = rest or (None,) * 5
+        incarnation, checkpoint, stats_reset, version, read_only = rest[:5] or (None,) * 5
+        transaction_timeout, limit_locks = rest[5:] or (None, None)
         epoch, xid, at_startup = (checkpoint or "0:0:false").split(":")
         return cls(
             in_recovery=recovery == "t",
@@ -313,6 +336,8 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
             is_startup_checkpoint=at_startup == "true",
             version=int(version or 0),
             began_read_only=read_only == "t",
+            transaction_timeout=int(transaction_timeout or 0),
+            uses_limit_locks=limit_locks == "t",
         )
 
 
@@ -430,14 +455,27 @@ class BeginOptions(msgspec.Struct, frozen=True):
         )
 
     def statement(
-        self, begin: str, xid: Xid, server_info: PostgresServerInfo, idle_limit_ms: int
+        self,
+        begin: str,
+        xid: Xid,
+        server_info: PostgresServerInfo,
+        idle_limit_ms: int,
+        *,
+        will_reset: bool = False,
     ) -> bytes:
         """Build one message with `begin`, the branch's marker and its local settings.
 
-        The idle limit makes the server drop the session and its locks if this process vanishes. If
+        The limit ends the session and its locks if this process vanishes; see `time_limits`. If
         `synchronous_commit` is on by default, the pre-commit check detects and undoes any change by
         the user.
         """
+        seconds = idle_limit_ms // 1000 + 1  # the server ignores an idle limit that is not shorter
+        if server_info.version >= TRANSACTION_TIMEOUT_VERSION:
+            if server_info.transaction_timeout > seconds:  # a running timer ignores other values
+                begin += "; SET LOCAL transaction_timeout = 0"
+            begin += f"; SET LOCAL transaction_timeout = '{seconds:d}s'"
+        elif server_info.uses_limit_locks and 0 < seconds <= MAX_LOCK_SECONDS:
+            begin += f"; {take_limit_lock(xid, seconds, will_reset=will_reset)}"
         text = (
             f"{begin}; SET LOCAL syncpoint.branch = '{format_gid(xid)}'; "
             f"SET LOCAL idle_in_transaction_session_timeout = {idle_limit_ms:d}"

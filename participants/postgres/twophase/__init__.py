@@ -8,7 +8,7 @@ It relies on this server behavior:
   complete a branch, in its own database and in autocommit mode. Recovery therefore lists only the
   branches of this log in this database, on a primary.
 - No server setting ends an orphaned prepared branch; the recovery sweep does. An unprepared one is
-  ended by `idle_in_transaction_session_timeout`.
+  ended soon after its deadline; see `sql.time_limits`.
 - A PREPARE that is interrupted before its response is in doubt and may still take effect, so its
   connection is not reused.
 - Promoting an asynchronous standby can lose an acknowledged PREPARE, or make a committed branch

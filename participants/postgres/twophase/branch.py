@@ -33,14 +33,14 @@ from syncpoint.coordinator.model import (
     VoteKind,
 )
 from syncpoint.coordinator.participant import SendRequest
-from syncpoint.coordinator.runtime.scheduling import Mutex
+from syncpoint.coordinator.runtime.scheduling import Mutex, get_deadline_timer
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..connection.driver_session import AnySession, DriverSession
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
 from ..managed.external import AnyManagedConnection
-from ..sql import statements
+from ..sql import statements, time_limits
 from ..sql.responses import (
     DatabaseUnavailable,
     PostgresReply,
@@ -59,6 +59,8 @@ from .votes import PrecommitChecker
 
 STILL_OPEN = Vote(VoteKind.READY, reason="its branch must be prepared first")
 """The result of a commit that could not record the decision, and has left the branch intact."""
+EXTENSION_DELAY = 0.5
+"""Seconds after the deadline by which an abort has normally ended a read-only branch."""
 
 VoteCallback = Callable[[Vote | Exception], None]
 _T = TypeVar("_T")
@@ -105,6 +107,7 @@ class PostgresBranch:
         """True if WITH HOLD cursors are open; they may call writing functions at COMMIT."""
         self._release_task: asyncio.Task[None] | None = None
         """Kept because the event loop holds only weak references to its tasks."""
+        self._extension_task: asyncio.Task[None] | None = None
 
     async def begin(
         self,
@@ -341,7 +344,27 @@ class PostgresBranch:
         # Before the vote, because a late write would commit unprepared after the decision.
         await connection.reject_late_writes(has_cursors=state.has_cursors)
         self._has_cursors = state.has_cursors
+        timer = get_deadline_timer(self._context.loop)
+        timer.set(self, self._context.deadline + EXTENSION_DELAY, self._start_extension)
         return self._vote_read_only(session)
+
+    def _start_extension(self) -> None:
+        self._extension_task = self._context.loop.create_task(self._extend_limit())
+
+    async def _extend_limit(self) -> None:
+        """Keep a read-only branch's locks and notifications for a decision after the deadline."""
+        async with self.lock:
+            if (session := self._connection.session) is not None:
+                info = session.server_info
+                await session.execute(  # the commit reports a failure
+                    time_limits.extend_limit(info.version, uses_limit_locks=info.uses_limit_locks)
+                )
+
+    def cancel_extension(self) -> None:
+        """Stop the timer and the task of a read-only branch that has ended."""
+        get_deadline_timer(self._context.loop).clear(self)
+        if self._extension_task is not None:
+            self._extension_task.cancel()
 
     def _vote_read_only(self, session: AnySession) -> Vote:
         self.is_read_only = True

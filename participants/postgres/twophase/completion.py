@@ -41,7 +41,7 @@ from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 from ..connection.driver_session import AnySession
 from ..connection.pool import PostgresPool
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
-from ..sql import statements
+from ..sql import statements, time_limits
 from ..sql.incarnations import IncarnationTracker
 from ..sql.responses import (
     INSUFFICIENT_PRIVILEGE,
@@ -119,6 +119,7 @@ class BranchCompleter:
         """True once a session was seen in which COMMIT PREPARED needs a separate confirmation."""
         self._needs_login_role = False
         """True if the last branch belonged to the login role, and the sessions have another."""
+        self._has_seen_overdue = False
         self.incarnations = IncarnationTracker()
         self.slot_usage: tuple[int, int] | None = None
         """The server's used and total prepared-transaction slots at the last `recover`."""
@@ -355,12 +356,29 @@ class BranchCompleter:
     async def recover(self, log: LogId) -> Collection[Branch]:
         """List a decision log's prepared branches in this database."""
         async with self._checkout() as connection:
-            return await self.list_prepared(connection, log)
+            return await self.list_prepared(connection, log, checks_overdue=True)
 
-    async def list_prepared(self, connection: ServerConnection, log: LogId) -> Collection[Branch]:
+    async def end_overdue_sessions(self, log: LogId) -> int:
+        """Terminate the sessions of overdue branches, if `recover` has seen any, and count them."""
+        if not self._has_seen_overdue:
+            return 0
+        self._has_seen_overdue = False
+        reply = await self.execute(time_limits.terminate_overdue(log))
+        if reply.sqlstate == INSUFFICIENT_PRIVILEGE:
+            raise ConfigurationError(f"{reply}. Fix: grant the role that right")
+        if not reply.succeeded:
+            raise DatabaseUnavailable(str(reply))
+        return reply.rows.count(("t",))
+
+    async def list_prepared(
+        self, connection: ServerConnection, log: LogId, *, checks_overdue: bool = False
+    ) -> Collection[Branch]:
         """Like `recover`, on the given connection."""
         await self.identify(connection)
-        reply = await connection.execute(statements.recover(log))
+        listing = statements.recover(log)
+        if checks_overdue and connection.server_info.uses_limit_locks:
+            listing = time_limits.with_overdue_check(listing, log)
+        reply = await connection.execute(listing)
         if not reply.succeeded:
             raise DatabaseUnavailable(
                 f"could not list the prepared branches of {self._name}: {reply}"
@@ -372,6 +390,7 @@ class BranchCompleter:
                 f"{self._name} is currently a standby: only its primary knows the prepared branches"
             )
         self.slot_usage = int(used or 0), int(total or 0)
+        self._has_seen_overdue |= (None, None, None) in rows
         xids = (Xid.parse(gid or "") for _, gid, _ in rows)
         return [Branch(xid, self._name) for xid in xids if xid is not None and xid.log == log]
 

@@ -43,8 +43,8 @@ from .completion import BranchCompleter
 from .votes import RAW_COMMIT, STATEMENT_FAILED, BranchRejected, reject_reply
 
 TRANSACTION_OVER = "its transaction is over"
-# A read-only branch idles until the decision, which may come after the deadline.
-IDLE_GRACE_SECONDS = 60.0
+IDLE_GRACE_SECONDS = 5.0
+"""The time after its deadline in which a branch is left for its owner to end."""
 ROLLBACK_TIMEOUT = 1.0
 
 _DEFAULT_OPTIONS = BeginOptions()
@@ -261,7 +261,11 @@ class LibpqConnection:
         begin = begin_statement(session.raw) if session.is_customized else "BEGIN"
         self._began_with_default_modes = begin == "BEGIN"
         limit_ms = _idle_limit_ms(self._context.deadline - now)
-        return self._options.statement(begin, self._context.xid, session.server_info, limit_ms)
+        # A pooler may pass the backend on before the reset.
+        will_reset = not (session.is_external or session.is_pooled)
+        return self._options.statement(
+            begin, self._context.xid, session.server_info, limit_ms, will_reset=will_reset
+        )
 
     @property
     def is_unused(self) -> bool:

@@ -339,7 +339,7 @@ async def test_begin_sets_idle_in_transaction_timeout(
                 "WHERE name = 'idle_in_transaction_session_timeout'"
             )
             row: Any = await cursor.fetchone()
-            assert 200_000 < row[0] <= 260_000  # milliseconds, with a minute of grace
+            assert 140_000 < row[0] <= 205_000  # milliseconds left, with five seconds of grace
         await participant.rollback(transaction.branch)
     finally:
         await participant.close()

@@ -8,17 +8,19 @@ import psycopg
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionAborted
+from syncpoint.participants.postgres.sql.time_limits import IS_LIMIT_LOCK
 from syncpoint.postgres import PostgreSQL
 
 PROCESS = "SELECT pg_backend_pid()"
 WRITE = "INSERT INTO public.entry (note) VALUES (NULL)"
-STATE = """
+STATE = f"""
 SELECT (SELECT count(*) FROM pg_depend
          WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema()),
        (SELECT array_agg(name)::text FROM pg_cursors WHERE is_holdable),
        (SELECT array_agg(channel)::text FROM pg_listening_channels() AS channel),
        (SELECT array_agg(name)::text FROM pg_prepared_statements WHERE from_sql),
-       (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()),
+       (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()
+           AND NOT {IS_LIMIT_LOCK}),
        coalesce(current_setting('app.tenant', true), ''),
        (SELECT array_agg((name, setting) ORDER BY name)::text FROM pg_settings
          WHERE source = 'session' AND name NOT IN

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from syncpoint import Coordinator, OutcomeUnknown, TransactionAborted
+from syncpoint import Coordinator, OutcomeUnknown, Sagas, TransactionAborted
 from syncpoint.coordinator.log.base import CompletionMark, Proposal
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import (
@@ -239,3 +239,23 @@ async def test_sync_attempt_runs_in_its_thread(
 
     await asyncio.to_thread(work)
     assert await other.book.decide(attempt) == CommittedAttempt(attempt, b"by a thread")
+
+
+@pytest.mark.parametrize(("timeout", "expected"), [(None, 32), (5, 7), (1000, 300)])
+async def test_transaction_deadline_follows_step_timeout(
+    timeout: int | None, expected: int
+) -> None:
+    coordinator = Coordinator("memory:", cluster="shop", participants=[Memory("stock")])
+    sagas = Sagas(coordinator)
+
+    @sagas.step(transactional=True, pivot=True, timeout=timeout)
+    async def read_time_left() -> float:
+        async with coordinator.transaction() as transaction:
+            return transaction.deadline - asyncio.get_running_loop().time()
+
+    @sagas.saga
+    async def measure() -> float:
+        return await read_time_left()
+
+    async with coordinator:
+        assert await measure() == pytest.approx(expected, abs=0.1)

@@ -1,0 +1,237 @@
+"""An unprepared branch ends soon after its deadline without its owner, and nothing else does."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from syncpoint import Coordinator, Settings, TransactionAborted
+from syncpoint.coordinator.model import FINISHED, VoteKind
+from syncpoint.participants.postgres.sql import time_limits
+from syncpoint.postgres import PostgreSQL
+from tests.support.participants.postgres.bank import SLOW, TAKE
+from tests.support.participants.postgres.branches import BALANCE, run_in_branch, set_deadline
+from tests.support.participants.postgres.clients import KINDS, open_client
+from tests.support.participants.postgres.private_server import PrivateServer
+from tests.support.participants.postgres.time_limits import (
+    NO_IDLE_TIMEOUT,
+    count_transactions,
+    server_limit,
+)
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import new_database, query
+from tests.support.waiting import until, until_blocking
+
+LIMIT = 3
+ADVISORY_LOCKS = (
+    "SELECT objid FROM pg_locks JOIN pg_database ON oid = database "
+    "WHERE locktype = 'advisory' AND datname = current_database()"
+)
+before_17 = pytest.mark.parametrize("major", [13])
+
+
+@pytest.fixture(scope="module")
+def servers():
+    with PrivateServer(major=13) as old, PrivateServer(major=18) as new:
+        yield {13: old, 18: new}
+
+
+@pytest.fixture(params=[13, 18])
+def major(request):
+    return request.param
+
+
+@pytest.fixture
+def url(servers, major):
+    return new_database(servers[major])
+
+
+@asynccontextmanager
+async def open_service(url, sweep_interval=0.2, **options):
+    accounts = PostgreSQL("accounts", url, **options)
+    settings = Settings(timeout=300, sweep_interval=sweep_interval)
+    coordinator = Coordinator("memory:", cluster="bank", participants=[accounts], settings=settings)
+    async with coordinator:
+        yield coordinator, accounts
+
+
+def as_new_role(url):
+    role = psycopg.conninfo.conninfo_to_dict(url)["dbname"]
+    query(url, f"CREATE ROLE {role} LOGIN PASSWORD 'secret'; GRANT ALL ON account TO PUBLIC")
+    return make_conninfo(url, user=role, password="secret")
+
+
+async def test_overdue_holder_waiters_and_running_statement_end(url):
+    async def run(statement):
+        with pytest.raises(psycopg.DatabaseError):
+            await run_in_branch(accounts, statement, SLOW)
+
+    async with open_service(url) as (_, accounts):
+        with server_limit(LIMIT):
+            await run_in_branch(accounts, NO_IDLE_TIMEOUT, TAKE)
+            await asyncio.gather(run(TAKE), run(TAKE), run(SLOW))
+        assert query(url, f"{BALANCE} FOR UPDATE") == [(100,)]
+
+
+@pytest.mark.parametrize("route", ["direct", "pgbouncer"])
+async def test_overdue_branch_ends_on_every_client(url, route):
+    def has_ended(number):
+        return (number,) not in query(url, ADVISORY_LOCKS)
+
+    async def hold(number, client):
+        blocking = not client.is_async
+        scope = coordinator.blocking.transaction() if blocking else coordinator.transaction()
+        with pytest.raises(TransactionAborted):
+            async with client.enter(scope):
+                if blocking:
+                    accounts.blocking.enlist(client.target)
+                else:
+                    await accounts.enlist(client.target)
+                await client.execute(NO_IDLE_TIMEOUT)
+                await client.execute(f"SELECT pg_advisory_xact_lock({number})")
+                if blocking:
+                    until_blocking(lambda: has_ended(number))
+                else:
+                    await until(lambda: has_ended(number))
+
+    def run_blocking(coroutine):
+        with suppress(StopIteration):
+            coroutine.send(None)
+
+    async with AsyncExitStack() as stack:
+        target = url
+        if route == "pgbouncer":  # asyncpg's prepared statements need a pooler that tracks them
+            (target,) = stack.enter_context(Pgbouncer([url], {"pool_mode": "transaction"})).urls
+        kinds = [kind for kind in KINDS if route == "direct" or "asyncpg" not in kind]
+        coordinator, accounts = await stack.enter_async_context(open_service(target))
+        clients = [await stack.enter_async_context(open_client(kind, target)) for kind in kinds]
+        with server_limit(2 * LIMIT):
+            async with asyncio.TaskGroup() as group:
+                for number, client in enumerate(clients):
+                    work = hold(number, client)
+                    group.create_task(
+                        work if client.is_async else asyncio.to_thread(run_blocking, work)
+                    )
+
+
+async def test_overdue_branch_ends_despite_configured_role_and_timeout(url):
+    async def configure(connection):
+        await connection.execute(
+            "SET ROLE pg_read_all_settings; SELECT set_config(name, '1h', false) "
+            "FROM pg_settings WHERE name = 'transaction_timeout'"
+        )
+
+    login = as_new_role(url)
+    query(url, f"GRANT pg_read_all_settings TO {query(login, 'SELECT current_user')[0][0]}")
+    async with open_service(login, configure=configure) as (_, accounts):
+        with server_limit(LIMIT):
+            await run_in_branch(accounts, NO_IDLE_TIMEOUT, TAKE)
+        await until(lambda: query(url, f"{BALANCE} FOR UPDATE SKIP LOCKED"))
+
+
+@before_17
+async def test_sweep_ends_only_overdue_branches_of_its_log(url):
+    async with (
+        open_service(url, sweep_interval=3600) as (coordinator, accounts),
+        open_service(url, sweep_interval=3600) as (_, of_other_log),
+        await psycopg.AsyncConnection.connect(url) as own,
+    ):
+        await run_in_branch(accounts, "SELECT 'within its deadline'")
+        with server_limit(LIMIT):
+            async with coordinator.transaction():
+                await accounts.enlist(own)
+            await own.execute("SELECT 'a local transaction that follows a branch'")
+            await run_in_branch(of_other_log, NO_IDLE_TIMEOUT)
+            await run_in_branch(accounts, NO_IDLE_TIMEOUT, TAKE)
+        await until(lambda: count_transactions(url, older_than=LIMIT) == 4)
+
+        await accounts.recover()
+        await coordinator.recover(dry_run=True)
+        assert count_transactions(url, older_than=LIMIT) == 4
+
+        await coordinator.recover()
+        await until(lambda: query(url, f"{BALANCE} FOR UPDATE SKIP LOCKED"))
+        assert count_transactions(url, older_than=LIMIT) == 3
+
+
+async def test_live_owner_keeps_read_only_branch_for_late_decision(url):
+    async with open_service(url) as (coordinator, accounts):
+        with server_limit(LIMIT):
+            branch = await run_in_branch(accounts, "NOTIFY news")
+        set_deadline(accounts, branch, -1)
+        assert (await accounts.prepare(branch.xid)).kind is VoteKind.READ_ONLY
+        await until(lambda: count_transactions(url, older_than=LIMIT + 0.5))
+        await coordinator.recover()
+        assert await accounts.commit(branch) == FINISHED
+
+
+async def test_limit_leaves_isolation_level_and_application_name_to_user(url):
+    async with (
+        open_service(make_conninfo(url, application_name="shop")) as (coordinator, accounts),
+        coordinator.transaction(),
+    ):
+        connection = await accounts.connection()
+        await connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        query(url, TAKE)
+        cursor = await connection.execute(
+            f"SELECT ({BALANCE}), current_setting('application_name')"
+        )
+        assert await cursor.fetchone() == (99, "shop")
+
+
+@before_17
+@pytest.mark.parametrize("set_up", ["SELECT", "SELECT pg_advisory_lock_shared(7)"])
+async def test_pool_reset_releases_limit_lock(url, set_up):
+    async def configure(connection):
+        await connection.execute(set_up)
+
+    async with open_service(url, configure=configure) as (coordinator, accounts):
+        async with coordinator.transaction():
+            await (await accounts.connection()).execute(TAKE)
+            assert set(query(url, ADVISORY_LOCKS)) - {(7,)}
+        assert not set(query(url, ADVISORY_LOCKS)) - {(7,)}
+
+
+@before_17
+@pytest.mark.parametrize("between", ["SELECT", "RESET ALL", "SELECT pg_advisory_unlock_all()"])
+async def test_limit_locks_do_not_accumulate(url, between, monkeypatch):
+    monkeypatch.setattr(time_limits, "SCAN_INTERVAL", 1)
+    notices = []
+    async with (
+        open_service(url) as (coordinator, accounts),
+        await psycopg.AsyncConnection.connect(url, autocommit=True) as own,
+    ):
+        own.add_notice_handler(notices.append)
+        for _ in range(3):
+            await own.execute(f"{between}; SELECT pg_advisory_lock_shared(1, 7)")
+            async with coordinator.transaction():
+                await accounts.enlist(own)
+        locks = query(url, ADVISORY_LOCKS)
+    assert len(locks) == 2 and (7,) in locks
+    assert not notices
+
+
+@before_17
+@pytest.mark.parametrize(
+    "right",
+    [
+        "EXECUTE ON FUNCTION pg_try_advisory_lock_shared(int, int)",
+        "SELECT ON pg_roles",
+        "EXECUTE ON FUNCTION pg_terminate_backend",
+    ],
+)
+async def test_role_without_right_still_commits_and_sweeps(url, right, caplog):
+    query(url, f"REVOKE {right} FROM PUBLIC")
+    async with open_service(as_new_role(url)) as (coordinator, accounts):
+        if "terminate" in right:
+            with server_limit(LIMIT):
+                await run_in_branch(accounts, NO_IDLE_TIMEOUT)
+            await until(lambda: "pg_terminate_backend" in caplog.text)
+        async with coordinator.transaction():
+            await (await accounts.connection()).execute(TAKE)
+        assert (await coordinator.recover()).clean
+    assert query(url, BALANCE) == [(99,)]
