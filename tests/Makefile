@@ -41,7 +41,7 @@ long-mysql:
 
 long-crash-mysql:
 	@echo "Part crash-mysql"
-	@SYNCPOINT_TEST_MYSQL=mysql $(PYTEST) -m 'not docker' tests/faults/crash/test_mysql_crash.py
+	@SYNCPOINT_TEST_MYSQL=mysql $(PYTEST) -m 'not docker' tests/faults/crash/test_mysql_*.py
 
 # Exporting the variable, even empty, overrides the default in tests/conftest.py.
 long-etcd-current:
