@@ -89,8 +89,15 @@ class StallMonitor:
         culprits = [name for name in busy if busy[name] >= least]
         for name in culprits:
             message = "{step} blocked the event loop for {seconds:.0f} s: {fix}"
-            fields = {"step": name, "seconds": busy[name], "fix": BLOCKING_FIX}
-            emit(logger, logging.ERROR, "loop-blocked", message, **fields)
+            emit(
+                logger,
+                logging.ERROR,
+                "loop-blocked",
+                message,
+                step=name,
+                seconds=busy[name],
+                fix=BLOCKING_FIX,
+            )
         if not culprits:
             self._report_suspects(seconds)
 
@@ -105,8 +112,15 @@ class StallMonitor:
                 "the event loop did not run for {seconds:.0f} s. Unless the process was paused or "
                 "other code blocked it, look in {steps}: {fix}"
             )
-            fields = {"seconds": seconds, "steps": " or ".join(names), "fix": BLOCKING_FIX}
-            emit(logger, logging.WARNING, "loop-stalled", message, **fields)
+            emit(
+                logger,
+                logging.WARNING,
+                "loop-stalled",
+                message,
+                seconds=seconds,
+                steps=" or ".join(names),
+                fix=BLOCKING_FIX,
+            )
 
 
 class MonitoredCall:
