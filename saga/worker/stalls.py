@@ -184,7 +184,7 @@ class _MeasuredCoroutine(Generator[Any, Any, bytes]):
         finally:
             self._call.busy_seconds += perf_counter() - started_at
 
-    def throw(self, *error: Any) -> Any:  # type: ignore[override]
+    def throw(self, *error: Any) -> Any:
         started_at = perf_counter()
         try:
             return self._coroutine.throw(*error)
