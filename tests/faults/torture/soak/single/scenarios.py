@@ -392,6 +392,8 @@ READ_ONLY_ACCOUNTS = Expectation(
     effects=[f"member failing: .*{ACCOUNTS} is read-only"], lingering=["frequent aborts"]
 )
 """The alert is optional, because a read-only log accepts no heartbeat that could report it."""
+RESUMED_HOLDER = Expectation(effects=["commits stalled"])
+"""Its first heartbeat may count the overdue transactions that it has not aborted yet."""
 HELD_COMMIT = Expectation(effects=[IN_DOUBT])
 RETRIED_STEPS = dict.fromkeys(("purchase", "saga", "limit", "schedule"), RETRY_BOUND)
 
@@ -410,7 +412,7 @@ SCENARIOS = {
     ),
     "overloaded": Scenario(overload, crash, overview=expect_failing_members("takes over")),
     "unreachable-log": Scenario(unreachable_log, crash, bounds=SILENT_HOLDER),
-    "paused": Scenario(pause, crash, bounds=SILENT_HOLDER),
+    "paused": Scenario(pause, crash, bounds=SILENT_HOLDER, overview=RESUMED_HOLDER),
     "slow-login": Scenario(slow_login),
     "proxy-restart": Scenario(event=restart_proxy),
     "old-snapshot": Scenario(old_snapshot, seconds=24, logs=["postgresql"]),
