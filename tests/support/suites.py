@@ -162,7 +162,7 @@ LONG_PARTS = {
     "models": ("models/", "unit/"),
     "crash-asyncpg": ("faults/crash/test_driver_crashes.py::*asyncpg",),
     "crash-psycopg2": ("faults/crash/test_driver_crashes.py",),
-    "crash-mariadb": ("faults/crash/test_mysql_crash.py",),
+    "crash-mariadb": ("faults/crash/test_mysql_",),
     "crash": ("faults/crash/",),
     "soak": ("faults/torture/test_soak.py",),  # alone, because its bounds are in real time
     "torture": ("faults/",),
