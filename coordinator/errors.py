@@ -387,11 +387,11 @@ class SagaPurged(TransactionError):
     id is reserved, and otherwise raises this error or `NoSuchSaga`.
 
     Args:
-        saga: The saga's id.
         message: The error message.
+        saga: The saga's id.
     """
 
-    def __init__(self, saga: str, message: str) -> None:
+    def __init__(self, message: str, *, saga: str = "") -> None:
         super().__init__(message)
         self.saga = saga
 

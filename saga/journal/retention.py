@@ -199,9 +199,9 @@ def get_purged_outcome(run: SagaRun) -> SagaFinished:
     state = read_start_record(run.start).state
     if not state:
         raise SagaPurged(
-            run.start.saga,
             f"saga {run.start.saga} has ended and was purged, including its outcome. It does "
             "not run again under this id: check its effects, and give a new saga a new id",
+            saga=run.start.saga,
         )
     reason = (
         None if state == SagaState.COMPLETED else CompensationCause("the cause has been purged", "")

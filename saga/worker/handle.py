@@ -265,9 +265,9 @@ class RunHandle:
         """Raise `SagaPurged` for a purged result, unless the function returns None anyway."""
         if self._saga is None or self._saga.resolve_hints()["return"] not in (None, type(None)):
             raise SagaPurged(
-                self._id,
                 f"saga {self._id} has ended, COMPLETED, and does not run again under this id; its "
                 "result was kept for saga_retention: keep it yourself, or raise that setting",
+                saga=self._id,
             )
 
     def _blocked_error(self, reason: str) -> TransactionError:
@@ -282,7 +282,7 @@ class RunHandle:
             "saga_retention, or the transaction that was to start it aborted"
         )
         has_started = self._transaction is None or self._transaction.outcome is Outcome.COMMITTED
-        return SagaPurged(self._id, message) if has_started else TransactionError(message)
+        return SagaPurged(message, saga=self._id) if has_started else TransactionError(message)
 
     # Converting the outcome.
 

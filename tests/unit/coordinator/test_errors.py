@@ -53,7 +53,7 @@ SYNCPOINT_ERRORS = [
     SagaTerminated("order-42", "ada", "a test order", ("reserve",)),
     StepFailed("KeyError", "7"),
     SagaEnded("order-42", "has ended"),
-    SagaPurged("order-42", "saga order-42 was purged"),
+    SagaPurged("saga order-42 was purged", saga="order-42"),
     LockLost("stock/17", "somebody else has it"),
     LockTimeout("stock/17", holder=ID, since_ms=7),
 ]
