@@ -51,6 +51,7 @@ async def store(broker: Brokers) -> AsyncIterator[RecordingStore]:
         async with store.coordinator.transaction(timeout=PATIENCE):
             for partition in range(3):  # a partition that is new may have no leader for a moment
                 await store.send(b"warm%d" % partition, partition)
+        await wait_for_markers(store.servers)  # or the next AddPartitionsToTxn may be retried
         store.requests.watch(store.events)
         yield store
 

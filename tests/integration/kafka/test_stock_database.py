@@ -114,9 +114,8 @@ async def test_relay_does_not_guess_the_outcome_of_a_batch(
 ) -> None:
     async with shop.coordinator:
         await shop.send(topic, [("key", 1)])
-        plan = RelayCrashPlan(
-            database=shop.database, servers=shop.servers, log=log, point="one-phase:after"
-        )
+        # The marker exists at this point, whichever way its transaction committed.
+        plan = RelayCrashPlan(database=shop.database, servers=shop.servers, log=log, point="sent")
         await asyncio.to_thread(relays.kill, plan)
         query(shop.database, f"UPDATE {TABLE} SET {change} WHERE id = 0")
         with pytest.raises(ConfigurationError, match="unknown whether it was published") as raised:
