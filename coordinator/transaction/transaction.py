@@ -108,6 +108,8 @@ class GlobalTransaction:
     _is_callee = False
     _has_called = False
     """True once it has called a service."""
+    _shortened_by = 0.0
+    """Seconds by which a step's timeout has advanced the deadline; see `CallMessage`."""
     _deadlock: TransactionAborted | None = None
     """The caller's error, if the transaction is the victim of a deadlock."""
     _cancel_body: Callable[[], None] | None = None

@@ -151,11 +151,11 @@ class CallHandler:
                 "cluster lasts longer "
                 f"than {max_timeout:g} s: it was decided long ago",
             )
-        if not 0 < call.seconds <= max_timeout:
+        seconds = call.seconds - call.shortened_by
+        if not 0 < seconds <= max_timeout:
             raise _reject(
                 408,
-                f"transaction {transaction_id} has {call.seconds:g} s left: its deadline "
-                "has passed",
+                f"transaction {transaction_id} has {seconds:g} s left: its deadline has passed",
             )
         if call.call in self._abandoned:
             raise _reject(409, "the caller abandoned this call before it arrived")
@@ -163,8 +163,9 @@ class CallHandler:
             raise _reject(503, "this call was already served: an intermediary has repeated it")
         headers = {"traceparent": trace} if trace else None
         transaction = CalleeTransaction(
-            engine, transaction_id, call.seconds, blocking=blocking, headers=headers
+            engine, transaction_id, seconds, blocking=blocking, headers=headers
         )
+        transaction._shortened_by = call.shortened_by
         self._running[call.call] = transaction_id, transaction
         return transaction, call.call
 

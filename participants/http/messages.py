@@ -57,16 +57,20 @@ class InvalidSignature(InvalidMessage):
     """The message was not signed with any of this service's secrets."""
 
 
-class CallMessage(msgspec.Struct, frozen=True):
+class CallMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """Asks a service to join a transaction.
 
-    `call` is a random id for this request, and `seconds` is the time until the deadline.
+    `call` is a random id for this request. The service limits its lock waits to a fraction of
+    `seconds`, which is normally the time until the deadline. A step may wait for a lock during its
+    whole timeout, so its `seconds` count to `max_timeout`, and its deadline is `shortened_by`
+    earlier. Releases up to 0.5.0 ignore that field.
     """
 
     log: LogId
     transaction: TransactionId
     call: str
     seconds: float
+    shortened_by: float = 0.0
 
 
 class WireBranch(msgspec.Struct, frozen=True, array_like=True):

@@ -118,7 +118,10 @@ class RemoteService:
         seconds = transaction.deadline - asyncio.get_running_loop().time()
         call = secrets.token_hex(8)
         self._pending_calls[call] = str(url)
-        return CallMessage(self._log, self._id, call, max(seconds, 0.0))
+        shortened_by = transaction._shortened_by
+        return CallMessage(
+            self._log, self._id, call, max(seconds, 0.0) + shortened_by, shortened_by
+        )
 
     def record_lost_call(
         self, transaction: GlobalTransaction, call: CallMessage, method: str, was_sent: bool

@@ -420,7 +420,8 @@ class PostgresResourceManager:
 
     def _options_for(self, transaction: GlobalTransaction) -> BeginOptions:
         if isinstance(transaction, CalleeTransaction):
-            return self._begin_options.for_call(transaction.deadline - transaction.loop.time())
+            remaining = transaction.deadline - transaction.loop.time()
+            return self._begin_options.for_call(remaining + transaction._shortened_by)
         return self._begin_options
 
     async def _acquire(self, transaction: GlobalTransaction, deadline: float) -> ServerConnection:

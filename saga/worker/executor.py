@@ -223,7 +223,9 @@ class StepExecutor:
             worker.deadline = start + context.timeout.seconds
         name = context.name if admission in self.running else ""
         monitored = self._stalls.add(name, is_threaded=worker is not None)
-        context.timeout.read_lost_seconds = monitored.read_lost_seconds
+        has_failure_timeout = self._engine.members.has_failure_timeout
+        if has_failure_timeout:  # otherwise a stall displaces no owner, and is only logged
+            context.timeout.read_lost_seconds = monitored.read_lost_seconds
         try:
             with monitored:
                 if refusal is not None:
@@ -258,11 +260,13 @@ class StepExecutor:
                 is_condition or isinstance(error, TransactionAborted | TimeoutError)
             )
             stall = ""
-            if context.timeout.has_expired or is_aborted:
+            is_out_of_time = context.timeout.has_expired or is_aborted
+            is_limited = counts and _has_attempt_limit(call, step)
+            if has_failure_timeout and is_out_of_time and not is_limited:
                 stall = await self._explain_stall(run, call, monitored)
-            if monitored.is_victim and not context.timeout.has_expired:
+            if has_failure_timeout and monitored.is_victim and not context.timeout.has_expired:
                 # Its transaction or its own timeouts have expired during the stall.
-                counts &= not (is_aborted or isinstance(error, TimeoutError))
+                counts &= not (is_aborted or (isinstance(error, TimeoutError) and not is_limited))
             is_final = isinstance(error, PERMANENT_ERRORS)
             failures = call.failures + 1
             delay = backoff_delay(step.options.backoff, failures)
@@ -289,10 +293,13 @@ class StepExecutor:
     async def _explain_stall(self, run: RunId, call: CallStep, monitored: MonitoredCall) -> str:
         """Return why a call that ran out of time must not be repeated, or an empty string."""
         host = self._sagas.running
-        is_involved = monitored.has_blocked or monitored.is_suspect
-        if not is_involved or host is None or (driver := host.drivers.get(run)) is None:
+        if host is None or (driver := host.drivers.get(run)) is None:
             return ""
         operation = call.started.step, call.operation
+        if not (monitored.has_blocked or monitored.is_suspect):
+            # It also fails without a stall, so occasional pauses in an outage do not add up.
+            driver.stalled_calls = tuple(each for each in driver.stalled_calls if each != operation)
+            return ""
         driver.stalled_calls += (operation,)
         displaced = 0
         with suppress(TransactionError, ValueError):  # the driver reports a failing log
@@ -448,13 +455,14 @@ class StepExecutor:
         operation = self._create_operation(context.run, call)
         attempt = call.attempt
         operation.first_attempt = call.first_attempt
-        timeout = self._coordinator.settings.max_timeout
+        timeout = max_timeout = self._coordinator.settings.max_timeout
         if context.timeout.seconds is not None:  # the locks of a silent worker last until then
             timeout = min(timeout, context.timeout.seconds + DEADLINE_MARGIN)
         if body.worker is None:
             async with operation.attempt(attempt, timeout=timeout) as transaction:
                 context.timeout.transaction = transaction
                 transaction._take_reserved_slot = context.take_slot
+                transaction._shortened_by = max_timeout - timeout
                 result = await body.run()
                 await marker.protect(result)  # before the commit stores the result
                 if marker.held is not None:
@@ -466,6 +474,7 @@ class StepExecutor:
             with operation.attempt_blocking(attempt, timeout=timeout) as transaction:
                 context.timeout.transaction = transaction
                 transaction._take_reserved_slot = context.take_slot
+                transaction._shortened_by = max_timeout - timeout
                 result = body.call()
                 marker.protect_blocking(result)
                 transaction.attach(result)
