@@ -11,13 +11,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Sequence, Set
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
+from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.model import MemberId, RunId
 from syncpoint.coordinator.runtime.retry import exponential_delay
 
-from ..journal.store import PASSED_ON, WOKEN_AHEAD
+from ..core.model import UNLOADED
+from ..journal.store import PASSED_ON, WOKEN_AHEAD, read_entries
 from ..log_records import log_saga
 from .polling import run_in_batches
 
@@ -29,7 +32,7 @@ RELEASE_AFTER = 10.0
 """Seconds for which a participant must be unreachable. By then, peers that lack it have said so."""
 MAX_HOLD_SECONDS = 600.0
 """The limit of the time between two releases of a saga, which doubles until a step ends."""
-RECLAIM_AFTER = 60.0
+RECLAIM_AFTER = 600.0
 """Seconds after which a worker takes back a saga that no peer has claimed, to serve its timers."""
 
 
@@ -53,12 +56,33 @@ class WorkerFitness:
         """Return whether a peer leaves new sagas to this worker."""
         return self._unreachable.keys() < set(self._engine.known_members[peer].unreachable or ())
 
-    def is_left_to_peer(self, run: RunId) -> bool:
-        """Return whether this worker has recently released the saga, and the reason still holds."""
-        release = self._released.get(run)
-        if release is None or release.needs.isdisjoint(self._unreachable):
+    def is_left_to_peer(self, saga_run: SagaRun) -> bool:
+        """Return whether the saga was recently released, and a peer is better placed to run it."""
+        release = self._released.get(saga_run.start.run)
+        if release is None or release.entries != saga_run.entries:
             return False
-        return self._has_peer_with(release.needs)
+        if release.needs is None:
+            return self.has_fitter_peer()
+        is_lacking = not release.needs.isdisjoint(self._unreachable)
+        return is_lacking and self._has_peer_with(release.needs)
+
+    async def drop_released(self, chosen: Sequence[SagaRun]) -> Sequence[SagaRun]:
+        """Omit from a claim what others have released, since a fitter peer may only be busy."""
+        if not self.has_fitter_peer():
+            return chosen
+        await run_in_batches(self._note_if_released, chosen)
+        return [saga_run for saga_run in chosen if not self.is_left_to_peer(saga_run)]
+
+    async def _note_if_released(self, saga_run: SagaRun) -> None:
+        if not saga_run.entries or saga_run.due_ms not in (PASSED_ON, WOKEN_AHEAD):
+            return
+        run = saga_run.start.run
+        with suppress(ValueError):  # it has grown, or scans report that it is unreadable
+            [last] = await read_entries(self._host.journal, run, saga_run.entries - 1)
+            age = max(self._host.clock.now_ms() - last.clock_ms, 0) / 1000
+            if last.events == (UNLOADED,) and age < RECLAIM_AFTER:
+                released_at = self._engine.loop.time() - age
+                self._released[run] = _Release(None, released_at, saga_run.entries)
 
     def _has_peer_with(self, needs: Set[str]) -> bool:
         return any(map(needs.isdisjoint, self._iter_unreachable_by_peer()))
@@ -97,7 +121,8 @@ class WorkerFitness:
             return
         run = driver.run
         missing = ", ".join(sorted(needs & self._unreachable.keys()))
-        self._released[run] = _Release(needs, self._engine.loop.time())
+        entries = driver.machine.next_entry + 1
+        self._released[run] = _Release(needs, self._engine.loop.time(), entries)
         self.releasing[run] = asyncio.Event()
         try:
             await self._host.give_up(driver, WOKEN_AHEAD if driver.ahead_ms else PASSED_ON)
@@ -111,7 +136,14 @@ class WorkerFitness:
 
 
 class _Release(NamedTuple):
-    """The participants that a released saga needs, and the event loop's time of its release."""
+    """The release of a saga.
 
-    needs: Set[str]
+    Attributes:
+        needs: The participants that the saga needs, or None if another worker has released it.
+        at: The event loop's time of the release.
+        entries: The journal's length afterwards. Once it has grown, the needs may be different.
+    """
+
+    needs: Set[str] | None
     at: float
+    entries: int

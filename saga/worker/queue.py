@@ -323,7 +323,7 @@ class WorkQueue:
 
     async def _claim(self, chosen: Sequence[SagaRun]) -> int:
         """Start the sagas that no other process claims first, and return their number."""
-        if not chosen:
+        if not chosen or not (chosen := await self._host.fitness.drop_released(chosen)):
             return 0
         # Before the claim removes their marks, after which a scan would see them as abandoned.
         self._starting.update(saga_run.start.run for saga_run in chosen)
@@ -441,7 +441,7 @@ class WorkQueue:
         if run in host.drivers or not self.can_run(saga_run):
             return False
         self._worked_at = self._engine.loop.time()
-        if host.fitness.is_left_to_peer(run):
+        if host.fitness.is_left_to_peer(saga_run):
             return False
         body = codec.decode_start(saga_run.start.body, run=run)
         self._has_seen_head_start |= body.ahead_ms > 0

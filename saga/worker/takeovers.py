@@ -87,7 +87,7 @@ class SagaTakeovers:
             member=self._engine.member,
             alive=self._host.scanner.alive,
             now_ms=self._host.clock.now_ms(),
-            prefers_queue=self._prefers_queue(run, may_share=may_share),
+            prefers_queue=self._prefers_queue(saga_run, may_share=may_share),
         )
         match decision:
             case Takeover.PASS_ON:
@@ -108,11 +108,12 @@ class SagaTakeovers:
         """Return whether this process is taking or unloading the saga, or holds it for a trial."""
         return self._watched.is_changing_owner(run) or run in self._suspects
 
-    def _prefers_queue(self, run: RunId, *, may_share: bool) -> bool:
+    def _prefers_queue(self, saga_run: SagaRun, *, may_share: bool) -> bool:
+        run = saga_run.start.run
         record = self._watched.get(run)
         if record is not None and record.should_retake:
             return False
-        if self._host.fitness.has_fitter_peer() or self._host.fitness.is_left_to_peer(run):
+        if self._host.fitness.has_fitter_peer() or self._host.fitness.is_left_to_peer(saga_run):
             return True
         if may_share and self._host.queue.should_pass_on(run):
             return True

@@ -11,7 +11,7 @@ from datetime import datetime
 import pytest
 from msgspec.structs import replace
 
-from syncpoint import Coordinator, SagaCompensated, Sagas, SagaState, TransactionAborted
+from syncpoint import Coordinator, SagaCompensated, Sagas, SagaState, Settings, TransactionAborted
 from syncpoint.participants.memory import Memory, MemoryStore
 from syncpoint.saga.core.model import UNLOADED, AttemptFailed
 from syncpoint.saga.journal.store import read_entries
@@ -50,10 +50,12 @@ class Database(Memory):
 
 
 class Worker:
-    def __init__(self, log: str, stores: dict[str, MemoryStore]) -> None:
+    def __init__(self, log: str, stores: dict[str, MemoryStore], **settings) -> None:
         databases = {name: Database(name, store) for name, store in stores.items()}
         self.ledger, self.stock = databases.values()
-        self.coordinator = Coordinator(log, cluster="shop", participants=databases.values())
+        self.coordinator = Coordinator(
+            log, cluster="shop", participants=databases.values(), settings=Settings(**settings)
+        )
         self.sagas = sagas = Sagas(self.coordinator, service="shop")
         self.calls: list[str] = []
         self.errors: list[Exception] = []
@@ -98,6 +100,17 @@ class Worker:
             await reserve()
             raise KeyError
 
+        @sagas.saga
+        async def busy() -> None:
+            await render()
+
+        @sagas.saga
+        async def in_turn() -> None:
+            await book("ledger")
+            await book("stock")
+
+        self.busy = busy
+        self.in_turn = in_turn
         self.book = book
         self.order = order
         self.parent = parent
@@ -112,10 +125,10 @@ class Worker:
         return [event for entry in await self.read_journal(saga) for event in entry.events]
 
 
-def create_workers(count: int) -> list[Worker]:
+def create_workers(count: int, **settings) -> list[Worker]:
     stores = {"ledger": MemoryStore(), "stock": MemoryStore()}
     log = f"memory:fitness-{next(_logs)}"
-    return [Worker(log, stores) for _ in range(count)]
+    return [Worker(log, stores, **settings) for _ in range(count)]
 
 
 @pytest.fixture
@@ -257,3 +270,24 @@ async def test_worker_reports_its_problem_until_it_recovers(workers) -> None:
     await asyncio.sleep(5)
     assert unfit.calls
     assert unfit.ledger.probes == healthy.ledger.probes == 0
+
+
+async def test_released_saga_waits_for_a_full_peer() -> None:
+    first, second, healthy = create_workers(3, saga_concurrency=1)
+    async with first.coordinator, second.coordinator, healthy.coordinator:
+        first.ledger.fault = second.ledger.fault = "refused"
+        handle = await first.order.start()
+        for _ in range(3):
+            await healthy.busy.start()
+            await asyncio.sleep(30)
+        assert not healthy.ledger.committed
+        assert (await first.read_events(handle.id)).count(UNLOADED) == 1
+        await asyncio.wait_for(handle.result(), 20)
+    assert not second.calls
+
+
+async def test_saga_returns_for_a_step_that_only_its_first_owner_can_run(workers) -> None:
+    first, second = workers
+    first.ledger.fault = second.stock.fault = "refused"
+    await asyncio.wait_for(first.in_turn(), 45)
+    assert len(first.stock.committed) == 1
