@@ -221,6 +221,9 @@ class Assignment(msgspec.Struct, frozen=True):
 class Membership(Protocol):
     """The membership service. Methods raise `LogUnavailable` if its store does not respond."""
 
+    has_failure_timeout: bool
+    """True if a member that sends no heartbeats is presumed dead."""
+
     async def join(self, member: MemberId, heartbeat: Heartbeat) -> None:
         """Become visible to the other members, until `leave` or the end of the process."""
 

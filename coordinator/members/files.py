@@ -60,6 +60,8 @@ class FileMembership:
     parent remains the member.
     """
 
+    has_failure_timeout = False
+
     def __init__(self, directory: Path | str) -> None:
         self.directory = Path(os.path.abspath(directory))
         self._waits = self.directory / "waits"

@@ -50,6 +50,8 @@ class KVMembership:
         keeps_versions: True if old versions of keys slow the store's reads. It enables quiet mode.
     """
 
+    has_failure_timeout = True
+
     def __init__(
         self, prefix: str, connect: Callable[[], KeyValueStore], *, keeps_versions: bool = False
     ) -> None:

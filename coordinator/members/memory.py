@@ -16,6 +16,8 @@ from .base import POLL_SECONDS, Assignment, Heartbeat
 class MemoryMembership:
     """`Membership` in a dictionary that several coordinators of the process may share."""
 
+    has_failure_timeout = False
+
     def __init__(
         self,
         table: dict[MemberId, Heartbeat] | None = None,

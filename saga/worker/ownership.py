@@ -19,7 +19,7 @@ longer, since a step may crash late. A process that outlives the longest trial c
 so that the kills of separate deploys do not add up.
 
 A step that blocks the event loop makes each owner seem dead in turn. Its third owner therefore gets
-a *grace period*, unless there is more evidence of its death than silence.
+a *grace period*, unless there is more evidence than silence that one of them has ended.
 """
 
 from __future__ import annotations
@@ -215,10 +215,13 @@ def list_claimants(entries: Iterable[JournalEntry], alive: Container[MemberId]) 
                 continue
         for event in entry.events:
             match event:
-                case OwnerChanged(""):
+                case OwnerChanged("") | SagaParked(_, None):
+                    owner = MemberId("")
                     claimants = []
                 case model.TakeoverNoted(member, "closed"):
-                    claimants = [other for other in claimants if other != member]
+                    claimants = drop_until_ended(claimants, {member})
+                case OwnerChanged(member, True):
+                    owner = member
                 case OwnerChanged(member, False):
                     owner = member
                     claimants.append(member)
@@ -230,9 +233,14 @@ def list_claimants(entries: Iterable[JournalEntry], alive: Container[MemberId]) 
                 case model.StepStarted(step, attempt=attempt) if attempt:
                     transactional.add(step)
             if isinstance(event, _PROGRESS):
-                claimants = [owner]
+                claimants = [owner] if owner else []
                 is_recovering = False
     return [member for member, _ in groupby(claimants)]
+
+
+def drop_until_ended(claimants: list[MemberId], ended: Container[MemberId]) -> list[MemberId]:
+    """Return the claimants after the last one that is known to have died or shut down."""
+    return [*takewhile(lambda member: member not in ended, reversed(claimants))][::-1]
 
 
 def is_waiting(state: SagaJournalState, now_ms: int) -> bool:

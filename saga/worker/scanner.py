@@ -43,7 +43,15 @@ from ..journal.store import DUE_AT_DEPLOY, append_events, read_entries, read_out
 from ..log_records import log_saga
 from .executor import logger
 from .outbox import deliver
-from .ownership import Ownership, find_owner, is_waiting, list_claimants
+from .ownership import (
+    MAX_STALLED_CALLS,
+    Ownership,
+    drop_until_ended,
+    find_crashes,
+    find_owner,
+    is_waiting,
+    list_claimants,
+)
 from .polling import next_poll_delay, run_in_batches
 from .step_keys import is_stopped_by_key
 from .takeover_rules import compute_grace_period, compute_takeover_timeout, is_abandoned
@@ -65,6 +73,7 @@ UNLIST_PARKED_AFTER = 60.0
 """Seconds for which scans still list a parked saga, so that a process with other code sees it."""
 
 MAX_DISCONNECTED = 1000
+GRACE_PROBLEM = "a saga waits for an owner that has stopped sending heartbeats"
 
 RECONCILE_DELAY_FACTOR = 100
 MIN_RECONCILE_SCANS = 5
@@ -276,13 +285,16 @@ class SagaScanner:
     ) -> bool:
         """Return whether a silent owner keeps the saga, because a step may be blocking it."""
         claimants = list_claimants(entries, alive)
+        if len(claimants) < MAX_STALLED_CALLS or (owner := claimants[-1]) in alive:
+            return False
+        if owner not in find_crashes(entries, ()).members:
+            return False  # it took over a waiting saga, and has called no step
+        claimants = drop_until_ended(claimants, await self._find_ended(claimants, alive))
         seconds = compute_grace_period(claimants, alive)
         inactivity = self._observe(saga_run)
         if self._engine.loop.time() - inactivity.since >= seconds:
             return False
-        owner = claimants[-1]
-        if owner in self._disconnected or await self._engine.members.find_holder(owner) is None:
-            return False
+        self._engine.duties.note_problem(GRACE_PROBLEM)
         if not inactivity.has_reported_grace:
             inactivity.has_reported_grace = True
             message = (
@@ -300,6 +312,19 @@ class SagaScanner:
                 seconds=seconds,
             )
         return True
+
+    async def _find_ended(
+        self, claimants: list[MemberId], alive: Mapping[MemberId, Heartbeat]
+    ) -> set[MemberId]:
+        """Return members for whose end there is more evidence than silence."""
+        ended = set(self._disconnected) - alive.keys()
+        # A member registers for a takeover, so the first owner may never have done so.
+        for member in reversed(claimants[1:]):
+            if member in alive:
+                continue
+            if member in ended or await self._engine.members.find_holder(member) is None:
+                return ended | {member}
+        return ended
 
     def _observe(self, saga_run: SagaRun) -> JournalInactivity:
         """Return the saga's period of inactivity, which restarts if its journal has grown."""

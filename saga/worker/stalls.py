@@ -84,7 +84,6 @@ class StallMonitor:
         busy = self._ended.copy()  # many short calls of one step can add up to a stall
         for call in self._calls:
             busy[call.name] += call.busy_seconds
-            call.lost_seconds += max(seconds - call.busy_seconds, 0.0)
             call.has_blocked |= call.busy_seconds >= least
         culprits = [name for name in busy if busy[name] >= least]
         for name in culprits:
@@ -98,7 +97,10 @@ class StallMonitor:
                 seconds=busy[name],
                 fix=BLOCKING_FIX,
             )
-        if not culprits:
+        if culprits:
+            for call in self._calls:
+                call.lost_seconds += max(seconds - call.busy_seconds, 0.0)
+        else:
             self._report_suspects(seconds)
 
     def _report_suspects(self, seconds: float) -> None:
@@ -129,7 +131,7 @@ class MonitoredCall:
     Attributes:
         name: Its name in messages. Empty if it runs no application code.
         busy_seconds: Its time on the event loop since the last tick.
-        lost_seconds: Its time in stalls, apart from its own busy time.
+        lost_seconds: Its time in stalls that steps have caused, apart from its own busy time.
         has_blocked: It has caused a stall.
         is_suspect: Its step was the only suspect in a stall.
     """
@@ -177,12 +179,18 @@ class _MeasuredCoroutine(Generator[Any, Any, bytes]):
     def __getattr__(self, name: str) -> Any:
         return getattr(self._coroutine, name)  # debuggers follow `cr_await`
 
-    def send(self, value: Any) -> Any:
+    def send(self, value: Any = None) -> Any:
         started_at = perf_counter()
         try:
             return self._coroutine.send(value)
         finally:
             self._call.busy_seconds += perf_counter() - started_at
+
+    # The inherited methods would add their frames to the step's tracebacks.
+    __next__ = send
+
+    def close(self) -> None:
+        self._coroutine.close()
 
     def throw(self, *error: Any) -> Any:
         started_at = perf_counter()

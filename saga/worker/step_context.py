@@ -246,7 +246,7 @@ class AttemptTimeout:
         """The step's transaction, once it has started."""
         self.seconds = seconds
         self.read_lost_seconds: Callable[[], float] = float
-        """Returns for how long other code has stalled the event loop, which does not count."""
+        """Returns for how long other steps have stalled the event loop, which does not count."""
         self.has_expired = False
         self._extension = 0.0
         self._timeout: asyncio.Timeout | None = None
