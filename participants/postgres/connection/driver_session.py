@@ -41,7 +41,7 @@ from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ...sql_scanner import find_command
-from ..sql import statements
+from ..sql import statements, time_limits
 from ..sql.incarnations import IdentityCache
 from ..sql.responses import IN_FAILED_TRANSACTION, DatabaseUnavailable, PostgresReply
 from ..sql.statements import PostgresServerInfo
@@ -301,6 +301,8 @@ class DriverSession:
         if self._is_committing:
             self.statement = "PREPARE TRANSACTION" if b"PREPARE TRANS" in statement else "COMMIT"
             statement = self.without_guard(statement)
+        if ends and self.is_pooled and self.server_info.uses_limit_locks:
+            statement = time_limits.with_unlock(statement)
         reply = PostgresReply(message=f"no answer within {seconds:.3g} s", connected=False)
         try:
             with suppress(TimeoutError):

@@ -27,7 +27,7 @@ from psycopg.pq.abc import PGconn, PGresult
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.model import LogLocation
 
-from ..sql import statements
+from ..sql import statements, time_limits
 from ..sql.responses import (
     DatabaseUnavailable,
     PostgresReply,
@@ -338,6 +338,13 @@ class ServerConnection:
             is_new = self.statement_cache.needs_thorough_reset
             self._pending_reset = self.reset_plan.step_after(statement, has_new_texts=is_new)
             statement += self._pending_reset.statement
+        elif (
+            self.is_pooled
+            and self.is_external
+            and statements.ends_transaction(statement)
+            and self.server_info.uses_limit_locks
+        ):
+            statement = time_limits.with_unlock(statement)
         if self._pin_next:
             statement += b"; " + statements.PIN_BACKEND
         self._interrupted = True  # until the reply, which the next user must not receive

@@ -11,7 +11,8 @@ transaction of the session. All times are the server's.
 
 A query in the branch would take its snapshot, after which SET TRANSACTION fails. So the lock is a
 session's, and is taken in a transaction of its own to which the branch is chained. It lasts until
-the session's reset or its next branch, and does not pass to the prepared transaction.
+the session's reset or its next branch, and does not pass to the prepared transaction. Behind a
+pooler, the message that ends the branch releases it.
 
 PostgreSQL cannot check and signal a session atomically. An owner that resumes in between may lose
 the session's next transaction instead, as with any lost connection.
@@ -57,11 +58,12 @@ AND (SELECT bool_and(has_function_privilege('public', to_regprocedure(name)::oid
 AS_LOGIN_ROLE = b"SET LOCAL ROLE NONE; "
 """Starts a message that inspects the login role's sessions, which another role may not do."""
 
-# The server warns if the application has released all advisory locks in the meantime.
-_UNLOCK = (
-    "set_config('client_min_messages', 'error', true), pg_advisory_unlock_shared("
+_UNLOCK_HELD = (
+    "pg_advisory_unlock_shared("
     f"(nullif({_HELD_KEYS}, '')::int[])[1], (nullif({_HELD_KEYS}, '')::int[])[2])"
 )
+# The server warns if the application has released all advisory locks in the meantime.
+_UNLOCK = f"set_config('client_min_messages', 'error', true), {_UNLOCK_HELD}"
 _UNLOCK_LISTED = (
     "SELECT count(pg_advisory_unlock_shared(classid::int, objid::int)) FROM pg_locks "
     f"WHERE pid = pg_backend_pid() AND {IS_LIMIT_LOCK}"
@@ -87,6 +89,21 @@ def take_limit_lock(xid: Xid, seconds: int, *, will_reset: bool) -> str:
         f"SELECT {unlock}, pg_try_advisory_lock_shared({keys}), "
         f"set_config({_SETTING}, ARRAY[{keys}]::text, false); END AND CHAIN"
     )
+
+
+def with_unlock(ending: bytes) -> bytes:
+    """Make the message that ends a branch release its limit lock, without returning more rows.
+
+    A pooler may pass the backend to a process on 0.5.0, which would take the lock for its user's.
+    """
+
+    def build_query(unlock: str) -> bytes:
+        return f"SELECT WHERE num_nulls({unlock}, set_config({_SETTING}, '', false)) < 0".encode()
+
+    if ending.endswith(b"ROLLBACK"):  # a failed transaction runs no query
+        begin = b"BEGIN ISOLATION LEVEL READ COMMITTED"
+        return b"; ".join((ending, begin, build_query(UNLOCK_LIMITS), b"COMMIT"))
+    return build_query(_UNLOCK_HELD) + b"; " + ending  # an error must not follow a commit
 
 
 def extend_limit(version: int, *, uses_limit_locks: bool) -> bytes:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from itertools import product
 
+import asyncpg
 import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -15,7 +17,7 @@ from syncpoint.participants.postgres.sql import time_limits
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.bank import SLOW, TAKE
 from tests.support.participants.postgres.branches import BALANCE, run_in_branch, set_deadline
-from tests.support.participants.postgres.clients import KINDS, open_client
+from tests.support.participants.postgres.clients import KINDS, Client, open_client
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.participants.postgres.time_limits import (
     NO_IDLE_TIMEOUT,
@@ -104,11 +106,15 @@ async def test_overdue_branch_ends_on_every_client(url, route):
 
     async with AsyncExitStack() as stack:
         target = url
-        if route == "pgbouncer":  # asyncpg's prepared statements need a pooler that tracks them
+        if route == "pgbouncer":
             (target,) = stack.enter_context(Pgbouncer([url], {"pool_mode": "transaction"})).urls
+        # asyncpg's statement cache needs a pooler that tracks prepared statements.
         kinds = [kind for kind in KINDS if route == "direct" or "asyncpg" not in kind]
         coordinator, accounts = await stack.enter_async_context(open_service(target))
         clients = [await stack.enter_async_context(open_client(kind, target)) for kind in kinds]
+        uncached = await asyncpg.connect(target, statement_cache_size=0)
+        stack.push_async_callback(uncached.close)
+        clients.append(Client("asyncpg", uncached))
         with server_limit(2 * LIMIT):
             async with asyncio.TaskGroup() as group:
                 for number, client in enumerate(clients):
@@ -156,6 +162,23 @@ async def test_sweep_ends_only_overdue_branches_of_its_log(url):
         await coordinator.recover()
         await until(lambda: query(url, f"{BALANCE} FOR UPDATE SKIP LOCKED"))
         assert count_transactions(url, older_than=LIMIT) == 3
+
+
+@pytest.mark.parametrize("ending", ["prepare", "rollback"])
+async def test_limit_does_not_reach_next_transaction_of_session(url, ending):
+    async with open_service(url, pool_size=1) as (coordinator, accounts):
+        with server_limit(LIMIT):
+            branch = await run_in_branch(accounts, TAKE)
+        backend = query(url, "SELECT pid FROM pg_locks WHERE relation = 'account'::regclass")[0]
+        if ending == "prepare":
+            assert (await accounts.prepare(branch.xid)).kind is VoteKind.PREPARED
+        await accounts.rollback(branch)
+        async with coordinator.transaction():
+            connection = await accounts.connection()
+            await connection.execute(TAKE)
+            await until(lambda: count_transactions(url, older_than=LIMIT + 0.5))
+            await coordinator.recover()
+            assert await (await connection.execute("SELECT pg_backend_pid()")).fetchone() == backend
 
 
 async def test_live_owner_keeps_read_only_branch_for_late_decision(url):
@@ -235,3 +258,51 @@ async def test_role_without_right_still_commits_and_sweeps(url, right, caplog):
             await (await accounts.connection()).execute(TAKE)
         assert (await coordinator.recover()).clean
     assert query(url, BALANCE) == [(99,)]
+
+
+@before_17
+@pytest.mark.parametrize("kind", ["psycopg", "asyncpg", "own pool"])
+@pytest.mark.parametrize("holds_log", [False, True])
+async def test_no_limit_lock_stays_behind_pgbouncer(url, servers, kind, holds_log):
+    """A process on 0.5.0 would take it for its user's, and reject `enlist` after a read."""
+    ledger = PostgreSQL("ledger", new_database(servers[13]))
+    async with AsyncExitStack() as stack:
+        (target,) = stack.enter_context(Pgbouncer([url], {"pool_mode": "transaction"})).urls
+        accounts = PostgreSQL("accounts", target)
+        log = url if holds_log else "memory:"
+        coordinator = Coordinator(log, cluster="bank", participants=[accounts, ledger])
+        await stack.enter_async_context(coordinator)
+        if kind == "asyncpg":
+            own = await asyncpg.connect(target, statement_cache_size=0)
+        else:
+            own = await psycopg.AsyncConnection.connect(target, prepare_threshold=None)
+        stack.push_async_callback(own.close)
+
+        for statement, has_two_phases in product((TAKE, BALANCE, "SELECT 1 / 0"), (False, True)):
+            with suppress(psycopg.DataError, asyncpg.DataError):
+                async with coordinator.transaction():
+                    if has_two_phases:
+                        await (await ledger.connection()).execute(TAKE)
+                    if kind == "own pool":
+                        await (await accounts.connection()).execute(statement)
+                    else:
+                        await accounts.enlist(own)
+                        await own.execute(statement)
+            locks = query(url, f"{ADVISORY_LOCKS} AND {time_limits.IS_LIMIT_LOCK}")
+            assert not locks, (statement, has_two_phases)
+    assert query(url, BALANCE) == [(98,)]
+
+
+@pytest.mark.parametrize("major", [18])
+@pytest.mark.parametrize("scope", ["session", "branch"])
+async def test_shorter_transaction_timeout_of_user_applies(url, scope):
+    setting = f"transaction_timeout={LIMIT}s"
+    statements = [
+        "SET LOCAL transaction_timeout = 0",
+        f"SET LOCAL transaction_timeout = '{LIMIT}s'",
+    ]
+    if scope == "session":
+        url, statements = make_conninfo(url, options=f"-c {setting}"), []
+    async with open_service(url) as (_, accounts):
+        await run_in_branch(accounts, TAKE, *statements)
+        await until(lambda: query(url, f"{BALANCE} FOR UPDATE SKIP LOCKED"))
