@@ -31,8 +31,9 @@ _forking_thread = threading.local()
 
 
 def set_handler(number: signal.Signals, handler: Callable[[int, FrameType | None], object]) -> None:
-    """Call `signal.signal`, for this process only."""
-    _undo_in_children(number, signal.signal(number, handler))
+    """Call `signal.signal` for this process only, if this thread may install handlers."""
+    if threading.current_thread() is threading.main_thread():
+        _undo_in_children(number, signal.signal(number, handler))
 
 
 @contextmanager

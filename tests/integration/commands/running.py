@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 
@@ -53,8 +52,7 @@ def run_json(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) 
 
 async def run_in_thread(*arguments: str) -> int:
     """Run a command while this thread's event loop serves a coordinator."""
-    with patch.object(cli, "signal"):  # only the main thread may install a handler
-        return await asyncio.to_thread(cli.main, list(arguments))
+    return await asyncio.to_thread(cli.main, list(arguments))
 
 
 def crash(config: Path, point: str) -> None:
