@@ -31,10 +31,9 @@ from syncpoint.coordinator.stores.postgresql.sql import INCARNATION
 
 from .responses import PostgresReply
 from .time_limits import (
+    ALLOWS_LIMIT_LOCKS,
     IS_LIMIT_LOCK,
     MAX_LOCK_SECONDS,
-    TRANSACTION_TIMEOUT_VERSION,
-    USES_LIMIT_LOCKS,
     take_limit_lock,
 )
 
@@ -123,7 +122,7 @@ SERVER_INFO_QUERIES = tuple(
         checkpoint=checkpoint,
         stats_reset=reset,
         timeout=_TRANSACTION_TIMEOUT,
-        limit_locks=USES_LIMIT_LOCKS,
+        limit_locks=ALLOWS_LIMIT_LOCKS,
     ).encode()
     for reset in (_STATS_RESET, "NULL")
     for timeline, life, checkpoint in (
@@ -301,8 +300,13 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
     """The database was read-only when the session began, which the session stays until it ends."""
     transaction_timeout: int = 0
     """The session's own setting in seconds, or 0."""
-    uses_limit_locks: bool = False
-    """Sweeps end this server's overdue branches; see `time_limits`."""
+    allows_limit_locks: bool = False
+    """Sweeps can end this server's overdue branches; see `time_limits`."""
+
+    @property
+    def uses_limit_locks(self) -> bool:
+        """This session's branches are limited by a lock, and not by `transaction_timeout`."""
+        return self.allows_limit_locks and not self.transaction_timeout
 
     @property
     def identity(self) -> str:
@@ -337,7 +341,7 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
             version=int(version or 0),
             began_read_only=read_only == "t",
             transaction_timeout=int(transaction_timeout or 0),
-            uses_limit_locks=limit_locks == "t",
+            allows_limit_locks=limit_locks == "t",
         )
 
 
@@ -470,11 +474,11 @@ class BeginOptions(msgspec.Struct, frozen=True):
         the user.
         """
         seconds = idle_limit_ms // 1000 + 1  # the server ignores an idle limit that is not shorter
-        if server_info.version >= TRANSACTION_TIMEOUT_VERSION:
+        if server_info.transaction_timeout:
             if server_info.transaction_timeout > seconds:  # a running timer ignores other values
                 begin += "; SET LOCAL transaction_timeout = 0"
             begin += f"; SET LOCAL transaction_timeout = '{seconds:d}s'"
-        elif server_info.uses_limit_locks and 0 < seconds <= MAX_LOCK_SECONDS:
+        elif server_info.allows_limit_locks and 0 < seconds <= MAX_LOCK_SECONDS:
             begin += f"; {take_limit_lock(xid, seconds, will_reset=will_reset)}"
         text = (
             f"{begin}; SET LOCAL syncpoint.branch = '{format_gid(xid)}'; "

@@ -1,9 +1,11 @@
 """SQL that ends an unprepared branch soon after its deadline, even if its process is silent.
 
 An idle timeout is not enough: each statement restarts it, and it does not run during a lock wait or
-an incomplete message. From PostgreSQL 17, `transaction_timeout` covers those cases.
+an incomplete message. From PostgreSQL 17, `transaction_timeout` covers those cases, and a branch
+lowers it if the session has one. It never starts that timer, since the server would then ignore the
+application's own SET LOCAL.
 
-On older servers, BEGIN publishes the limit as a shared advisory lock, the *limit lock*, and a sweep
+Otherwise, BEGIN publishes the limit as a shared advisory lock, the *limit lock*, and a sweep
 terminates the sessions that exceed theirs. The first key is a fixed prefix and the limit in
 seconds, and the second identifies the log. If no reset will release the lock with the branch, that
 key includes the microsecond at which the transaction started, so that it applies to no later
@@ -24,7 +26,6 @@ import zlib
 
 from syncpoint.coordinator.model import LogId, Xid
 
-TRANSACTION_TIMEOUT_VERSION = 170000
 MAX_LOCK_SECONDS = 0x3FFF
 DECISION_WAIT_SECONDS = 60
 """How long a live owner's read-only branch may wait for the decision after its deadline."""
@@ -43,9 +44,8 @@ IS_LIMIT_LOCK = (
 """A condition on a row of `pg_locks`."""
 
 # The rights must be everyone's, because the application may change the session's role.
-USES_LIMIT_LOCKS = f"""
-current_setting('server_version_num')::int < {TRANSACTION_TIMEOUT_VERSION}
-AND has_table_privilege('public', 'pg_catalog.pg_locks', 'SELECT')
+ALLOWS_LIMIT_LOCKS = """
+has_table_privilege('public', 'pg_catalog.pg_locks', 'SELECT')
 AND has_table_privilege('public', 'pg_catalog.pg_database', 'SELECT')
 AND has_table_privilege('public', 'pg_catalog.pg_roles', 'SELECT')
 AND has_table_privilege('public', 'pg_catalog.pg_prepared_xacts', 'SELECT')
@@ -106,10 +106,10 @@ def with_unlock(ending: bytes) -> bytes:
     return build_query(_UNLOCK_HELD) + b"; " + ending  # an error must not follow a commit
 
 
-def extend_limit(version: int, *, uses_limit_locks: bool) -> bytes:
+def extend_limit(transaction_timeout: int, *, uses_limit_locks: bool) -> bytes:
     """Build the message that lets an idle branch stay open for `DECISION_WAIT_SECONDS`."""
     text = f"SET LOCAL idle_in_transaction_session_timeout = '{DECISION_WAIT_SECONDS}s'"
-    if version >= TRANSACTION_TIMEOUT_VERSION:
+    if transaction_timeout:
         text += "; SET LOCAL transaction_timeout = 0"
     elif uses_limit_locks:
         text += f"; SELECT {UNLOCK_LIMITS}, set_config({_SETTING}, '', false)"

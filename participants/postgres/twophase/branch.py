@@ -357,7 +357,9 @@ class PostgresBranch:
             if (session := self._connection.session) is not None:
                 info = session.server_info
                 await session.execute(  # the commit reports a failure
-                    time_limits.extend_limit(info.version, uses_limit_locks=info.uses_limit_locks)
+                    time_limits.extend_limit(
+                        info.transaction_timeout, uses_limit_locks=info.uses_limit_locks
+                    )
                 )
 
     def cancel_extension(self) -> None:

@@ -376,7 +376,7 @@ class BranchCompleter:
         """Like `recover`, on the given connection."""
         await self.identify(connection)
         listing = statements.recover(log)
-        if checks_overdue and connection.server_info.uses_limit_locks:
+        if checks_overdue and connection.server_info.allows_limit_locks:
             listing = time_limits.with_overdue_check(listing, log)
         reply = await connection.execute(listing)
         if not reply.succeeded:

@@ -12,7 +12,7 @@ from tests.support.participants.postgres.bank import GIVE, TAKE, Bank, is_sleepi
 from tests.support.participants.postgres.branches import missing_standby
 from tests.support.participants.postgres.drivers import Client
 from tests.support.participants.postgres.private_server import PrivateServer
-from tests.support.participants.postgres.time_limits import server_limit
+from tests.support.participants.postgres.time_limits import enable_transaction_timeout, server_limit
 from tests.support.servers.postgres import new_database, query
 from tests.support.waiting import until
 
@@ -44,6 +44,7 @@ def phase(request):
 @pytest.fixture
 async def bank(server, second_database, phase):
     url = new_database(server)
+    enable_transaction_timeout(url)
     bank = Bank((url, second_database), log=url if phase == "commit with decision" else "memory:")
     async with bank.coordinator:
         yield bank

@@ -22,6 +22,7 @@ from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.participants.postgres.time_limits import (
     NO_IDLE_TIMEOUT,
     count_transactions,
+    enable_transaction_timeout,
     server_limit,
 )
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -33,7 +34,7 @@ ADVISORY_LOCKS = (
     "SELECT objid FROM pg_locks JOIN pg_database ON oid = database "
     "WHERE locktype = 'advisory' AND datname = current_database()"
 )
-before_17 = pytest.mark.parametrize("major", [13])
+with_limit_locks = pytest.mark.parametrize("major", [13])
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +50,11 @@ def major(request):
 
 @pytest.fixture
 def url(servers, major):
-    return new_database(servers[major])
+    """A database whose branches a sweep ends on 13, and the server's own timer on 18."""
+    url = new_database(servers[major])
+    if major == 18:
+        enable_transaction_timeout(url)
+    return url
 
 
 @asynccontextmanager
@@ -139,7 +144,7 @@ async def test_overdue_branch_ends_despite_configured_role_and_timeout(url):
         await until(lambda: query(url, f"{BALANCE} FOR UPDATE SKIP LOCKED"))
 
 
-@before_17
+@with_limit_locks
 async def test_sweep_ends_only_overdue_branches_of_its_log(url):
     async with (
         open_service(url, sweep_interval=3600) as (coordinator, accounts),
@@ -206,7 +211,7 @@ async def test_limit_leaves_isolation_level_and_application_name_to_user(url):
         assert await cursor.fetchone() == (99, "shop")
 
 
-@before_17
+@with_limit_locks
 @pytest.mark.parametrize("set_up", ["SELECT", "SELECT pg_advisory_lock_shared(7)"])
 async def test_pool_reset_releases_limit_lock(url, set_up):
     async def configure(connection):
@@ -219,7 +224,7 @@ async def test_pool_reset_releases_limit_lock(url, set_up):
         assert not set(query(url, ADVISORY_LOCKS)) - {(7,)}
 
 
-@before_17
+@with_limit_locks
 @pytest.mark.parametrize("between", ["SELECT", "RESET ALL", "SELECT pg_advisory_unlock_all()"])
 async def test_limit_locks_do_not_accumulate(url, between, monkeypatch):
     monkeypatch.setattr(time_limits, "SCAN_INTERVAL", 1)
@@ -238,7 +243,7 @@ async def test_limit_locks_do_not_accumulate(url, between, monkeypatch):
     assert not notices
 
 
-@before_17
+@with_limit_locks
 @pytest.mark.parametrize(
     "right",
     [
@@ -260,7 +265,7 @@ async def test_role_without_right_still_commits_and_sweeps(url, right, caplog):
     assert query(url, BALANCE) == [(99,)]
 
 
-@before_17
+@with_limit_locks
 @pytest.mark.parametrize("kind", ["psycopg", "asyncpg", "own pool"])
 @pytest.mark.parametrize("holds_log", [False, True])
 async def test_no_limit_lock_stays_behind_pgbouncer(url, servers, kind, holds_log):
@@ -293,14 +298,27 @@ async def test_no_limit_lock_stays_behind_pgbouncer(url, servers, kind, holds_lo
     assert query(url, BALANCE) == [(98,)]
 
 
-@pytest.mark.parametrize("major", [18])
+async def test_sweeper_with_transaction_timeout_ends_branch_without_one(servers):
+    url = new_database(servers[18])
+    of_sweeper = PostgreSQL("accounts", make_conninfo(url, options="-c transaction_timeout=1h"))
+    accounts = PostgreSQL("accounts", url)
+    settings = Settings(timeout=300, sweep_interval=3600)
+    async with (
+        Coordinator(url, cluster="bank", participants=[of_sweeper], settings=settings) as sweeper,
+        Coordinator(url, cluster="bank", participants=[accounts], settings=settings),
+    ):
+        with server_limit(LIMIT):
+            await run_in_branch(accounts, NO_IDLE_TIMEOUT, TAKE)
+        await until(lambda: count_transactions(url, older_than=LIMIT))
+        await sweeper.recover()
+        await until(lambda: query(url, f"{BALANCE} FOR UPDATE SKIP LOCKED"))
+
+
 @pytest.mark.parametrize("scope", ["session", "branch"])
-async def test_shorter_transaction_timeout_of_user_applies(url, scope):
+async def test_shorter_transaction_timeout_of_user_applies(servers, scope):
+    url = new_database(servers[18])
     setting = f"transaction_timeout={LIMIT}s"
-    statements = [
-        "SET LOCAL transaction_timeout = 0",
-        f"SET LOCAL transaction_timeout = '{LIMIT}s'",
-    ]
+    statements = [f"SET LOCAL transaction_timeout = '{LIMIT}s'"]
     if scope == "session":
         url, statements = make_conninfo(url, options=f"-c {setting}"), []
     async with open_service(url) as (_, accounts):

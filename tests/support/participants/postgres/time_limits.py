@@ -32,3 +32,11 @@ def count_transactions(url: str, *, older_than: float = 0) -> int:
             f"AND xact_start < now() - interval '{older_than} s'",
         )
     )
+
+
+def enable_transaction_timeout(url):
+    """Give the database's new sessions a long `transaction_timeout`, if the server has one."""
+    for (name,) in query(
+        url, "SELECT current_database() FROM pg_settings WHERE name = 'transaction_timeout'"
+    ):
+        query(url, f"ALTER DATABASE {name} SET transaction_timeout = '1h'")
