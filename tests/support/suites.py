@@ -162,7 +162,10 @@ LONG_PARTS = {
     "models": ("models/", "unit/"),
     "crash-asyncpg": ("faults/crash/test_driver_crashes.py::*asyncpg",),
     "crash-psycopg2": ("faults/crash/test_driver_crashes.py",),
-    "crash-mariadb": ("faults/crash/test_mysql_",),
+    "crash-mariadb": (
+        "faults/crash/test_mysql_crash.py",
+        "faults/crash/test_mysql_killed_sessions.py",
+    ),
     "crash": ("faults/crash/",),
     "soak": ("faults/torture/test_soak.py",),  # alone, because its bounds are in real time
     "torture": ("faults/",),
