@@ -21,6 +21,7 @@ __all__ = ["bank"]
 
 
 FULL_CHECK = "pg_cursor()"
+RECORD_CHECK = "has_sequence_privilege"
 
 
 @pytest.fixture(params=["asyncpg-engine", pytest.param("psycopg2-engine", marks=pytest.mark.long)])
@@ -78,13 +79,13 @@ async def test_apparent_writer_without_an_xid_votes_read_only(bank, client, sent
 
 async def test_branch_records_the_decision_after_one_query(logging_bank, client, sent):
     await client.transfer(logging_bank, TAKE)
-    assert (count(sent, "pg_current_xact_id"), count(sent, "has_table_privilege")) == (0, 1)
+    assert (count(sent, "pg_current_xact_id"), count(sent, RECORD_CHECK)) == (0, 1)
     assert count(sent, "PREPARE TRANSACTION") == 0 and logging_bank.balances() == (99, 101)
 
 
 async def test_branch_that_cannot_record_the_decision_is_asked_once(logging_bank, client, sent):
     await client.transfer(logging_bank, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ", TAKE)
-    assert (count(sent, "has_table_privilege"), count(sent, "PREPARE TRANSACTION")) == (1, 1)
+    assert (count(sent, RECORD_CHECK), count(sent, "PREPARE TRANSACTION")) == (1, 1)
     assert logging_bank.balances() == (99, 101)
 
 
