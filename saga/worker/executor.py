@@ -195,6 +195,26 @@ class StepExecutor:
             )
         return MarkValidated(mark.step, mark.number, result)
 
+    def _create_attempt_context(
+        self,
+        run: RunId,
+        admission: Admission,
+        step: StepFunction[..., Any, Any],
+        marker: MarkerWriter,
+    ) -> StepContext:
+        call = admission.call
+        context = _create_context(run, call, step, AttemptTimeout(self._get_timeout(call, step)))
+        context.coordinator = self._coordinator
+        context.worker = admission.thread
+        context.marker = marker
+        context.clock = self.clock
+        context.saga_id = self._get_saga_id(run)
+        context.attempt = call.failures + 1
+        context.renew = partial(self.renew, run, call)
+        context.take_slot = admission.take_slot
+        context.recorded_key = call.started.key
+        return context
+
     async def _attempt(
         self,
         run: RunId,
@@ -206,16 +226,7 @@ class StepExecutor:
         call = admission.call
         worker = admission.thread
         completed = partial(CallCompleted, call.started.step, call.operation)
-        context = _create_context(run, call, step, AttemptTimeout(self._get_timeout(call, step)))
-        context.coordinator = self._coordinator
-        context.worker = worker
-        context.marker = marker
-        context.clock = self.clock
-        context.saga_id = self._get_saga_id(run)
-        context.attempt = call.failures + 1
-        context.renew = partial(self.renew, run, call)
-        context.take_slot = admission.take_slot
-        context.recorded_key = call.started.key
+        context = self._create_attempt_context(run, admission, step, marker)
         used = {call.started.kind.resource} if call.started.kind.resource else set()
         used_participants.set(used)
         start = asyncio.get_running_loop().time()
