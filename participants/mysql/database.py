@@ -158,8 +158,9 @@ class MySQLDatabase:
 
     async def probe_login(self) -> None:
         """Open a new session and close it."""
-        session = await self._connect(_CONTROL_SETUP, blocking=False)
-        session.close()
+        async with self._control.reserve_slot():
+            session = await self._connect(_CONTROL_SETUP, blocking=False)
+            session.close()
 
     async def expect_branch(self) -> None:
         """Keep sessions open for further branches, and catch up on skipped housekeeping."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
 from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar
@@ -62,15 +63,28 @@ class SessionPool:
                 if idle is None or not isinstance(error, DatabaseUnavailable):
                     raise
 
+    @asynccontextmanager
+    async def reserve_slot(self) -> AsyncIterator[None]:
+        """Make room within the pool's size for a session that the caller opens and closes."""
+        await self._slots.acquire()
+        self.in_use += 1
+        try:
+            self._make_room()
+            yield
+        finally:
+            self.release(None)
+
     def _take_idle(self, blocking: bool) -> ServerSession | None:
         for session in reversed(self._idle):
             if isinstance(session, BlockingServerSession) == blocking:
                 self._idle.remove(session)
                 return session
-        # The idle sessions are all of the other kind, and one may have to make room.
+        self._make_room()  # the idle sessions are all of the other kind
+        return None
+
+    def _make_room(self) -> None:
         if self.in_use + len(self._idle) > self.size:
             self._idle.pop(0).close()
-        return None
 
     def release(self, session: ServerSession | None) -> None:
         """Free a slot, and keep its session unless it is closed."""

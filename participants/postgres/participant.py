@@ -7,9 +7,10 @@ the modules in `twophase`, and PostgreSQL's documentation of PREPARE TRANSACTION
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Collection, Coroutine, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, cast
 
@@ -60,7 +61,7 @@ from .connection.factory import (
     derive_pool_limits,
 )
 from .connection.pool import DEFAULT_IDLE_TIMEOUT
-from .connection.server_connection import Configure
+from .connection.server_connection import RESPONSE_TIMEOUT, Configure
 from .diagnostics import lock_waits
 from .diagnostics.check import build_schema, check_database, role_sql
 from .diagnostics.read_only_session import open_read_only
@@ -592,7 +593,12 @@ class PostgreSQL(OutageProbe):
         return any(branch.is_lost for branch in branches)
 
     async def _probe_login(self) -> None:
-        async with open_read_only(self._factory) as reader:
+        async with AsyncExitStack() as stack:
+            if self._manager is not None:  # the connection counts towards the documented limit
+                deadline = asyncio.get_running_loop().time() + RESPONSE_TIMEOUT
+                pool = self._manager.completion_pool
+                await stack.enter_async_context(pool.reserve_slot(deadline))
+            reader = await stack.enter_async_context(open_read_only(self._factory))
             await reader.end()
 
     async def _was_read_only(self, since: float, transaction: TransactionId | None) -> bool:

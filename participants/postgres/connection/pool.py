@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from math import inf
 from time import monotonic
 from typing import Any, cast
@@ -113,6 +113,17 @@ class PostgresPool:
         except BaseException:
             self._release_slot()
             raise
+
+    @asynccontextmanager
+    async def reserve_slot(self, deadline: float) -> AsyncIterator[None]:
+        """Make room within the pool's size for a connection that the caller opens and closes."""
+        await self._acquire_slot(deadline)
+        try:
+            if len(self._idle) > self._free_slots:
+                self._idle.pop().close()
+            yield
+        finally:
+            self._release_slot()
 
     @property
     def has_idle(self) -> bool:

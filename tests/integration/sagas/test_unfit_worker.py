@@ -10,6 +10,8 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from syncpoint import Coordinator, Sagas
+from syncpoint.participants.conformance import binding
+from syncpoint.participants.postgres.resource_manager import COMPLETION_CONNECTIONS
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core.model import AttemptFailed
 from syncpoint.saga.journal.store import read_entries
@@ -83,3 +85,20 @@ async def test_peer_finishes_each_kind_of_step(postgres_server, monkeypatch, fau
                 assert next(each for each in events if isinstance(each, AttemptFailed)).is_outage
             proxy.heal()
     assert sorted(query(url, "SELECT mode FROM booking")) == [(mode,) for mode in MODES]
+
+
+@pytest.mark.parametrize("idle", [1, COMPLETION_CONNECTIONS])
+async def test_probe_stays_within_the_connections_for_recovery(database, idle):
+    accounts = PostgreSQL("accounts", database)
+    await accounts.open(binding())
+    try:
+        pool = accounts._manager.completion_pool
+        deadline = asyncio.get_running_loop().time() + PATIENCE
+        connections = [await pool.acquire(deadline) for _ in range(idle)]
+        for connection in connections:
+            pool.release(connection)
+        await accounts._probe_login()
+        kept = sum(not connection.closed for connection in connections)
+        assert kept == min(idle, COMPLETION_CONNECTIONS - 1)
+    finally:
+        await accounts.close()
