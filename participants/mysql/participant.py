@@ -428,7 +428,7 @@ class MySQL:
         reader = MySQLReader(self._orm_database, database, self._log, blocking=blocking)
         lend = self._django.open_snapshot if self._django and blocking else None
         if reader.engine is not None and reader.engine.dialect.is_async != blocking:
-            from ..orm.auto_enlist import lend_snapshot as lend
+            from ..orm.snapshots import lend_snapshot as lend
         elif self._sqlalchemy is not None:
             self._sqlalchemy.require_no_checkout_listeners("a driver of the snapshot's kind")
         await reader.open(lend)

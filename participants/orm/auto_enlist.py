@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
-from weakref import WeakKeyDictionary, WeakMethod, WeakSet, WeakValueDictionary, ref
+from weakref import WeakKeyDictionary, WeakMethod, WeakSet, ref
 
 from sqlalchemy import Connection, Dialect, Engine, Pool, Result, event
 from sqlalchemy.exc import DBAPIError
@@ -35,7 +35,7 @@ from syncpoint.adapter import (
 )
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
-from syncpoint.coordinator.transaction.context import active_transaction, current, current_snapshot
+from syncpoint.coordinator.transaction.context import active_transaction, current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
 from . import sqlalchemy_compat
@@ -48,38 +48,31 @@ from .guard import (
     get_scope,
     guards,
     other_transaction_error,
+    participants,
     reject_interrupted,
     reject_twophase,
 )
 from .handover import SessionCheckpoint, apply_settings, hand_over_connection
 from .interface import (
-    ORMReader,
     SQLDatabase,
     admit,
-    call_outside_snapshot,
-    list_readers,
     reject_autocommit,
-    reject_omitted,
 )
 from .session_guard import SessionGuard
 from .shared_connection import (
     MODES,
     ConnectionHandle,
     SharedConnection,
-    SnapshotConnection,
-    TransactionLock,
     end_locally,
     get_own_pool,
     is_autocommit,
+    lent,
 )
+from .snapshots import find_reader, forget_other_states, lend_snapshot, require_snapshot
+from .sqlalchemy_compat import list_session_connections
 
 _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
 
-participants: WeakKeyDictionary[Dialect, list[WeakMethod[Callable[[], SQLDatabase]]]]
-participants = WeakKeyDictionary()
-"""By the dialect object, which an engine keeps through `dispose` and `execution_options`."""
-_lent: WeakValueDictionary[int, SharedConnection] = WeakValueDictionary()
-"""The connections of which pools provide handles, by the id of the DBAPI connection."""
 _checkpoints: WeakKeyDictionary[Connection, SessionCheckpoint] = WeakKeyDictionary()
 """For a connection on which a session has read, the state that a retry needs."""
 _strict: WeakSet[object] = WeakSet()
@@ -168,7 +161,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     """Replace `Pool.connect`: in a transaction, return a handle of the branch's connection."""
     dialect = engine.dialect
     if (found := _find(dialect)) is None:
-        if (reader := _find_reader(dialect)) is not None:
+        if (reader := find_reader(dialect)) is not None:
             return ConnectionHandle(lend_snapshot(reader), check_out=engine.raw_connection)
         return type(pool).connect(pool)
     transaction, database = found
@@ -186,7 +179,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
             shared = SharedConnection(transaction, database, dialect, proxy)
             scope.cleanup.callback(_release, shared)
             shared.end_listeners_work(pool)
-            scope.shared[database] = _lent[id(shared.dbapi_connection)] = shared
+            scope.shared[database] = lent[id(shared.dbapi_connection)] = shared
     if shared is None or shared.dialect is not dialect:
         raise ConfigurationError(
             f"{database.participant.name} has a connection in this transaction that is not from "
@@ -207,7 +200,7 @@ def _release(shared: SharedConnection) -> None:
 
 def _set_mode(original: Callable[..., None], option: str, connection: Any, value: Any) -> None:
     """Replace a dialect's setter, which must not end a transaction that handles share."""
-    shared = _lent.get(id(connection))
+    shared = lent.get(id(connection))
     if shared is None or shared.is_over:
         original(connection, value)
     elif shared.branch is not None:
@@ -216,71 +209,6 @@ def _set_mode(original: Callable[..., None], option: str, connection: Any, value
         reject_autocommit(value == "AUTOCOMMIT")
         original(connection, value)
         shared.modes[option] = value
-
-
-# Snapshots.
-
-
-def _find_reader(dialect: Dialect) -> ORMReader | None:
-    """Return the reader through which the engine's work must read now."""
-    if current_snapshot() is None or dialect not in participants:
-        return None
-    readers = list_readers()
-    found = next((each for each in readers if each.engine and each.engine.dialect is dialect), None)
-    if found is None:
-        reject_omitted(partial(_has_dialect, dialect))
-    return found
-
-
-def _has_dialect(dialect: Dialect, participant: object) -> bool:
-    return any(getattr(each(), "__self__", None) is participant for each in participants[dialect])
-
-
-def lock_reader(reader: ORMReader, purpose: str) -> TransactionLock:
-    """Return a lock for the threads or tasks of a snapshot."""
-    lock: TransactionLock = reader.locks.setdefault(purpose, TransactionLock(cast(Any, reader)))
-    return lock
-
-
-def lend_snapshot(reader: ORMReader) -> SnapshotConnection:
-    """Return the reader's connection from its engine. The first call checks it out."""
-    if reader.engine.dialect.is_async == reader.blocking:
-        needed = "async with coordinator" if reader.blocking else "with coordinator.blocking"
-        raise TransactionError(
-            f"the engine of {reader.database.participant.name} was used in a snapshot of the "
-            f"other API: use `{needed}.snapshot(...)`"
-        )
-    with lock_reader(reader, "checkout"):
-        reader.ensure_not_left()
-        if reader.shared is None:
-            pool = get_own_pool(reader.engine)
-            connection = call_outside_snapshot(reader.engine.connect)
-            shared = SnapshotConnection(reader, connection)
-            sqlalchemy_compat.replace_proxy(connection, ConnectionHandle(shared))
-            try:
-                shared.end_listeners_work(pool)
-                shared.begin()
-                reader.ensure_not_left()
-            except BaseException:
-                shared.proxy.invalidate()  # it may be dead, or in the middle of an exchange
-                raise
-            reader.cleanup.callback(shared.release)
-            shared.watch(connection)
-            reader.shared = _lent[id(shared.dbapi_connection)] = shared
-    return cast(SnapshotConnection, reader.shared)
-
-
-def _require_snapshot(connection: Connection) -> None:
-    """Reject a connection that predates the current snapshot, and so would read another state."""
-    if (reader := _find_reader(connection.dialect)) is None:
-        return
-    proxy: Any = connection.connection
-    if not isinstance(proxy, ConnectionHandle) or proxy.shared is not reader.shared:
-        raise TransactionError(
-            f"this connection to {reader.database.participant.name} was checked out before the "
-            "snapshot, and cannot read it: connect inside the snapshot() block, or call the "
-            "session's commit() or close() before the block"
-        )
 
 
 # Connections.
@@ -305,7 +233,7 @@ _JoiningConnection.__name__ = "Connection"  # as messages call it
 def _on_connect(connection: Connection) -> None:
     if connection.dialect in participants and type(connection) is Connection:
         connection.__class__ = _JoiningConnection
-    if (reader := _find_reader(connection.dialect)) is not None and reader.shared is not None:
+    if (reader := find_reader(connection.dialect)) is not None and reader.shared is not None:
         reader.shared.watch(connection)
 
 
@@ -343,7 +271,7 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
         reject_interrupted(connection)
         found = _find(connection.dialect)
     if known is not None or found is None:
-        _require_snapshot(connection)
+        require_snapshot(connection)
         return known
     transaction, database = found
     scope = _require_api(transaction, database, connection.dialect)
@@ -397,7 +325,7 @@ def _join_earlier_connection(
                 is_new = not connection.in_transaction()
                 guard = begin_guarded(scope, database, connection, lock, is_new=is_new)
                 guard.shared.modes.update(modes)
-                _lent[id(guard.shared.dbapi_connection)] = guard.shared
+                lent[id(guard.shared.dbapi_connection)] = guard.shared
             else:
                 _begin_lent(scope, shared, lock)
                 shared.require_modes(modes)
@@ -416,14 +344,12 @@ def _join_earlier_connection(
 # Sessions.
 
 
-def list_connections(session: Session) -> list[Connection]:
-    """Return the connections on which a session's open transaction has begun."""
-    root = session.get_transaction()
-    return [] if root is None else sqlalchemy_compat.list_connections(root)
-
-
 def _list_dialects(session: Session, added: object) -> Iterator[Dialect]:
-    binds = [*list_connections(session), session.bind, *getattr(session, "binds", {}).values()]
+    binds = [
+        *list_session_connections(session),
+        session.bind,
+        *getattr(session, "binds", {}).values(),
+    ]
     if shards := sqlalchemy_compat.list_shards(session):
         binds += shards
     elif session.bind is None:
@@ -466,7 +392,7 @@ def join_session(
     if isinstance(joined := guards.get(bind), ConnectionGuard):
         joined.has_session = True
     scope = _require_api(*found, candidate)
-    connections = [each for each in list_connections(session) if each not in guards]
+    connections = [each for each in list_session_connections(session) if each not in guards]
     scope.transaction.has_external_connection |= bool(connections)
     checkpoint = SessionCheckpoint(session, candidate, has_read=bool(connections), removed=removed)
     for connection in connections:
@@ -493,7 +419,7 @@ def _reload(session: Session) -> None:
 
 def _join_with_connections(session: Session) -> None:
     if join_session(session) is not None:
-        for connection in list_connections(session):
+        for connection in list_session_connections(session):
             join_connection(connection)
 
 
@@ -502,16 +428,6 @@ _SESSION_JOINS: dict[str, Callable[[Session], object]] = {
     "commit": join_session,
     "connection": _join_with_connections,
 }
-
-
-def _forget_other_states(session: Session) -> None:
-    """In a snapshot, keep `get`, which fires no event, from returning what was loaded earlier."""
-    if list_readers():
-        connections = list_connections(session)
-        for connection in connections:
-            _require_snapshot(connection)
-        if not connections:
-            expire_unmodified(session)
 
 
 def _on_session_use(session: Session, *_: object) -> None:
@@ -557,9 +473,9 @@ def _on_session_begin(session: Session, _: object, connection: Connection) -> No
     if connection.dialect in participants:
         if (joined := join_connection(connection)) is not None:
             joined.has_session = True
-        if _find_reader(connection.dialect) is not None:
+        if find_reader(connection.dialect) is not None:
             expire_unmodified(session)  # a query would keep the values that were loaded earlier
-        _join_before(session, {"get": _forget_other_states})
+        _join_before(session, {"get": forget_other_states})
         if join_session(session, connection.dialect) is None:
             _join_before(session, _SESSION_JOINS)
     if connection not in guards and isinstance(guard := guards.get(session), SessionGuard):

@@ -16,9 +16,9 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import starmap
 from typing import TYPE_CHECKING, Any, cast
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakMethod, ref
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, Dialect
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.util import greenlet_spawn
@@ -50,6 +50,9 @@ if TYPE_CHECKING:
     from .connection_guard import ConnectionGuard
     from .session_guard import SessionGuard
 
+participants: WeakKeyDictionary[Dialect, list[WeakMethod[Callable[[], SQLDatabase]]]]
+participants = WeakKeyDictionary()
+"""Those with `auto_enlist`, by the dialect object, which all copies of an engine share."""
 guards: dict[object, Guard] = {}
 """The guard of each session and connection that is enlisted in an active transaction."""
 _scopes: dict[Transaction, Scope] = {}

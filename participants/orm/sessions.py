@@ -46,7 +46,7 @@ from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction.retries import is_retryable
 
 from . import auto_enlist as automatic
-from . import sqlalchemy_compat, unenlisted
+from . import snapshots, sqlalchemy_compat, unenlisted
 from .connection_guard import ConnectionGuard, begin_guarded, listen
 from .expiry import expire_deferred
 from .guard import Scope, SessionOver, find_guard, get_scope, reject_twophase
@@ -239,10 +239,10 @@ class SQLAlchemyIntegration:
 
     def snapshot_session(self, reader: ORMReader) -> Any:
         """Return the `Session` or `AsyncSession` of a snapshot."""
-        with automatic.lock_reader(reader, "session"):
+        with snapshots.lock_reader(reader, "session"):
             if reader.provided is None:
                 if is_own := self.uses_engine(cast(Transaction, reader)):
-                    connection = automatic.lend_snapshot(reader).connection
+                    connection = snapshots.lend_snapshot(reader).connection
                 else:
                     connection = reader.cleanup.enter_context(reader.connect_borrowed())
                 if reader.blocking:
@@ -330,7 +330,7 @@ class SQLAlchemyIntegration:
         if automatic.is_registered(bind.engine):
             if isinstance(target, Session):
                 guard = automatic.join_session(target, bind.dialect)
-                bind = next(iter(automatic.list_connections(target)), bind)
+                bind = next(iter(sqlalchemy_compat.list_session_connections(target)), bind)
             joined = _begin(scope, database, bind, lock)
             guard = guard or joined
         elif guard is not None:

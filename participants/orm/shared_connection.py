@@ -14,10 +14,10 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NoReturn, cast
-from weakref import WeakKeyDictionary, ref
+from typing import Any, NoReturn
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from sqlalchemy import Connection, Dialect, Engine, Pool, event
+from sqlalchemy import Connection, Dialect, Engine, Pool
 from sqlalchemy.exc import ArgumentError
 
 from syncpoint.adapter import (
@@ -31,7 +31,6 @@ from syncpoint.coordinator.transaction.retries import is_retryable
 
 from .interface import (
     ORMBranch,
-    ORMReader,
     SQLDatabase,
     Statement,
     is_branch_over,
@@ -60,9 +59,10 @@ _HINTS = {
 DISCARD_IF_CHANGED = "syncpoint.discard_if_changed"
 """In the `info` of a connection that must not be reused if its branch changes the session."""
 
+lent: WeakValueDictionary[int, SharedConnection] = WeakValueDictionary()
+"""The connections of which pools provide handles, by the id of the DBAPI connection."""
 _pool_processes: WeakKeyDictionary[Pool, int] = WeakKeyDictionary()
 """The process in which each engine's pool was first seen."""
-_readers: WeakKeyDictionary[Connection, ref[ORMReader]] = WeakKeyDictionary()
 _inherited_pools: list[Pool] = []
 """Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
 _is_local_rollback = ContextVar("syncpoint.is_local_rollback", default=False)
@@ -265,60 +265,6 @@ class SharedConnection:
             return
         reason = f"{self.database.participant.name} was {action} by SQLAlchemy"
         doom(self.transaction, reason, error or sys.exc_info()[1] or self.last_error, lost=lost)
-
-
-class SnapshotConnection(SharedConnection):
-    """The connection of a snapshot. Its handles' commit, rollback and modes have no effect."""
-
-    def __init__(self, reader: ORMReader, connection: Connection) -> None:
-        proxy = connection.connection
-        super().__init__(cast(Transaction, reader), reader.database, connection.dialect, proxy)
-        self._reader = reader
-        self.connection = connection
-
-    def _begin_branch(self, lock: Any) -> ORMBranch:
-        self._reader.attach(self.dbapi_connection)
-        return cast(ORMBranch, self._reader)  # only marks that it has begun
-
-    def watch(self, connection: Connection) -> None:
-        """Check the statements of a connection that has a handle, also if it reconnects."""
-
-        def check(_: object, __: object, statement: str, *___: object) -> None:
-            if not self.is_over:
-                self.require_branch()
-                self._reader.check_statement(self.dbapi_connection, statement)
-
-        event.listen(connection, "before_cursor_execute", check)
-        _readers[connection] = ref(self._reader)
-        if not event.contains(self.dialect, "handle_error", _on_snapshot_error):
-            event.listen(self.dialect, "handle_error", _on_snapshot_error)
-
-    def set_modes(self, options: Mapping[str, Any]) -> None:
-        """Keep the modes of the snapshot."""
-
-    def abort(self, action: str, error: BaseException | None = None, *, lost: bool = False) -> None:
-        """Do nothing: a snapshot has no work to discard."""
-
-    def release(self) -> None:
-        """End the transaction, even if the pool would not, and return the connection."""
-        try:
-            self.connection.close()
-            if self.proxy.is_valid:
-                self.proxy.rollback()
-        except BaseException as error:
-            if self.proxy.is_valid:
-                self.proxy.invalidate()
-            if not isinstance(error, Exception):
-                raise
-        finally:
-            self.is_over = True
-            if self.proxy.is_valid:
-                self.proxy.close()
-
-
-def _on_snapshot_error(context: Any) -> None:
-    if context.connection in _readers and (reader := _readers[context.connection]()):
-        reader.note_error(context.original_exception)
 
 
 def doom(

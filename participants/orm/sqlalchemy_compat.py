@@ -72,6 +72,12 @@ def list_connections(transaction: SessionTransaction) -> list[Connection]:
     return list({entry[0] for entry in transaction._connections.values()})
 
 
+def list_session_connections(session: Session) -> list[Connection]:
+    """Return the connections on which a session's open transaction has begun."""
+    root = session.get_transaction()
+    return [] if root is None else list_connections(root)
+
+
 def suspend_ended_block(session: Session) -> Callable[[], None]:
     """Let a session work in a `with session.begin()` block whose transaction has ended.
 

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     # `listen` binds these names.
     from . import auto_enlist, handover, sqlalchemy_compat
-    from .guard import is_enlisted
+    from .guard import is_enlisted, participants
 
 LIBRARY_PACKAGES = frozenset(
     ("sqlalchemy", "sqlmodel", "greenlet", "contextlib", "asyncio", "concurrent")
@@ -96,12 +96,12 @@ def watch(database: SQLDatabase, engine: Any = None) -> None:
 
 def listen() -> bool:
     """Add the listeners, if the program uses SQLAlchemy. `auto_enlist` calls this early."""
-    global handover, sqlalchemy_compat, auto_enlist, is_enlisted
+    global handover, sqlalchemy_compat, auto_enlist, is_enlisted, participants
     if "sqlalchemy" not in sys.modules:
         return False
     try:
         from . import auto_enlist, connection_guard, handover, sqlalchemy_compat
-        from .guard import is_enlisted
+        from .guard import is_enlisted, participants
     except ImportError:  # a program that passes only URLs may use SQLAlchemy 1.x
         return False
     with _lock:
@@ -143,7 +143,7 @@ def _add_listeners() -> None:
 
 def _on_begin(connection: Connection) -> None:
     dialect = connection.dialect
-    if dialect in auto_enlist.participants or _is_watched(dialect):
+    if dialect in participants or _is_watched(dialect):
         handover.histories[connection] = StatementHistory()
 
 
@@ -256,7 +256,7 @@ def _match(
 
 def _on_session_begin(session: Session, *_: object) -> None:
     """Observe the deletion of a loaded object too, for which SQLAlchemy has no event."""
-    if _watched or auto_enlist.participants:
+    if _watched or participants:
         reference = ref(session)  # a strong one would delay the checkin of an abandoned session
         for name in ("delete", "delete_all"):
             if hasattr(session, name):
