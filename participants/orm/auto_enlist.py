@@ -10,11 +10,11 @@ A session joins without I/O, because `AsyncSession.add` cannot wait; its connect
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
-from weakref import WeakKeyDictionary, WeakMethod, WeakSet, ref
+from weakref import WeakKeyDictionary, WeakMethod, WeakSet
 
 from sqlalchemy import Connection, Dialect, Engine, Pool, Result, event
 from sqlalchemy.exc import DBAPIError
@@ -69,7 +69,7 @@ from .shared_connection import (
     lent,
 )
 from .snapshots import find_reader, forget_other_states, lend_snapshot, require_snapshot
-from .sqlalchemy_compat import list_session_connections
+from .sqlalchemy_compat import call_before, list_session_connections
 
 _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
 
@@ -101,8 +101,7 @@ def register(engine: Engine, get_database: Callable[[], SQLDatabase], mode: obje
         dialect = engine.dialect
         if dialect not in participants:
             for method, option in _SETTERS.items():
-                if hasattr(dialect, method):
-                    vars(dialect)[method] = partial(_set_mode, getattr(dialect, method), option)
+                sqlalchemy_compat.wrap_dialect_method(dialect, method, _set_mode, option)
         participants.setdefault(dialect, []).append(WeakMethod(get_database))
         _override_pool(engine)
 
@@ -153,8 +152,8 @@ def _require_api(transaction: Transaction, database: SQLDatabase, dialect: Diale
 
 
 def _override_pool(engine: Engine) -> None:
-    if engine.dialect in participants and "connect" not in vars(engine.pool):
-        vars(engine.pool)["connect"] = partial(_check_out, engine, engine.pool)
+    if engine.dialect in participants:
+        sqlalchemy_compat.replace_checkout(engine.pool, partial(_check_out, engine, engine.pool))
 
 
 def _check_out(engine: Engine, pool: Pool) -> Any:
@@ -231,8 +230,8 @@ _JoiningConnection.__name__ = "Connection"  # as messages call it
 
 
 def _on_connect(connection: Connection) -> None:
-    if connection.dialect in participants and type(connection) is Connection:
-        connection.__class__ = _JoiningConnection
+    if connection.dialect in participants:
+        sqlalchemy_compat.set_connection_class(connection, _JoiningConnection)
     if (reader := find_reader(connection.dialect)) is not None and reader.shared is not None:
         reader.shared.watch(connection)
 
@@ -242,25 +241,6 @@ def _on_execute(
 ) -> tuple[Any, Any, Any]:
     join_connection(connection)
     return statement, multiparams, params
-
-
-def _join_before(target: object, joins: Mapping[str, Callable[[Any], object]]) -> None:
-    """Make methods that fire no event join first. A strong reference would delay the checkin."""
-    attributes = vars(target)
-    reference = ref(target)
-    for name in joins.keys() - attributes:
-        attributes[name] = partial(_join_and_call, reference, joins[name], name)
-
-
-def _join_and_call(
-    reference: ref[Any], join: Callable[[Any], object], name: str, /, *args: Any, **options: Any
-) -> Any:
-    target = reference()
-    join(target)
-    method = vars(target).get(name)
-    if method is None or getattr(method, "func", None) is _join_and_call:  # no guard replaced it
-        method = partial(getattr(type(target), name), target)
-    return method(*args, **options)
 
 
 def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard | None:
@@ -399,8 +379,8 @@ def join_session(
         _checkpoints[connection] = checkpoint
     checkpoint.take_over()
     if checkpoint.is_in_block:  # in a retry, the ended block rejects these before any event
-        _join_before(session, dict.fromkeys(("add", "add_all", "merge"), join_session))
-        _join_before(session, _SESSION_JOINS)
+        call_before(session, dict.fromkeys(("add", "add_all", "merge"), join_session))
+        call_before(session, _SESSION_JOINS)
     before_retry = cast(Any, found[0]).hooks.before_retry
     if candidate.is_async and session.identity_map and before_retry is not None:
         before_retry.append(partial(scope.run, _reload, session))
@@ -454,7 +434,7 @@ def _on_session_transaction(session: Session, transaction: SessionTransaction) -
     if isinstance(guard := guards.get(session), AutoSessionGuard):
         guard.watch(transaction)
     if _may_join(guard) and join_session(session) is None and active_transaction() is not None:
-        _join_before(transaction, {"commit": _flush_to_join})
+        call_before(transaction, {"commit": _flush_to_join})
 
 
 def _flush_to_join(root: SessionTransaction) -> None:
@@ -475,8 +455,8 @@ def _on_session_begin(session: Session, _: object, connection: Connection) -> No
             joined.has_session = True
         if find_reader(connection.dialect) is not None:
             expire_unmodified(session)  # a query would keep the values that were loaded earlier
-        _join_before(session, {"get": forget_other_states})
+        call_before(session, {"get": forget_other_states})
         if join_session(session, connection.dialect) is None:
-            _join_before(session, _SESSION_JOINS)
+            call_before(session, _SESSION_JOINS)
     if connection not in guards and isinstance(guard := guards.get(session), SessionGuard):
         guard.reject_outside_writes(connection)

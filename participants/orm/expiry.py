@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -17,7 +16,7 @@ from sqlalchemy import Column, Connection, event, inspect, select, tuple_
 from sqlalchemy.orm import ColumnProperty, InstanceState, Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
-from .sqlalchemy_compat import is_flushing
+from .sqlalchemy_compat import is_flushing, replace_get, replace_lookup, restore_get
 
 LOAD_BATCH_SIZE = 1000
 _NO_LAZY_LOAD = ("raise", "raise_on_sql", "noload", None)
@@ -136,8 +135,7 @@ def refresh_kept(session: Session) -> Iterator[None]:
     They are hidden when SQLAlchemy looks the object up, and return unless the query has loaded
     others. `populate_existing` would also discard changes and unload relationships.
     """
-    identity_map = session.identity_map
-    get = identity_map.get
+    get = session.identity_map.get
     hidden: dict[InstanceState[Any], dict[str, Any]] = {}
 
     def get_expired(key: Any, default: Any = None) -> Any:
@@ -153,12 +151,10 @@ def refresh_kept(session: Session) -> Iterator[None]:
                 state.expired = True
         return instance
 
-    is_outermost = vars(identity_map).setdefault("get", get_expired) is get_expired
     try:
-        yield
+        with replace_lookup(session, get_expired):
+            yield
     finally:
-        if is_outermost:
-            del vars(identity_map)["get"]
         for state, values in hidden.items():
             for name in values.keys() - state.dict.keys():
                 state.dict[name] = values[name]
@@ -191,14 +187,13 @@ def defer_expiry(session: Session, states: list[InstanceState[Any]]) -> None:
     if session not in _deferred_expiry:
         event.listen(session, "after_begin", expire_deferred)
     _deferred_expiry[session] = states
-    vars(session)["get"] = partial(_expire_and_get, session)
+    replace_get(session, _expire_and_get)
 
 
 def expire_deferred(session: Session, *_: object) -> None:
     """Expire the objects that the last commit left loaded, since they may be stale."""
     deferred = _deferred_expiry.get(session)
-    if getattr(session.get, "func", None) is _expire_and_get:
-        del vars(session)["get"]
+    restore_get(session, _expire_and_get)
     if not deferred:
         return
     _deferred_expiry[session] = []

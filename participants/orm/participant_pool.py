@@ -10,7 +10,6 @@ it exceeds the limit, because waiting could deadlock.
 
 from __future__ import annotations
 
-import copy
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -18,7 +17,6 @@ from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, Pool, QueuePool, event
-from sqlalchemy.pool.events import PoolEvents
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
 from syncpoint.coordinator.runtime.posix import get_start_time, register_at_fork
@@ -26,7 +24,6 @@ from syncpoint.coordinator.runtime.posix import get_start_time, register_at_fork
 from . import sqlalchemy_compat
 from .shared_connection import DISCARD_IF_CHANGED, get_own_pool
 
-_EVENTS = [name for name in vars(PoolEvents) if name[0] != "_" and name != "dispatch"]
 _SAVED_INFO = "syncpoint.saved_info"
 
 _open_pools: WeakSet[ParticipantPool] = WeakSet()
@@ -59,7 +56,7 @@ class ParticipantPool:
     def get_pool(self) -> Pool:
         """Return the current copy."""
         original = get_own_pool(self.engine)
-        source = [original, *(tuple(getattr(original.dispatch, name)) for name in _EVENTS)]
+        source = [original, *sqlalchemy_compat.list_pool_listeners(original)]
         with _lock:
             previous = self._pool
             if previous is not None and source == self._source:
@@ -126,17 +123,15 @@ class ParticipantPool:
 
 
 def _recreate(pool: Pool, size: int) -> Pool:
-    """Copy a pool. Its limit has no setter, but `recreate` passes it to the pool's class."""
+    """Copy a pool, with room for at least `size` connections."""
 
-    def create(_: type, *args: Any, **options: Any) -> Pool:
+    def create(*args: Any, **options: Any) -> Pool:
         overflow = options.get("max_overflow", -1)
         if overflow >= 0 and options["pool_size"] > 0:
             options["pool_size"] = max(options["pool_size"], size - overflow)
         return type(pool)(*args, **options)
 
-    template = copy.copy(pool)
-    template.__class__ = type(type(pool).__name__, (type(pool),), {"__new__": create})
-    return template.recreate()
+    return sqlalchemy_compat.recreate_pool(pool, create)
 
 
 def _share_limit(pool: QueuePool, original: QueuePool) -> None:

@@ -1,4 +1,6 @@
-"""All uses of SQLAlchemy's private and undocumented names.
+"""All uses of SQLAlchemy's private and undocumented names, and the patches of its objects.
+
+The exception is the public methods of an enlisted session or connection, which its guard replaces.
 
 Call `verify` before anything else here. Importing this module never fails because a name is
 missing. The contract test is `tests/integration/postgres/test_sqlalchemy_compat.py`.
@@ -7,22 +9,26 @@ missing. The contract test is `tests/integration/postgres/test_sqlalchemy_compat
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, MutableSequence
+import copy
+from collections.abc import Callable, Iterator, Mapping, MutableSequence
 from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any, cast
+from weakref import ref
 
 import sqlalchemy
 from sqlalchemy import Connection, Dialect, Engine, NestedTransaction, Pool, QueuePool
 from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.pool import ConnectionPoolEntry
+from sqlalchemy.pool.events import PoolEvents
 
 from syncpoint.coordinator.runtime.asyncio_compat import class_uses, require_names
 from syncpoint.coordinator.runtime.posix import get_start_time
 
 OPEN_BLOCK = dict.fromkeys(("_transaction_is_active", "_rollback_can_be_called"), lambda: True)
 """The methods with which an ended transaction lets its `with` block continue."""
+_POOL_EVENTS = [name for name in vars(PoolEvents) if name[0] != "_" and name != "dispatch"]
 
 
 @cache
@@ -131,6 +137,64 @@ def set_default_options(root: SessionTransaction, get: Callable[[Any], dict[str,
     vars(root)["_connection_for_bind"] = acquire_with_defaults
 
 
+def call_before(target: object, hooks: Mapping[str, Callable[[Any], object]]) -> None:
+    """Pass an object to a hook before each of the named methods, which fire no event."""
+    attributes = vars(target)
+    reference = ref(target)  # a strong one would delay the checkin of an abandoned session
+    for name in hooks.keys() - attributes:
+        attributes[name] = partial(_call_with_hook, reference, hooks[name], name)
+
+
+def _call_with_hook(
+    reference: ref[Any], hook: Callable[[Any], object], name: str, /, *args: Any, **options: Any
+) -> Any:
+    target = reference()
+    hook(target)
+    method = vars(target).get(name)
+    if method is None or getattr(method, "func", None) is _call_with_hook:  # no guard replaced it
+        method = partial(getattr(type(target), name), target)
+    return method(*args, **options)
+
+
+def call_before_delete(session: Session, hook: Callable[[Any], object]) -> None:
+    """Pass a session to a hook before it marks objects as deleted, which fires no event."""
+    reference = ref(session)
+    for name in ("delete", "delete_all"):
+        if hasattr(session, name):
+            vars(session).setdefault(name, partial(_delete, reference, hook, name))
+
+
+def _delete(
+    reference: ref[Session], hook: Callable[[Any], object], name: str, /, *args: Any, **options: Any
+) -> Any:
+    session = reference()
+    hook(session)
+    return getattr(type(session), name)(session, *args, **options)
+
+
+def replace_get(session: Session, get: Callable[..., Any]) -> None:
+    """Make `session.get` call a function, with the session as its first argument."""
+    vars(session)["get"] = partial(get, session)
+
+
+def restore_get(session: Session, get: Callable[..., Any]) -> None:
+    """Undo `replace_get`, if that function is still in place."""
+    if getattr(session.get, "func", None) is get:
+        del vars(session)["get"]
+
+
+@contextmanager
+def replace_lookup(session: Session, get: Callable[..., Any]) -> Iterator[None]:
+    """Replace `get` of a session's identity map in the block, unless an outer block has."""
+    attributes = vars(session.identity_map)
+    is_outermost = attributes.setdefault("get", get) is get
+    try:
+        yield
+    finally:
+        if is_outermost:
+            del attributes["get"]
+
+
 def call_muted(session: Session, event: str, function: Callable[..., None], *args: Any) -> None:
     """Call a function, and keep one session's listeners of an event from running meanwhile."""
     dispatch = session.dispatch
@@ -171,6 +235,59 @@ def deactivate_savepoints(connection: Connection) -> None:
     while savepoint is not None:
         savepoint.is_active = False
         savepoint = savepoint._previous_nested
+
+
+def set_connection_class(connection: Connection, subclass: type[Connection]) -> None:
+    """Change the class of a connection, unless it has one of the application's."""
+    if type(connection) is Connection:
+        connection.__class__ = subclass
+
+
+def wrap_dialect_method(
+    dialect: Dialect, name: str, wrapper: Callable[..., Any], *args: object
+) -> None:
+    """Replace a method, if the dialect has it. `wrapper` first receives the method and `args`."""
+    if hasattr(dialect, name):
+        vars(dialect)[name] = partial(wrapper, getattr(dialect, name), *args)
+
+
+def replace_checkout(pool: Pool, check_out: Callable[[], Any]) -> None:
+    """Replace `connect` of one pool, unless it has been replaced."""
+    vars(pool).setdefault("connect", check_out)
+
+
+def list_pool_listeners(pool: Pool) -> list[tuple[object, ...]]:
+    """Return the listeners of each of a pool's events."""
+    return [tuple(getattr(pool.dispatch, name)) for name in _POOL_EVENTS]
+
+
+def recreate_pool(pool: Pool, create: Callable[..., Pool]) -> Pool:
+    """Run `pool.recreate()` with a function in place of the pool's class.
+
+    The limits have no public getters or setters, but `recreate` passes them to the class.
+    """
+
+    def new(_: type, *args: Any, **options: Any) -> Pool:
+        return create(*args, **options)
+
+    template = copy.copy(pool)
+    template.__class__ = type(type(pool).__name__, (type(pool),), {"__new__": new})
+    return template.recreate()
+
+
+def read_pool_arguments(pool: Pool) -> dict[str, Any]:
+    """Return the keyword arguments with which a pool was created, or none if they are unknown."""
+    arguments: dict[str, Any] = {}
+
+    def record(*_: object, **options: Any) -> Pool:
+        arguments.update(options)
+        return object.__new__(type(pool))
+
+    try:
+        recreate_pool(pool, record)
+    except (AttributeError, TypeError):  # a custom pool that recreates itself in another way
+        return {}
+    return arguments
 
 
 def expire_pool(pool: Any) -> None:

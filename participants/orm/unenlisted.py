@@ -257,17 +257,8 @@ def _match(
 def _on_session_begin(session: Session, *_: object) -> None:
     """Observe the deletion of a loaded object too, for which SQLAlchemy has no event."""
     if _watched or participants:
-        reference = ref(session)  # a strong one would delay the checkin of an abandoned session
-        for name in ("delete", "delete_all"):
-            if hasattr(session, name):
-                vars(session).setdefault(name, partial(_delete, reference, name))
+        sqlalchemy_compat.call_before_delete(session, _note_use)
     _note_use(session)
-
-
-def _delete(reference: ReferenceType[Session], name: str, /, *args: Any, **options: Any) -> Any:
-    session = reference()
-    _note_use(session)
-    return getattr(type(session), name)(session, *args, **options)
 
 
 def _on_change(state: InstanceState[Any], value: Any = None, *_: object, **__: object) -> Any:

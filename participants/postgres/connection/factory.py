@@ -5,7 +5,6 @@ The first connection is checked when the participant opens. Each failure names i
 
 from __future__ import annotations
 
-import copy
 import re
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Protocol
@@ -312,7 +311,9 @@ def derive_pool_limits(engine: Any, pool_size: int) -> PoolLimits:
         return PoolLimits(int(pool_size))
     from sqlalchemy.pool import NullPool
 
-    arguments = _read_pool_arguments(engine.pool)
+    from ...orm.sqlalchemy_compat import read_pool_arguments
+
+    arguments = read_pool_arguments(engine.pool)
     recycle = arguments.get("recycle", -1)
     recycle = None if recycle < 0 else recycle
     if pool_size is not DEFAULT_POOL_SIZE:
@@ -322,26 +323,6 @@ def derive_pool_limits(engine: Any, pool_size: int) -> PoolLimits:
     limit = DEFAULT_POOL_SIZE if size == 0 or overflow < 0 else size + overflow
     reuses_connections = not isinstance(engine.pool, NullPool)
     return PoolLimits(int(min(limit, DEFAULT_POOL_SIZE)), recycle, reuses_connections)
-
-
-def _read_pool_arguments(pool: Any) -> dict[str, Any]:
-    """Return the keyword arguments with which a pool was created, or none if they are unknown.
-
-    `max_overflow` and `recycle` have no public getter, but `Pool.recreate` is documented to call
-    the pool's class with the same arguments. A copy with a recording subclass receives them.
-    """
-    arguments: dict[str, Any] = {}
-
-    def record(self: object, *_: object, **keywords: Any) -> None:
-        arguments.update(keywords)
-
-    try:
-        clone = copy.copy(pool)
-        clone.__class__ = type(type(pool).__name__, (type(pool),), {"__init__": record})
-        clone.recreate()
-    except (AttributeError, TypeError):  # a custom pool that recreates itself in another way
-        return {}
-    return arguments
 
 
 async def connect_checked(name: str, factory: ConnectionFactory) -> ServerConnection:
