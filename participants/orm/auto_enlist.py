@@ -39,10 +39,11 @@ from syncpoint.coordinator.transaction.context import active_transaction, curren
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
 from . import sqlalchemy_compat
-from .auto_session import AutoSessionGuard
+from .auto_session import AutoSessionGuard, LenientSessionGuard
 from .connection_guard import ConnectionGuard, begin_guarded
 from .expiry import expire_unmodified, kept
 from .guard import (
+    EnlistMode,
     Guard,
     Scope,
     get_scope,
@@ -269,9 +270,8 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
         guard.handle.forget_work()  # it has only read
         if database.participant not in _strict:
             guard.shared.abort_if_work = scope.abort_if_work
-    guard.is_automatic = True
-    guard.is_strict = database.participant in _strict
-    guard.allow_commit(True)
+    guard.mode = EnlistMode.STRICT if database.participant in _strict else EnlistMode.LENIENT
+    guard.handle.allows_commit = True
     return guard
 
 
@@ -384,8 +384,8 @@ def join_session(
     before_retry = cast(Any, found[0]).hooks.before_retry
     if candidate.is_async and session.identity_map and before_retry is not None:
         before_retry.append(partial(scope.run, _reload, session))
-    is_strict = found[1].participant in _strict
-    guard = AutoSessionGuard(scope, session, checkpoint, join_connection, is_strict=is_strict)
+    guard_class = AutoSessionGuard if found[1].participant in _strict else LenientSessionGuard
+    guard = guard_class(scope, session, checkpoint, join_connection)
     for connection in connections:
         guard.reject_outside_writes(connection)
     return guard
@@ -424,7 +424,7 @@ def _on_reattach(session: Session, state: InstanceState[Any]) -> None:
 
 
 def _on_detach(session: Session, state: InstanceState[Any]) -> None:
-    if isinstance(guard := guards.get(session), AutoSessionGuard):
+    if isinstance(guard := guards.get(session), LenientSessionGuard):
         guard.on_detach(state)
 
 

@@ -36,19 +36,16 @@ from .expiry import (
     restore_values,
     suspend_expiry,
 )
-from .guard import Scope, guards
+from .guard import EnlistMode, Scope, guards
 from .handover import ConnectionOptions, SessionCheckpoint, get_options, reuse_options
 from .session_guard import SessionGuard
 from .shared_connection import end_locally, refuse
 
 
 class AutoSessionGuard(SessionGuard):
-    """A session that has joined by itself. `join` enlists one of its connections.
+    """A session under `auto_enlist="strict"`. `join` enlists one of its connections."""
 
-    Unless `is_strict`, it tolerates code that treats `commit()` as a flush: objects stay readable,
-    a `begin()` block and the connection's options continue, `rollback()` covers all earlier work,
-    and the function's return commits.
-    """
+    mode = EnlistMode.STRICT
 
     def __init__(
         self,
@@ -56,13 +53,8 @@ class AutoSessionGuard(SessionGuard):
         session: Session,
         checkpoint: SessionCheckpoint,
         join: Callable[[Connection], object],
-        *,
-        is_strict: bool,
     ) -> None:
         super().__init__(scope, session, checkpoint.leave, checkpoint.enter)
-        self.is_automatic = True
-        self.flush_on_commit = True
-        self.is_strict = is_strict
         self._join = join
         # The caller's block also covers a retry, for which the checkpoint has suspended it.
         is_in_block = sqlalchemy_compat.is_in_block(session)
@@ -72,18 +64,10 @@ class AutoSessionGuard(SessionGuard):
         self._unannounced: list[SessionTransaction] = []
         """The transactions whose `after_transaction_end` waits for the outcome."""
         self._saved: WeakSet[InstanceState[Any]] = WeakSet()
-        self._current: WeakSet[InstanceState[Any]] = WeakSet()
-        """Those of the `_saved` objects that no other session's write may have outdated."""
         self._has_kept = False
-        self._has_committed_work = False
-        self._options: ConnectionOptions = {}
         self._has_committed = False
         self._is_abandoned = False
         self._has_discarded = False
-        self._has_own_sql_write = False
-        self._has_other_write = False
-        if not is_strict:
-            self.override(session, begin=self._begin, rollback=self._roll_back, autobegin=True)
         if (root := session.get_transaction()) is not None:
             self.watch(root)
 
@@ -105,14 +89,6 @@ class AutoSessionGuard(SessionGuard):
             rollback=partial(self._undo, root),
             close=partial(self._end_root, root),
         )
-        reuse_options(root, self._options)
-        if self.session.expire_on_commit and not self.is_strict:
-            self._scope.expiring[self.session] = self._note_write
-
-    def _begin(self, nested: bool = False) -> Any:
-        if self.session.in_transaction():
-            return super()._begin(nested)
-        return Session.begin(self.session, nested)
 
     def commit(self, **_: object) -> None:
         Session.commit(self.session)
@@ -130,18 +106,7 @@ class AutoSessionGuard(SessionGuard):
         if session.identity_map:
             self._commit_objects(root)
         else:
-            self._has_own_sql_write = False
-            self._has_other_write = False
             self._commit_root(root)
-        if not self.is_strict:
-            for connection in sqlalchemy_compat.list_connections(root):
-                if isinstance(guard := guards.get(connection), ConnectionGuard):
-                    self._has_committed_work |= guard.handle.has_committed_work
-                    self._has_committed_work |= guard.handle.has_uncommitted_writes
-            self._options = get_options(root) or self._options
-            if options and sqlalchemy_compat.is_in_block(session):  # the block's exit passes none
-                self.override(root, commit=self.commit, rollback=self.abort)
-                self.override(root, **sqlalchemy_compat.OPEN_BLOCK)
 
     def _commit_root(self, root: SessionTransaction) -> None:
         self._ended.append(root)
@@ -150,19 +115,10 @@ class AutoSessionGuard(SessionGuard):
 
     def _commit_objects(self, root: SessionTransaction) -> None:
         """Commit, and preserve the values that are needed after the objects have expired."""
-        session = self.session
-        stays_loaded = not self.is_strict and self._keep_readable()
-        states = session.identity_map.all_states() if session.expire_on_commit else []
-        unloadable = {state: self._save(state) for state in states if not stays_loaded}
-        with suspend_expiry(session, stays_loaded):
-            self._commit_root(root)
-        if not self.is_strict:
-            kept.update(states if stays_loaded else ())
-            for state, values in unloadable.items():
-                kept.discard(state)
-                restore_values(state, values)
-                state.expired = True  # so that `get` notices a deleted row
-            self._watch_kept(states)
+        if self.session.expire_on_commit:
+            for state in self.session.identity_map.all_states():
+                self._save(state)
+        self._commit_root(root)
 
     def _end_root(self, root: SessionTransaction, invalidate: bool = False) -> None:
         """Keep listeners from clearing the state that they have collected for `after_commit`."""
@@ -185,14 +141,7 @@ class AutoSessionGuard(SessionGuard):
             values.update(dict.fromkeys(columns - state.expired_attributes))  # if never set
             values.update(loaded)
             self._saved.add(state)
-            self._current.add(state)
         return {name: loaded[name] for name in loaded if not loads_on_access(state, name)}
-
-    def on_detach(self, state: InstanceState[Any]) -> None:
-        """Keep an object readable that leaves the session."""
-        if state in self._current and not self.is_strict:
-            self._current.remove(state)
-            restore_values(state, self._scope.saved_values.pop(state, {}))
 
     def on_reattach(self, state: InstanceState[Any]) -> None:
         """Expire the columns of a `kept` object, whose row may have changed meanwhile.
@@ -231,53 +180,16 @@ class AutoSessionGuard(SessionGuard):
         with refresh_kept(self.session):
             return statement.invoke_statement(execution_options={"prebuffer_rows": True})
 
-    def _keep_readable(self) -> bool:
-        """Prepare the objects for a commit. Return True if they could not reload after expiry."""
-        session = self.session
-        has_own_write, self._has_own_sql_write = self._has_own_sql_write, False
-        has_other_write, self._has_other_write = self._has_other_write, False
-        load_columns(session, self._find_connection, is_stale=has_own_write or has_other_write)
-        if has_other_write:
-            return False
-        return not self.transaction.blocking or has_pydantic_objects(session)
-
-    def _note_write(self, connection: Connection) -> None:
-        """Record a write that may have outdated the objects that `_keep_readable` preserves."""
-        if connection in sqlalchemy_compat.list_connections(self._root):
-            self._has_own_sql_write |= not sqlalchemy_compat.is_flushing(self.session)
-            return
-        self._current.clear()
-        if self.session.in_transaction():
-            self._has_other_write = True
-        else:
-            expire_unmodified(self.session)
-            self._scope.expiring.pop(self.session, None)
-
-    def _roll_back(self) -> None:
-        if self._has_committed_work or self.is_explicit:
-            self.abort()
-        elif not (self.session.in_transaction() or self._uses_savepoints):  # or `_undo` checks
-            self._scope.abort_if_work(self.abort)
-        type(self.session).rollback(self.session)
-
     def _undo(self, root: SessionTransaction, **options: Any) -> None:
         """Roll back. The handles abort the global transaction if they have sent writes."""
         try:
-            if self.is_explicit or self._has_committed_work:
-                self.abort()
-            elif not self.is_strict and (self.has_unflushed_changes or not self._uses_savepoints):
-                self._scope.abort_if_work(self.abort)
+            self._check_rollback()
         finally:
             end_locally(partial(SessionTransaction.rollback, root, **options))
 
-    @property
-    def _uses_savepoints(self) -> bool:
-        """True if the session's transactions are savepoints in that of its connection."""
-        session = self.session
-        bind = session.bind
-        if not isinstance(bind, Connection) or session.join_transaction_mode != "create_savepoint":
-            return False
-        return bind.in_nested_transaction() if session.in_transaction() else bind.in_transaction()
+    def _check_rollback(self) -> None:
+        if self.is_explicit:
+            self.abort()
 
     def _close(self, close: Callable[[], None]) -> None:
         session = self.session
@@ -286,13 +198,12 @@ class AutoSessionGuard(SessionGuard):
                 guard.handle.abandon_stream()
             if self.is_explicit and session.in_transaction() and session.is_active:
                 self.commit()
-            elif self._has_writes or (not self.is_strict and self.has_unflushed_changes):
+            elif self._is_unfinished:
                 self._abort_unfinished()
                 self._ended.append(self._root)
             for guard in self._list_connection_guards():
                 guard.handle.forget_work()
         finally:
-            self._scope.expiring.pop(session, None)
             close()
 
     def _list_connection_guards(self) -> list[ConnectionGuard]:
@@ -306,6 +217,11 @@ class AutoSessionGuard(SessionGuard):
     @property
     def _has_writes(self) -> bool:
         return any(each.handle.has_uncommitted_writes for each in self._list_connection_guards())
+
+    @property
+    def _is_unfinished(self) -> bool:
+        """True if `close()` must abort."""
+        return self._has_writes
 
     def _before_commit(self) -> Any:
         if self.session.in_transaction():
@@ -386,3 +302,136 @@ def _reject_late_commit(**_: object) -> NoReturn:
         "without commit() under auto_enlist='strict': call commit() inside the function, or "
         "rollback() to continue without them"
     )
+
+
+class LenientSessionGuard(AutoSessionGuard):
+    """A session under `auto_enlist=True`, which tolerates code that treats `commit()` as a flush.
+
+    Objects stay readable, a `begin()` block and the connection's options continue, `rollback()`
+    covers all earlier work, and the function's return commits.
+    """
+
+    mode = EnlistMode.LENIENT
+
+    def __init__(
+        self,
+        scope: Scope,
+        session: Session,
+        checkpoint: SessionCheckpoint,
+        join: Callable[[Connection], object],
+    ) -> None:
+        self._current: WeakSet[InstanceState[Any]] = WeakSet()
+        """Those of the `_saved` objects that no other session's write may have outdated."""
+        self._options: ConnectionOptions = {}
+        self._has_committed_work = False
+        self._has_own_sql_write = False
+        self._has_other_write = False
+        super().__init__(scope, session, checkpoint, join)
+        self.override(session, begin=self._begin, rollback=self._roll_back, autobegin=True)
+
+    def watch(self, root: SessionTransaction) -> None:
+        super().watch(root)
+        reuse_options(root, self._options)
+        if self.session.expire_on_commit:
+            self._scope.expiring[self.session] = self._note_write
+
+    def _begin(self, nested: bool = False) -> Any:
+        if self.session.in_transaction():
+            return super()._begin(nested)
+        return Session.begin(self.session, nested)
+
+    def _commit(self, root: SessionTransaction, **options: Any) -> None:
+        session = self.session
+        super()._commit(root)
+        for connection in sqlalchemy_compat.list_connections(root):
+            if isinstance(guard := guards.get(connection), ConnectionGuard):
+                self._has_committed_work |= guard.handle.has_committed_work
+                self._has_committed_work |= guard.handle.has_uncommitted_writes
+        self._options = get_options(root) or self._options
+        if options and sqlalchemy_compat.is_in_block(session):  # the block's exit passes none
+            self.override(root, commit=self.commit, rollback=self.abort)
+            self.override(root, **sqlalchemy_compat.OPEN_BLOCK)
+
+    def _commit_root(self, root: SessionTransaction) -> None:
+        self._has_own_sql_write = False
+        self._has_other_write = False
+        super()._commit_root(root)
+
+    def _commit_objects(self, root: SessionTransaction) -> None:
+        session = self.session
+        stays_loaded = self._keep_readable()
+        states = session.identity_map.all_states() if session.expire_on_commit else []
+        unloadable = {state: self._save(state) for state in states if not stays_loaded}
+        with suspend_expiry(session, stays_loaded):
+            super()._commit_root(root)
+        kept.update(states if stays_loaded else ())
+        for state, values in unloadable.items():
+            kept.discard(state)
+            restore_values(state, values)
+            state.expired = True  # so that `get` notices a deleted row
+        self._watch_kept(states)
+
+    def _save(self, state: InstanceState[Any]) -> dict[str, Any]:
+        if not state.expired:
+            self._current.add(state)
+        return super()._save(state)
+
+    def on_detach(self, state: InstanceState[Any]) -> None:
+        """Keep an object readable that leaves the session."""
+        if state in self._current:
+            self._current.remove(state)
+            restore_values(state, self._scope.saved_values.pop(state, {}))
+
+    def _keep_readable(self) -> bool:
+        """Prepare the objects for a commit. Return True if they could not reload after expiry."""
+        session = self.session
+        has_own_write, self._has_own_sql_write = self._has_own_sql_write, False
+        has_other_write, self._has_other_write = self._has_other_write, False
+        load_columns(session, self._find_connection, is_stale=has_own_write or has_other_write)
+        if has_other_write:
+            return False
+        return not self.transaction.blocking or has_pydantic_objects(session)
+
+    def _note_write(self, connection: Connection) -> None:
+        """Record a write that may have outdated the objects that `_keep_readable` preserves."""
+        if connection in sqlalchemy_compat.list_connections(self._root):
+            self._has_own_sql_write |= not sqlalchemy_compat.is_flushing(self.session)
+            return
+        self._current.clear()
+        if self.session.in_transaction():
+            self._has_other_write = True
+        else:
+            expire_unmodified(self.session)
+            self._scope.expiring.pop(self.session, None)
+
+    def _roll_back(self) -> None:
+        if self._has_committed_work or self.is_explicit:
+            self.abort()
+        elif not (self.session.in_transaction() or self._uses_savepoints):  # or `_undo` checks
+            self._scope.abort_if_work(self.abort)
+        type(self.session).rollback(self.session)
+
+    def _check_rollback(self) -> None:
+        if self.is_explicit or self._has_committed_work:
+            self.abort()
+        elif self.has_unflushed_changes or not self._uses_savepoints:
+            self._scope.abort_if_work(self.abort)
+
+    @property
+    def _uses_savepoints(self) -> bool:
+        """True if the session's transactions are savepoints in that of its connection."""
+        session = self.session
+        bind = session.bind
+        if not isinstance(bind, Connection) or session.join_transaction_mode != "create_savepoint":
+            return False
+        return bind.in_nested_transaction() if session.in_transaction() else bind.in_transaction()
+
+    @property
+    def _is_unfinished(self) -> bool:
+        return self._has_writes or self.has_unflushed_changes
+
+    def _close(self, close: Callable[[], None]) -> None:
+        try:
+            super()._close(close)
+        finally:
+            self._scope.expiring.pop(self.session, None)

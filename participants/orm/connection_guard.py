@@ -26,7 +26,7 @@ from syncpoint.coordinator.transaction.context import (
 from ..sql_scanner import Effect, scan, split_statements
 from . import sqlalchemy_compat
 from .function_calls import count_changes, find_volatile_calls
-from .guard import BeginBlock, Guard, Scope, guards, other_transaction_error
+from .guard import AUTOMATIC, BeginBlock, EnlistMode, Guard, Scope, guards, other_transaction_error
 from .interface import SQLDatabase, is_branch_over
 from .participant_pool import dispose_copies
 from .shared_connection import (
@@ -77,8 +77,9 @@ class ConnectionGuard(Guard):
             with _listeners_lock:
                 event.listen(connection.dialect, "handle_error", _on_error)
 
-    def allow_commit(self, is_allowed: bool) -> None:
-        self.flush_on_commit = self.handle.allows_commit = is_allowed
+    def allow_commit(self) -> None:
+        super().allow_commit()
+        self.handle.allows_commit = True
 
     def commit(self, **_: object) -> None:
         super().commit()
@@ -87,23 +88,26 @@ class ConnectionGuard(Guard):
             Connection.commit(self.connection)
 
     def _roll_back(self) -> None:
-        if self._ends_own_transactions:
-            if self.handle.has_committed_work and not self.is_strict:
-                self.abort()
-            elif not (self.is_strict or self.connection.in_transaction()):  # or the handle checks
-                self._scope.abort_if_work(self.abort)
-            Connection.rollback(self.connection)
-        else:
+        if not self._ends_own_transactions:
             super()._roll_back()
+            return
+        if self.mode is EnlistMode.LENIENT:
+            if self.handle.has_committed_work:
+                self.abort()
+            elif self.shared.abort_if_work and not self.connection.in_transaction():
+                self.shared.abort_if_work(self.abort)  # in a transaction, the handle calls it
+        Connection.rollback(self.connection)
 
     @property
     def _ends_own_transactions(self) -> bool:
         """False if a session or a block may rely on SQLAlchemy's transaction staying open."""
+        if self.mode is not EnlistMode.LENIENT:
+            return self.requires_commit
         is_held = self.has_session or sqlalchemy_compat.is_in_block(self.connection)
-        return self.is_automatic and not self.is_explicit and (self.is_strict or not is_held)
+        return not (self.is_explicit or is_held)
 
     def _close_later(self) -> None:
-        if self.is_automatic and self.handle.has_uncommitted_writes:
+        if self.mode in AUTOMATIC and self.handle.has_uncommitted_writes:
             self._abort_unfinished()
         self.handle.abandon_stream()
         super()._close_later()
@@ -132,7 +136,7 @@ class ConnectionGuard(Guard):
         """Raise unless the statement may run in the branch; return the text to send."""
         if self.is_over:
             raise TransactionError("this connection cannot be used: its transaction is over")
-        if self.is_automatic:
+        if self.mode in AUTOMATIC:
             active = active_transaction()
             if active is not self.transaction and (active or suspended_transaction()):
                 raise other_transaction_error(self.connection)
@@ -146,7 +150,7 @@ class ConnectionGuard(Guard):
         savepoint = _find_savepoint(self.connection, statement)
         if savepoint and statement.endswith(savepoint[1]):
             statement += self._suffix  # each Connection counts its savepoints from 1
-        if self.is_automatic:
+        if self.mode in AUTOMATIC:
             summary = scan(statement, self.shared.dialect.name)
             if summary.commands != ("select",):
                 self._notify_others(savepoint, is_write=summary.effect is Effect.WRITES)
@@ -156,7 +160,7 @@ class ConnectionGuard(Guard):
                 raise TransactionAborted("another thread kept the connection until the deadline")
         try:
             branch.before_statement(statement)
-            if self.is_automatic and not self.is_explicit:
+            if self.mode in AUTOMATIC and not self.is_explicit:
                 self._classify(statement, summary.effect, is_savepoint=savepoint is not None)
         except BaseException:
             self._unlock()
@@ -208,7 +212,7 @@ class ConnectionGuard(Guard):
         if self.shared.dialect.name != "postgresql" and not 0 <= rowcount < 2**63:
             self._changes_before = None  # a query would discard the rest of the stream
         try:
-            if self.is_automatic:
+            if self.mode in AUTOMATIC:
                 self._track_writes(statement)
         finally:
             self._unlock()
@@ -247,7 +251,7 @@ class ConnectionGuard(Guard):
             elif not self._had_writes.pop(name, True) and command == "rollback":
                 handle.has_uncommitted_writes = False
         elif is_write_statement(self.connection, statement) or self._has_function_written():
-            if self.is_strict and not handle.has_uncommitted_writes:
+            if self.mode is EnlistMode.STRICT and not handle.has_uncommitted_writes:
                 self.transaction.before_commit(self._reject_uncommitted)
             handle.has_uncommitted_writes = True
             self.shared.write_count += 1
@@ -324,7 +328,7 @@ def begin_guarded(
         raise
     scope.shared[database] = shared
     guard = ConnectionGuard(scope, connection, ConnectionHandle(shared, proxy))
-    guard.allow_commit(False)
+    guard.handle.allows_commit = False
     return guard
 
 

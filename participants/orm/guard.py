@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from enum import Enum, auto
 from functools import partial
 from itertools import starmap
 from typing import TYPE_CHECKING, Any, cast
@@ -61,20 +62,33 @@ _interrupted: WeakKeyDictionary[object, ref[Transaction]] = WeakKeyDictionary()
 _lock = threading.Lock()
 
 
-class Guard:
-    """The overridden methods of a session or connection.
+class EnlistMode(Enum):
+    """The meaning of `commit()` and `rollback()` on an enlisted session or connection."""
 
-    With `flush_on_commit`, `commit()` flushes and `rollback()` aborts. Otherwise both raise.
-    """
+    MANUAL = auto()
+    """Both raise. This is the mode of `session()` and `enlist()`."""
+    FLUSHING = auto()
+    """`commit()` flushes and `rollback()` aborts, as with `flush_on_commit=True`."""
+    STRICT = auto()
+    """Both work as usual, and a rollback aborts if it cannot have its usual effect."""
+    LENIENT = auto()
+    """As `STRICT`, but returning commits too, and a rollback covers all earlier work."""
+
+
+AUTOMATIC = (EnlistMode.STRICT, EnlistMode.LENIENT)
+"""The modes of `auto_enlist="strict"` and `auto_enlist=True`."""
+
+
+class Guard:
+    """The overridden methods of a session or connection."""
+
+    mode = EnlistMode.MANUAL
 
     def __init__(self, scope: Scope, target: Session | Connection) -> None:
         self.transaction = scope.transaction
         self._scope = scope
-        self.flush_on_commit = False
-        self.is_automatic = False
         self.wants_close = False
         self.is_over = False
-        self.is_strict = False
         self.is_explicit = False
         """True after `enlist`, with which the work stays in the transaction after `close()`."""
         self.target = target
@@ -87,7 +101,12 @@ class Guard:
     @property
     def requires_commit(self) -> bool:
         """True if only the work that the application has committed may be stored."""
-        return self.is_strict and not self.is_explicit
+        return self.mode is EnlistMode.STRICT and not self.is_explicit
+
+    def allow_commit(self) -> None:
+        """Make `commit()` flush, if it would raise."""
+        if self.mode is EnlistMode.MANUAL:
+            self.mode = EnlistMode.FLUSHING
 
     def override(self, target: object, **methods: Any) -> None:
         """Replace methods of an object until the transaction ends."""
@@ -105,7 +124,7 @@ class Guard:
             attributes.update(previous)
 
     def commit(self, **_: object) -> None:
-        if not self.flush_on_commit:
+        if self.mode is EnlistMode.MANUAL:
             refuse("commit", self._subject)
 
     def abort(self, error: BaseException | None = None, **_: object) -> None:
@@ -117,14 +136,14 @@ class Guard:
         )
 
     def _roll_back(self) -> None:
-        if self.flush_on_commit:
+        if self.mode is not EnlistMode.MANUAL:
             self.abort()
         elif not self._abort_branch():
             refuse("rollback", self._subject)
 
     def _close_later(self) -> None:
         self.wants_close = True
-        if not self.flush_on_commit:
+        if self.mode is EnlistMode.MANUAL:
             self._abort_branch()
 
     def _abort_unfinished(self) -> None:
@@ -218,7 +237,7 @@ class Scope:
     def _keep_work(self) -> None:
         """Let a framework close the sessions between the function's return and the commit."""
         for guard in (*self.sessions, *self.connections):
-            guard.is_explicit |= not guard.is_strict
+            guard.is_explicit |= guard.mode is EnlistMode.LENIENT
 
     def abort_if_work(self, abort: Callable[[], None]) -> None:
         """Call `abort` for a rollback under `auto_enlist=True`, unless nothing has been done yet.
@@ -284,7 +303,7 @@ class Scope:
             # The stack runs backwards, so sessions end before the connections that they use.
             for guard in reversed([*self.sessions, *self.connections]):
                 guard.is_over = True
-                if guard.is_automatic and outcome is not Outcome.COMMITTED:
+                if outcome is not Outcome.COMMITTED and guard.mode in AUTOMATIC:
                     stack.callback(_interrupted.__setitem__, guard.target, ref(self.transaction))
                 stack.callback(guard.end, outcome is Outcome.COMMITTED)
 

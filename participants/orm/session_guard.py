@@ -20,7 +20,7 @@ from syncpoint.adapter import (
 from . import sqlalchemy_compat
 from .connection_guard import is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
-from .guard import BeginBlock, Guard, Scope, SessionOver, guards
+from .guard import BeginBlock, EnlistMode, Guard, Scope, SessionOver, guards
 from .shared_connection import (
     refuse,
 )
@@ -68,7 +68,8 @@ class SessionGuard(Guard):
         """Run all of the session's statements on one connection."""
         get_bind = self.session.get_bind
         self.shared = guards[connection].shared
-        guards[connection].is_strict = False  # the function's return commits this session
+        if guards[connection].mode is EnlistMode.STRICT:
+            guards[connection].mode = EnlistMode.LENIENT  # returning commits this session
 
         def get_connection(*args: Any, **options: Any) -> Connection:
             engine: Engine = get_bind(*args, **options).engine

@@ -49,7 +49,7 @@ from . import auto_enlist as automatic
 from . import snapshots, sqlalchemy_compat, unenlisted
 from .connection_guard import ConnectionGuard, begin_guarded, listen
 from .expiry import expire_deferred
-from .guard import Scope, SessionOver, find_guard, get_scope, reject_twophase
+from .guard import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
 from .handover import SessionHandover, apply_settings, hand_over_connection
 from .interface import ORMReader, SQLDatabase, Statement, admit
 from .participant_pool import ParticipantPool
@@ -231,8 +231,9 @@ class SQLAlchemyIntegration:
             guard = SessionGuard(scope, target, lambda _: vars(target).update(_REJECTIONS))
             guard.bind_to(connection)
             guard.wants_close = True
-            guard.flush_on_commit = automatic.is_registered(connection.engine)
-            if not guard.flush_on_commit:
+            if automatic.is_registered(connection.engine):
+                guard.allow_commit()
+            else:
                 guard.override(target, begin=partial(_begin_nested_only, target))
             scope.provided[database] = session
             return session
@@ -261,7 +262,7 @@ class SQLAlchemyIntegration:
         engine = self.engine
         shared = scope.shared.get(database)
         for guard in scope.connections:
-            if guard.shared is shared and not guard.is_automatic:
+            if guard.shared is shared and guard.mode not in AUTOMATIC:
                 guard.shared.begin(lock)
                 return guard.connection
         has_other = shared is None and database.find_connection(transaction) is not None
@@ -346,12 +347,13 @@ class SQLAlchemyIntegration:
         guard.is_explicit = True
         if isinstance(guard, SessionGuard):
             scope.provided.setdefault(database, given)
-            guard.flush_on_commit |= flush_on_commit
+            if flush_on_commit:
+                guard.allow_commit()
             guard.enter()
         if flush_on_commit:
             for each in scope.connections:
                 if each.shared is scope.shared[database]:
-                    each.allow_commit(True)
+                    each.allow_commit()
 
 
 def _is_dialect_setup(listener: Callable[..., Any]) -> bool:
