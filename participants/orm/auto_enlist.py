@@ -39,7 +39,7 @@ from syncpoint.coordinator.transaction.context import active_transaction, curren
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
 from . import sqlalchemy_compat
-from .auto_session import AutoSessionGuard, LenientSessionGuard
+from .auto_session import AutoSessionGuard
 from .connection_guard import ConnectionGuard, begin_guarded
 from .expiry import expire_unmodified, kept
 from .guard import (
@@ -59,6 +59,7 @@ from .interface import (
     admit,
     reject_autocommit,
 )
+from .lenient_session import LenientSessionGuard
 from .session_guard import SessionGuard
 from .shared_connection import (
     MODES,

@@ -4,7 +4,7 @@ After `enlist`, their own transactions stay open until the outcome is known, and
 would end them are overridden on the instances. An asynchronous object runs this code in
 SQLAlchemy's greenlet.
 
-The subclasses of `Guard` are in `connection_guard`, `session_guard` and `auto_session`.
+`Guard` has subclasses in `connection_guard`, `session_guard`, `auto_session` and `lenient_session`.
 """
 
 from __future__ import annotations

@@ -1,0 +1,160 @@
+"""The session behaviour of `auto_enlist=True`, as a layer over that of `"strict"`.
+
+Released programs rely on it, so it is frozen: new behaviour belongs in `auto_session`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakSet
+
+from sqlalchemy import Connection
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+
+from . import sqlalchemy_compat
+from .auto_session import AutoSessionGuard
+from .connection_guard import ConnectionGuard
+from .expiry import (
+    expire_unmodified,
+    has_pydantic_objects,
+    kept,
+    load_columns,
+    restore_values,
+    suspend_expiry,
+)
+from .guard import EnlistMode, Scope, guards
+from .handover import ConnectionOptions, SessionCheckpoint, get_options, reuse_options
+
+
+class LenientSessionGuard(AutoSessionGuard):
+    """A session under `auto_enlist=True`, which tolerates code that treats `commit()` as a flush.
+
+    Objects stay readable, a `begin()` block and the connection's options continue, `rollback()`
+    covers all earlier work, and the function's return commits.
+    """
+
+    mode = EnlistMode.LENIENT
+
+    def __init__(
+        self,
+        scope: Scope,
+        session: Session,
+        checkpoint: SessionCheckpoint,
+        join: Callable[[Connection], object],
+    ) -> None:
+        self._current: WeakSet[InstanceState[Any]] = WeakSet()
+        """Those of the `_saved` objects that no other session's write may have outdated."""
+        self._options: ConnectionOptions = {}
+        self._has_committed_work = False
+        self._has_own_sql_write = False
+        self._has_other_write = False
+        super().__init__(scope, session, checkpoint, join)
+        self.override(session, begin=self._begin, rollback=self._roll_back, autobegin=True)
+
+    def watch(self, root: SessionTransaction) -> None:
+        super().watch(root)
+        reuse_options(root, self._options)
+        if self.session.expire_on_commit:
+            self._scope.expiring[self.session] = self._note_write
+
+    def _begin(self, nested: bool = False) -> Any:
+        if self.session.in_transaction():
+            return super()._begin(nested)
+        return Session.begin(self.session, nested)
+
+    def _commit(self, root: SessionTransaction, **options: Any) -> None:
+        session = self.session
+        super()._commit(root)
+        for connection in sqlalchemy_compat.list_connections(root):
+            if isinstance(guard := guards.get(connection), ConnectionGuard):
+                self._has_committed_work |= guard.handle.has_committed_work
+                self._has_committed_work |= guard.handle.has_uncommitted_writes
+        self._options = get_options(root) or self._options
+        if options and sqlalchemy_compat.is_in_block(session):  # the block's exit passes none
+            self.override(root, commit=self.commit, rollback=self.abort)
+            self.override(root, **sqlalchemy_compat.OPEN_BLOCK)
+
+    def _commit_root(self, root: SessionTransaction) -> None:
+        self._has_own_sql_write = False
+        self._has_other_write = False
+        super()._commit_root(root)
+
+    def _commit_objects(self, root: SessionTransaction) -> None:
+        session = self.session
+        stays_loaded = self._keep_readable()
+        states = session.identity_map.all_states() if session.expire_on_commit else []
+        unloadable = {state: self._save(state) for state in states if not stays_loaded}
+        with suspend_expiry(session, stays_loaded):
+            super()._commit_root(root)
+        kept.update(states if stays_loaded else ())
+        for state, values in unloadable.items():
+            kept.discard(state)
+            restore_values(state, values)
+            state.expired = True  # so that `get` notices a deleted row
+        self._watch_kept(states)
+
+    def _save(self, state: InstanceState[Any]) -> dict[str, Any]:
+        if not state.expired:
+            self._current.add(state)
+        return super()._save(state)
+
+    def on_detach(self, state: InstanceState[Any]) -> None:
+        """Keep an object readable that leaves the session."""
+        if state in self._current:
+            self._current.remove(state)
+            restore_values(state, self._scope.saved_values.pop(state, {}))
+
+    def _keep_readable(self) -> bool:
+        """Prepare the objects for a commit. Return True if they could not reload after expiry."""
+        session = self.session
+        has_own_write, self._has_own_sql_write = self._has_own_sql_write, False
+        has_other_write, self._has_other_write = self._has_other_write, False
+        load_columns(session, self._find_connection, is_stale=has_own_write or has_other_write)
+        if has_other_write:
+            return False
+        return not self.transaction.blocking or has_pydantic_objects(session)
+
+    def _note_write(self, connection: Connection) -> None:
+        """Record a write that may have outdated the objects that `_keep_readable` preserves."""
+        if connection in sqlalchemy_compat.list_connections(self._root):
+            self._has_own_sql_write |= not sqlalchemy_compat.is_flushing(self.session)
+            return
+        self._current.clear()
+        if self.session.in_transaction():
+            self._has_other_write = True
+        else:
+            expire_unmodified(self.session)
+            self._scope.expiring.pop(self.session, None)
+
+    def _roll_back(self) -> None:
+        if self._has_committed_work or self.is_explicit:
+            self.abort()
+        elif not (self.session.in_transaction() or self._uses_savepoints):  # or `_undo` checks
+            self._scope.abort_if_work(self.abort)
+        type(self.session).rollback(self.session)
+
+    def _check_rollback(self) -> None:
+        if self.is_explicit or self._has_committed_work:
+            self.abort()
+        elif self.has_unflushed_changes or not self._uses_savepoints:
+            self._scope.abort_if_work(self.abort)
+
+    @property
+    def _uses_savepoints(self) -> bool:
+        """True if the session's transactions are savepoints in that of its connection."""
+        session = self.session
+        bind = session.bind
+        if not isinstance(bind, Connection) or session.join_transaction_mode != "create_savepoint":
+            return False
+        return bind.in_nested_transaction() if session.in_transaction() else bind.in_transaction()
+
+    @property
+    def _is_unfinished(self) -> bool:
+        return self._has_writes or self.has_unflushed_changes
+
+    def _close(self, close: Callable[[], None]) -> None:
+        try:
+            super()._close(close)
+        finally:
+            self._scope.expiring.pop(self.session, None)
