@@ -57,6 +57,8 @@ class BlockingCoordinator:
         self._loop_thread: LoopThread | None = None
         self._pid = 0
         self._closed = False
+        self._is_opening_on_first_use = False
+        """Makes `Coordinator.open`, which a subclass may override, skip servers that are down."""
 
     if not TYPE_CHECKING:
         __aenter__ = __aexit__ = wrong_context_manager(
@@ -85,8 +87,14 @@ class BlockingCoordinator:
     ) -> None:
         self.close()
 
-    def open(self) -> None:
+    def open(self, *, tolerate_unreachable: bool = False) -> None:
         """Open the coordinator now instead of on first use.
+
+        Unlike the first use, this fails by default if a participant's server is down.
+
+        Args:
+            tolerate_unreachable: Skip participants that cannot be opened, and retry them until
+                they open. Meanwhile, a transaction that uses one fails.
 
         Raises:
             LogUnavailable: The decision log did not respond.
@@ -97,7 +105,7 @@ class BlockingCoordinator:
             self._closed = False
             if self._was_forked:
                 self._loop_thread = None
-            self._open_in_thread()
+            self._open_in_thread(tolerate_unreachable=tolerate_unreachable)
 
     def close(self) -> None:
         """Wait for transactions in phase two, then release all resources. Idempotent.
@@ -135,7 +143,11 @@ class BlockingCoordinator:
                     "own, with coordinator.blocking.open()"
                 )
             if self._coordinator.loop is None:  # another thread may have opened it meanwhile
-                self._open_in_thread()
+                self._is_opening_on_first_use = True
+                try:
+                    self._open_in_thread()
+                finally:
+                    self._is_opening_on_first_use = False
             loop_thread = self._loop_thread
         assert loop_thread is not None
         return loop_thread.loop
@@ -167,7 +179,7 @@ class BlockingCoordinator:
     def _was_forked(self) -> bool:
         return self._loop_thread is not None and self._pid != os.getpid()
 
-    def _open_in_thread(self) -> None:
+    def _open_in_thread(self, *, tolerate_unreachable: bool = False) -> None:
         if self._coordinator.loop is not None:
             return
         loop_thread = LoopThread("syncpoint")
@@ -175,7 +187,10 @@ class BlockingCoordinator:
 
         async def open_coordinator() -> None:
             async with opening:
-                await self._coordinator.open()
+                if tolerate_unreachable:
+                    await self._coordinator.open(tolerate_unreachable=True)
+                else:  # an override may take no arguments
+                    await self._coordinator.open()
 
         async def clean_up() -> None:
             async with opening:  # after an interrupt, `open` is still closing, or has succeeded

@@ -241,7 +241,8 @@ class Coordinator:
         Args:
             sweep: If False, leave recovery to `recover` or to other processes.
             tolerate_unreachable: Skip participants that cannot be opened, and list them in every
-                `SweepResult`. With `sweep`, they are retried until they open.
+                `SweepResult`. With `sweep`, they are retried until they open. Meanwhile, a
+                transaction that uses one fails.
 
         Raises:
             LogUnavailable: The decision log did not respond.
@@ -293,7 +294,7 @@ class Coordinator:
         registry = self._registry
         recovery = self._recovery
         assert registry is not None and recovery is not None
-        await run_concurrently(recovery.run(), registry.retry_unreachable(engine.add_participant))
+        await run_concurrently(recovery.run(), registry.retry_unreachable(engine.rejoin))
 
     async def _stop_recovery(self) -> None:
         if (task := self._recovery_task) is None:
@@ -352,7 +353,11 @@ class Coordinator:
         service = self._given_service or self._saga_service
         registrar = Registrar(log, members, binding.member, service)
         self._registry = registry = ParticipantRegistry(participants, binding, registrar)
-        opened = await registry.open(tolerate_unreachable=tolerate_unreachable, seconds=seconds)
+        opened = await registry.open(
+            tolerate_unreachable=tolerate_unreachable,
+            tolerate_outages=self.blocking._is_opening_on_first_use,
+            seconds=seconds,
+        )
         log.watch = self.measures.time_log_request  # registrations would count as decisions
         engine = TransactionEngine(
             log,
@@ -365,6 +370,9 @@ class Coordinator:
             self.payloads,
         )
         engine.names.service = self.service
+        engine.configured = self.participants
+        for missing in registry.left_out.values():
+            engine.leave_out(missing)
         engine.locator.identities = registry.identities
         engine.locator.keys = registry.keys
         await engine.start()

@@ -117,7 +117,9 @@ class Participant(Protocol):
             participants that refer to one resource.
 
         Raises:
-            ConfigurationError: The resource cannot be used. The message names the fix.
+            ConfigurationError: The resource cannot be used. The message names the fix. If its
+                server is down, raise this `from` the `ConnectionError` or `TimeoutError`, so that
+                a coordinator that opens on first use continues without it.
         """
 
     async def close(self) -> None:

@@ -30,6 +30,7 @@ from syncpoint.adapter import (
     VoteKind,
     Xid,
     _current_reader,
+    _reject_left_out,
     require_await,
     require_transaction,
 )
@@ -217,6 +218,7 @@ class Memory:
 
     def _require_binding(self) -> ParticipantBinding:
         if self._binding is None:
+            _reject_left_out(self)
             raise ConfigurationError(
                 f"participant {self._name!r} is not open: name it in Coordinator(participants="
                 "[...]), and work inside `async with coordinator`"

@@ -66,7 +66,7 @@ from syncpoint.coordinator.transaction.adapter_view import (
     require_await,
     require_transaction,
 )
-from syncpoint.coordinator.transaction.context import current_reader
+from syncpoint.coordinator.transaction.context import current_reader, reject_left_out
 from syncpoint.coordinator.transaction.unawaited import EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource, read_url
 
@@ -131,4 +131,5 @@ __all__ = [
 # For the built-in adapters; these are not public.
 _Connector = Connector
 _current_reader = current_reader
+_reject_left_out = reject_left_out
 _run_background_job = run_background_job

@@ -139,13 +139,16 @@ class DriverContext(Protocol):
 
     log: Log
     stats: CoordinatorStats
-    participants: Mapping[str, Participant]
     fast_path: Mapping[str, FastPathParticipant]
     logging_resources: Mapping[str, LoggingLastResource]
     """The participants in the decision log's database, by name. Their commits can record decisions.
     """
     initial_backoff: float
     max_backoff: float
+
+    @property
+    def participants(self) -> Mapping[str, Participant]:
+        """The open participants, by name."""
 
     def record_completion(self, mark: CompletionMark) -> None:
         """Queue a branch's completion record for a later write to the log."""

@@ -19,7 +19,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import Collection, Coroutine, Mapping
+from collections.abc import Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -86,6 +86,7 @@ from .driver import TransactionDriver
 from .limiter import ConcurrencyLimiter
 from .locator import BranchLocator
 from .names import RegisteredName, TransactionNames, generate_branch_prefixes
+from .participants import LeftOutParticipant
 from .prepare_support import PrepareSupport
 from .reachability import ReachabilityMonitor
 from .read_only import ReadOnlyReporter
@@ -127,6 +128,10 @@ class TransactionEngine:
         self.members = members
         self.member = member
         self.participants: Mapping[str, Participant] = {}
+        self.configured: Sequence[Participant] = tuple(participants.values())
+        """All participants of the coordinator, whether or not they are open."""
+        self.left_out: dict[str, LeftOutParticipant] = {}
+        """Entries stay after a rejoin, for a thread that has just found the participant closed."""
         self.fast_path: Mapping[str, FastPathParticipant] = {}
         self.logging_resources: Mapping[str, LoggingLastResource] = {}
         self.prepare_support = PrepareSupport()
@@ -218,6 +223,18 @@ class TransactionEngine:
             self.logging_resources = {**self.logging_resources, participant.name: participant}
         self.deadlocks.add_participant(participant)
         self.prepare_support.add(participant, has_log=participant.name in self.logging_resources)
+
+    def leave_out(self, missing: LeftOutParticipant) -> None:
+        """Fail the work that needs a participant, and prefer peers for sagas, until `rejoin`."""
+        name = missing.participant.name
+        self.left_out[name] = missing
+        self.prepare_support.expect(name)
+        self.reachability.unreachable[name] = self.loop.time()
+
+    def rejoin(self, participant: Participant) -> None:
+        """Add a participant that was left out, and has now opened."""
+        self.add_participant(participant)
+        self.reachability.unreachable.pop(participant.name, None)
 
     async def start(self) -> None:
         """Join the cluster, and start the heartbeat and completion tasks."""

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 from ..errors import ConfigurationError, LogUnavailable, one_line
@@ -21,6 +22,7 @@ from ..participant import CloneDetector, OptionalPrepare, Participant, Participa
 from ..passwords import redacted_repr
 from ..runtime.log_setup import emit, log_event
 from ..runtime.scheduling import run_concurrently
+from ..runtime.temporary_errors import is_outage_at_open
 from .prepare_support import ModeAdvisor
 from .registration import Registrar
 
@@ -143,6 +145,17 @@ def _is_left_out_of_tests(participant: Participant) -> bool:
     return alias is not None and alias.is_left_out_of_tests()
 
 
+@dataclass
+class LeftOutParticipant:
+    """A participant without which the coordinator has opened."""
+
+    participant: Participant
+    reason: str
+    """The error of the latest attempt to open it."""
+    is_outage: bool
+    """False if the first attempt found it misconfigured."""
+
+
 class ParticipantRegistry:
     """Opens, registers and closes the participants for one opening of a coordinator."""
 
@@ -151,6 +164,8 @@ class ParticipantRegistry:
     ) -> None:
         self.unreachable: dict[str, str] = {}
         """The participants that could not be opened, as a map from name to reason."""
+        self.left_out: dict[str, LeftOutParticipant] = {}
+        """Those participants, including the ones that have opened since."""
         self.identities: dict[str, str] = {}
         """The resource of each open participant, by name."""
         self.keys: dict[str, str] = {}
@@ -162,7 +177,11 @@ class ParticipantRegistry:
         self._by_identity: dict[str, list[Participant]] = {}
 
     async def open(
-        self, *, tolerate_unreachable: bool, seconds: float | None = None
+        self,
+        *,
+        tolerate_unreachable: bool,
+        tolerate_outages: bool = False,
+        seconds: float | None = None,
     ) -> dict[str, Participant]:
         """Open all participants, and return those that opened, by name.
 
@@ -171,7 +190,7 @@ class ParticipantRegistry:
 
         Raises:
             ConfigurationError: Two participants are the same resource, or one cannot be opened and
-                `tolerate_unreachable` is False.
+                `tolerate_unreachable` is False. `tolerate_outages` exempts a server that is down.
         """
         attempts = (self._connect(participant, seconds) for participant in self._participants)
         results = await asyncio.gather(*attempts, return_exceptions=True)
@@ -185,8 +204,11 @@ class ParticipantRegistry:
                 result.args = tuple(
                     participant._recommend_mode(str(a), unable) for a in result.args
                 )
-            if isinstance(result, ConfigurationError) and tolerate_unreachable:
+            is_outage = isinstance(result, ConfigurationError) and is_outage_at_open(result)
+            is_tolerated = tolerate_unreachable or (tolerate_outages and is_outage)
+            if isinstance(result, ConfigurationError) and is_tolerated:
                 self.unreachable[name] = reason = str(result)
+                self.left_out[name] = LeftOutParticipant(participant, reason, is_outage)
                 message = "%s cannot be opened and is left out: %s"
                 log_event(logger, logging.INFO, "left-out", message, name, reason, participant=name)
             elif isinstance(result, BaseException):
@@ -198,11 +220,7 @@ class ParticipantRegistry:
 
     async def retry_unreachable(self, on_opened: Callable[[Participant], None]) -> None:
         """Retry the unreachable participants until all are open, calling `on_opened` for each."""
-        skipped = [
-            participant
-            for participant in self._participants
-            if participant.name in self.unreachable
-        ]
+        skipped = [each.participant for each in self.left_out.values()]
         await run_concurrently(*(self._retry_open(each, on_opened) for each in skipped))
 
     async def _retry_open(
@@ -221,9 +239,10 @@ class ParticipantRegistry:
                     raise
             except Exception as error:
                 self.unreachable[name] = one_line(error) or type(error).__name__
+                self.left_out[name].reason = self.unreachable[name]
             else:
+                on_opened(participant)  # first, because other threads may watch `unreachable`
                 del self.unreachable[name]
-                on_opened(participant)
                 message = "{participant} is now open and available to transactions"
                 emit(logger, logging.INFO, "joined", message, participant=name)
 

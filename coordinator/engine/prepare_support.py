@@ -67,6 +67,10 @@ class PrepareSupport:
         if isinstance(participant, OptionalPrepare):
             self._optional[participant.name] = participant
 
+    def expect(self, name: str) -> None:
+        """Register a participant that opens later, and may be able to prepare."""
+        self._names.add(name)
+
     @property
     def can_all_prepare(self) -> bool:
         """True if every participant can prepare at present."""

@@ -241,6 +241,15 @@ def is_rejected_connection(error: BaseException) -> bool:
     )
 
 
+def is_outage_at_open(error: BaseException) -> bool:
+    """Return whether a participant failed to open because of an outage, and not of its settings."""
+    cause = error.__cause__
+    if cause is None or any(map(is_permanent, walk_causes(cause))):
+        return False
+    is_unavailable = _has_class(cause, "DatabaseUnavailable", "KafkaUnavailable")
+    return is_unavailable or indicates_network_error(cause)
+
+
 def find_read_only_errors(error: BaseException) -> list[BaseException]:
     """Return PostgreSQL's refusals of a write among an error and its causes."""
     causes = filter(_is_postgresql_error, walk_causes(error))

@@ -78,7 +78,8 @@ class Transaction(Protocol):
 
         Raises:
             TransactionError: The commit or the rollback has already started.
-            TransactionAborted: The transaction is rollback-only.
+            TransactionAborted: The transaction is rollback-only, or the participant's server was
+                down when the coordinator opened and it has not rejoined yet.
             ConfigurationError: The participant does not belong to the transaction's coordinator.
         """
 

@@ -361,6 +361,13 @@ def get_joinable_transaction(engine: TransactionEngine) -> GlobalTransaction:
     return outer
 
 
+def reject_left_out(participant: Participant) -> None:
+    """Fail the active transaction if its coordinator has yet to open this closed participant."""
+    transaction = active_transaction()
+    if isinstance(transaction, GlobalTransaction):
+        transaction._reject_left_out(participant)
+
+
 def active_transaction_for(participant: Participant) -> GlobalTransaction | None:
     """Return the running transaction that the participant's writes should belong to, if any.
 

@@ -35,7 +35,8 @@ from .transaction import GRACE_SECONDS, GlobalTransaction
 
 if TYPE_CHECKING:
     from ..engine.engine import TransactionEngine
-    from ..participant import BranchCompleter, LoggingLastResource, Participant
+    from ..participant import Participant
+from ..participant import BranchCompleter, LoggingLastResource, Participant
 
 CALLED_NAME = "a call from another service"
 
@@ -61,13 +62,18 @@ class _CalleeContext:
     def __init__(self, engine: TransactionEngine) -> None:
         self.log = cast(Log, self)
         self.stats = engine.stats
-        self.participants = engine.participants
+        self._engine = engine
         self.fast_path = engine.fast_path
         self.logging_resources: Mapping[str, LoggingLastResource] = {}
         self.initial_backoff = engine.initial_backoff
         self.max_backoff = engine.max_backoff
         self.report = engine.log.report
         self.proposed: asyncio.Future[Decision] = asyncio.get_running_loop().create_future()
+
+    @property
+    def participants(self) -> Mapping[str, Participant]:
+        """The open participants, including one that has rejoined during the call."""
+        return self._engine.participants
 
     async def propose(self, proposal: Proposal) -> Any:
         """Capture the decision, then block until the driver is abandoned after the vote."""

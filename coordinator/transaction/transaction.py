@@ -494,6 +494,7 @@ class GlobalTransaction:
                 "has begun"
             )
         if self._engine.participants.get(name) is not participant:
+            self._reject_left_out(participant)
             raise ConfigurationError(
                 f"{name} is not a participant of this coordinator: name it in "
                 "Coordinator(participants=[...])"
@@ -512,6 +513,19 @@ class GlobalTransaction:
             # The body may catch the error, but must not commit without this participant.
             self.doom(TransactionAborted(str(error), transaction_id=self.id_in_logs))
             raise
+
+    def _reject_left_out(self, participant: Participant) -> None:
+        """Raise if the coordinator opened without this participant, which was just found closed."""
+        missing = self._engine.left_out.get(participant.name)
+        if missing is None or missing.participant is not participant:
+            return
+        note_use(participant.name)
+        reason = f"participant {participant.name!r} is not open yet: {missing.reason}"
+        if not missing.is_outage:
+            raise ConfigurationError(reason)
+        error = TransactionAborted(reason, transaction_id=self.id_in_logs, retryable=True)
+        self.doom(error)  # the body may catch it, but must not commit without this participant
+        raise error
 
     def abort(self, reason: str = "abort() was called") -> None:
         """Mark the transaction rollback-only. The body continues, and aborts at its end.

@@ -38,7 +38,7 @@ from syncpoint.coordinator.participant import (
     SendRequest,
 )
 from syncpoint.coordinator.schema.interface import DatabaseSchema
-from syncpoint.coordinator.transaction.context import required
+from syncpoint.coordinator.transaction.context import reject_left_out, required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .client import aiokafka_compat
@@ -554,6 +554,7 @@ class Kafka:
 
     def _require_manager(self) -> KafkaResourceManager:
         if self._manager is None:
+            reject_left_out(self)
             raise ConfigurationError(
                 f"participant {self._name!r} is not open: name it in Coordinator(participants="
                 "[...]), and work inside `async with coordinator`"

@@ -32,6 +32,7 @@ from syncpoint.adapter import (
     VoteKind,
     Xid,
     _current_reader,
+    _reject_left_out,
     _run_background_job,
     check_name,
     check_pool_size,
@@ -481,6 +482,7 @@ class MySQL:
 
     def _require_open(self) -> OpenBranches:
         if self._database is None or not self._database.is_open:
+            _reject_left_out(self)
             raise ConfigurationError(
                 f"participant {self._name!r} is not open in this process: name it in "
                 "Coordinator(participants=[...]), and work inside `async with coordinator`"

@@ -9,6 +9,7 @@ A session joins without I/O, because `AsyncSession.add` cannot wait; its connect
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -77,6 +78,8 @@ _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), M
 
 _checkpoints: WeakKeyDictionary[Connection, SessionCheckpoint] = WeakKeyDictionary()
 """For a connection on which a session has read, the state that a retry needs."""
+_wants_savepoint: WeakSet[Connection] = WeakSet()
+"""The connections that sessions with "create_savepoint" have opened outside a transaction."""
 _strict: WeakSet[object] = WeakSet()
 """The participants with `auto_enlist="strict"`."""
 _lock = threading.Lock()
@@ -113,20 +116,24 @@ def is_registered(engine: Engine) -> bool:
     return _find(engine.dialect) is not None
 
 
-def _find(dialect: Dialect) -> tuple[Transaction, SQLDatabase] | None:
-    """Return the transaction that the engine's work must join now, and the engine's database."""
+def _find(dialect: Dialect) -> tuple[Transaction, Any] | None:
+    """Return the transaction that the engine's work must join now, and the engine's participant.
+
+    The participant may be closed. Its work must then fail, instead of committing on its own.
+    """
     transaction = current()
     if transaction is None or transaction.is_left:
         return None
     for reference in participants.get(dialect, ()):
-        if (get_database := reference()) is None:
+        get_database: Any = reference()
+        if get_database is None:
             continue
-        try:
-            database = get_database()
-        except ConfigurationError:  # the participant is not open
-            continue
-        if transaction._engine.participants.get(database.participant.name) is database.participant:
-            return transaction, database
+        participant = get_database.__self__
+        if transaction._engine.participants.get(participant.name) is not participant:
+            missing = transaction._engine.left_out.get(participant.name)
+            if missing is None or missing.participant is not participant:
+                continue
+        return (transaction, participant) if transaction._pid == os.getpid() else None
     return None
 
 
@@ -136,14 +143,14 @@ def _may_join(guard: Guard | None) -> bool:
     return transaction is not None and (guard is None or guard.transaction is not transaction)
 
 
-def _require_api(transaction: Transaction, database: SQLDatabase, dialect: Dialect) -> Scope:
+def _require_api(transaction: Transaction, participant: Any, dialect: Dialect) -> Scope:
     if isinstance(transaction, CalleeTransaction):  # the first use chooses the API
         with suppress(TransactionError):
             transaction.refuse_unless_of("", blocking=running_loop() is None)
     if dialect.is_async == transaction.blocking:
         kind = "asynchronous" if dialect.is_async else "synchronous"
         raise ConfigurationError(
-            f"the engine of {database.participant.name} is {kind} and has auto_enlist, so its "
+            f"the engine of {participant.name} is {kind} and has auto_enlist, so its "
             f"work can join only {kind} functions: change the function, or do that work in one "
             "with propagation='not_supported'"
         )
@@ -165,8 +172,9 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
         if (reader := find_reader(dialect)) is not None:
             return ConnectionHandle(lend_snapshot(reader), check_out=engine.raw_connection)
         return type(pool).connect(pool)
-    transaction, database = found
-    scope = _require_api(transaction, database, dialect)
+    transaction, participant = found
+    database: SQLDatabase = participant._sql_database()
+    scope = _require_api(transaction, participant, dialect)
     with scope.lock(database, "checkout"):
         shared = scope.shared.get(database)
         if shared is None and database.find_connection(transaction) is None:
@@ -255,8 +263,9 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
     if known is not None or found is None:
         require_snapshot(connection)
         return known
-    transaction, database = found
-    scope = _require_api(transaction, database, connection.dialect)
+    transaction, participant = found
+    database: SQLDatabase = participant._sql_database()
+    scope = _require_api(transaction, participant, connection.dialect)
     proxy: Any = connection.connection
     while isinstance(proxy, ConnectionHandle) and proxy.shared.is_over:
         proxy = proxy.target
@@ -271,8 +280,11 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
         guard.handle.forget_work()  # it has only read
         if database.participant not in _strict:
             guard.shared.abort_if_work = scope.abort_if_work
-    guard.mode = EnlistMode.STRICT if database.participant in _strict else EnlistMode.LENIENT
+    guard.handle.is_strict = database.participant in _strict
+    guard.mode = EnlistMode.STRICT if guard.handle.is_strict else EnlistMode.LENIENT
     guard.handle.allows_commit = True
+    if guard.has_session and connection in _wants_savepoint:
+        guard.use_savepoint()
     return guard
 
 
@@ -385,7 +397,7 @@ def join_session(
     before_retry = cast(Any, found[0]).hooks.before_retry
     if candidate.is_async and session.identity_map and before_retry is not None:
         before_retry.append(partial(scope.run, _reload, session))
-    guard_class = AutoSessionGuard if found[1].participant in _strict else LenientSessionGuard
+    guard_class = AutoSessionGuard if found[1] in _strict else LenientSessionGuard
     guard = guard_class(scope, session, checkpoint, join_connection)
     for connection in connections:
         guard.reject_outside_writes(connection)
@@ -450,10 +462,23 @@ def _on_session_execute(state: ORMExecuteState) -> Result[Any] | None:
     return guard.execute(state) if isinstance(guard, AutoSessionGuard) else None
 
 
+def _request_savepoint(
+    session: Session, connection: Connection, guard: ConnectionGuard | None
+) -> None:
+    if connection is session.bind or connection.in_nested_transaction():
+        return  # on the application's own connection, SQLAlchemy applies the setting
+    if guard is None:
+        _wants_savepoint.add(connection)
+    else:
+        guard.use_savepoint()
+
+
 def _on_session_begin(session: Session, _: object, connection: Connection) -> None:
     if connection.dialect in participants:
         if (joined := join_connection(connection)) is not None:
             joined.has_session = True
+        if session.join_transaction_mode == "create_savepoint":
+            _request_savepoint(session, connection, joined)
         if find_reader(connection.dialect) is not None:
             expire_unmodified(session)  # a query would keep the values that were loaded earlier
         call_before(session, {"get": forget_other_states})

@@ -45,7 +45,12 @@ from syncpoint.coordinator.participant import (
 )
 from syncpoint.coordinator.runtime.outages import OutageProbe
 from syncpoint.coordinator.schema.postgresql import PostgresSchema
-from syncpoint.coordinator.transaction.context import current_reader, ensure_no_snapshot, required
+from syncpoint.coordinator.transaction.context import (
+    current_reader,
+    ensure_no_snapshot,
+    reject_left_out,
+    required,
+)
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker, EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource
@@ -664,6 +669,7 @@ class PostgreSQL(OutageProbe):
 
     def _require_open(self) -> PostgresResourceManager:
         if self._manager is None:
+            reject_left_out(self)
             raise ConfigurationError(
                 f"participant {self._name!r} is not open: name it in Coordinator(participants="
                 "[...]), and work inside `async with coordinator`"

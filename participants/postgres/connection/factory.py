@@ -343,8 +343,11 @@ async def connect_checked(name: str, factory: ConnectionFactory) -> ServerConnec
     problem = find_incompatibility(session.pgconn.server_version, session.server_info.in_recovery)
     if problem is not None:
         session.close()
-        _, description, fix = problem
-        raise ConfigurationError(f"participant {name!r} at {dsn}: {description}. Fix: {fix}")
+        subject, description, fix = problem
+        message = f"participant {name!r} at {dsn}: {description}. Fix: {fix}"
+        # A failover may be about to promote the standby.
+        outage = DatabaseUnavailable(description) if subject == "primary" else None
+        raise ConfigurationError(message) from outage
     return session
 
 

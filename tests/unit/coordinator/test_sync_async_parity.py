@@ -73,7 +73,6 @@ EXCEPTIONS: dict[tuple[type, str], str] = {
     (Coordinator, "participant"): "the same objects, whichever API is used",
     (Coordinator, "participants"): "the same objects, whichever API is used",
     (Coordinator, "open.sweep"): "for a recovery run, which is asynchronous",
-    (Coordinator, "open.tolerate_unreachable"): "for commands, which are asynchronous",
     (BlockingCoordinator, "run"): "internal: the interface of a synchronous scope",
     (BlockingCoordinator, "how_to_close"): "internal: for messages",
     (PostgreSQL, "is_apart_from"): "internal: the interface of a coordinator",

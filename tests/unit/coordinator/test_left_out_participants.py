@@ -1,0 +1,113 @@
+"""A coordinator opens without a participant whose server is down."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import closing
+
+import pytest
+
+from syncpoint import ConfigurationError, Coordinator, Settings, TransactionAborted
+from syncpoint.coordinator.participant import ParticipantBinding
+from syncpoint.coordinator.transaction.context import reset_current, set_current
+from syncpoint.coordinator.transaction.remote import CalleeTransaction
+from syncpoint.kafka import Kafka
+from syncpoint.participants.memory import Memory
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+
+class Ledger(Memory):
+    """A participant that fails to open while it has a `fault`."""
+
+    def __init__(self, fault: Exception | None) -> None:
+        super().__init__("ledger")
+        self.fault = fault
+
+    async def open(self, binding: ParticipantBinding) -> str:
+        await asyncio.sleep(0.02)  # timing: a slow login, which may take any longer
+        if self.fault is not None:
+            raise ConfigurationError(str(self.fault)) from self.fault
+        return await super().open(binding)
+
+
+def create_coordinator(participant, **settings) -> Coordinator:
+    return Coordinator(
+        "memory:", cluster="shop", participants=[participant], settings=Settings(**settings)
+    )
+
+
+def test_explicit_open_tolerates_an_outage_only_on_request() -> None:
+    coordinator = create_coordinator(Ledger(ConnectionError("down")))
+    with closing(coordinator.blocking), coordinator.blocking.transaction():
+        assert coordinator.unreachable == {"ledger": "down"}
+    with closing(coordinator.blocking):
+        with pytest.raises(ConfigurationError, match="down"):
+            coordinator.blocking.open()
+        coordinator.blocking.open(tolerate_unreachable=True)
+        assert coordinator.unreachable == {"ledger": "down"}
+
+
+def test_misconfigured_participant_is_not_reported_as_an_outage() -> None:
+    ledger = Ledger(ValueError("wrong mode"))
+    coordinator = create_coordinator(ledger)
+    with closing(coordinator.blocking):
+        with pytest.raises(ConfigurationError, match="wrong mode"):
+            coordinator.transactional(lambda: None)()
+        coordinator.blocking.open(tolerate_unreachable=True)
+        with pytest.raises(ConfigurationError, match="wrong mode"):
+            coordinator.transactional(lambda: ledger.blocking.put("a", 1))()
+
+
+def test_first_use_waits_for_a_slow_login() -> None:
+    ledger = Ledger(None)
+    coordinator = create_coordinator(ledger, scan_timeout=0.01)  # timing: it must not apply
+    with closing(coordinator.blocking), coordinator.blocking.transaction():
+        ledger.blocking.put("a", 1)
+    assert ledger.committed == {"a": 1}
+
+
+def test_first_use_continues_without_brokers() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as stopped:
+        events = Kafka("events", f"127.0.0.1:{stopped.getsockname()[1]}")
+    coordinator = create_coordinator(events)
+    with closing(coordinator.blocking):
+        assert coordinator.transactional(lambda: "page")() == "page"
+        with pytest.raises(TransactionAborted, match="start the brokers") as raised:
+            coordinator.transactional(lambda: events.blocking.send("orders", b"1"))()
+    assert raised.value.retryable
+
+
+@virtual_clock
+async def test_left_out_participant_is_reported_until_it_rejoins() -> None:
+    ledger = Ledger(ConnectionError("down"))
+    coordinator = create_coordinator(ledger)
+    await coordinator.open(tolerate_unreachable=True)
+    ledger.fault = ValueError("wrong password")
+    await until(lambda: coordinator.unreachable == {"ledger": "wrong password"})
+    with pytest.raises(TransactionAborted, match="wrong password"):
+        async with coordinator.transaction() as transaction:
+            await transaction.enlist(ledger)  # as a third party's adapter does
+    assert coordinator.engine()._build_heartbeat().unreachable == ("ledger",)
+    ledger.fault = None
+    await until(lambda: not coordinator.unreachable)
+    assert coordinator.engine()._build_heartbeat().unreachable == ()
+    await coordinator.close()
+
+
+@virtual_clock
+async def test_called_service_prepares_a_participant_that_rejoined_during_the_call() -> None:
+    ledger = Ledger(ConnectionError("down"))
+    coordinator = create_coordinator(ledger)
+    await coordinator.open(tolerate_unreachable=True)
+    async with coordinator.transaction() as caller:
+        callee = CalleeTransaction(coordinator.engine(), caller.id, 30)
+        ledger.fault = None
+        await until(lambda: not coordinator.unreachable)
+        token = set_current(callee)
+        await ledger.put("a", 1)
+        reset_current(token)
+        vote = await callee.vote(None)
+    assert [branch.participant for branch in vote.branches] == ["ledger"]
+    await coordinator.close()
