@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import compress, repeat
 from operator import is_
-from types import SimpleNamespace
+from types import NoneType, SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -172,7 +172,7 @@ def _close_private(connection: Any) -> None:
 def enlist(participant: Any, transaction: Any, given: Any, lock: Any = None) -> bool:
     """Enlist one of this thread's connections; see `enlist_django`."""
     for connection in connections.all(initialized_only=True) if settings.configured else ():
-        if given is not None and given is connection.connection:
+        if given is not None and given is _get_driver_connection(connection):
             given = connection
     if not isinstance(given, BaseDatabaseWrapper | ConnectionProxy):
         return False
@@ -187,10 +187,7 @@ def _find_participants(transaction: Any) -> dict[str, Any]:
     """Return the participants of a transaction's coordinator that were created for an alias."""
     if not isinstance(transaction, GlobalTransaction):  # None, or a conformance trial
         return {}
-    participants: list[Any] = list(transaction._engine.participants.values())
-    for coordinator in process_hooks.list_coordinators():
-        if coordinator._engine is transaction._engine:  # an unreachable alias must not autocommit
-            participants = coordinator.participants
+    participants: Sequence[Any] = transaction._engine.configured  # also those that are not open
     return {each._django.alias: each for each in participants if getattr(each, "_django", None)}
 
 
@@ -245,6 +242,33 @@ def _get_hooks(connection: Any) -> _ConnectionHooks:
     return getattr(connection, "syncpoint_hooks", None) or _ConnectionHooks(connection)
 
 
+def _get_driver_connection(connection: Any) -> Any:
+    """Return `connection.connection` without joining a transaction."""
+    hooks = getattr(connection, "syncpoint_hooks", None)
+    if hooks is None or "connection" in vars(connection):
+        return connection.connection
+    return next(
+        block._outer["connection"] for block in hooks.blocks if "connection" in block._outer
+    )
+
+
+class _JoinOnAccess:
+    """Provides `connection.connection` while a block that has not joined hides that attribute.
+
+    Django does not see the statements on a driver's connection, so the branch must begin first.
+    A proxy would not do, because the drivers' C functions accept only a real connection.
+    """
+
+    def __get__(self, connection: Any, owner: type | None = None) -> Any:
+        if connection is None:
+            return self
+        if (hooks := getattr(connection, "syncpoint_hooks", None)) is None:
+            raise AttributeError("connection")
+        if context.active_transaction() and (block := hooks.find_block()):
+            block.join()
+        return _get_driver_connection(connection)
+
+
 class _ConnectionHooks:
     """Sees the statements and transactions of one connection object, for as long as it exists."""
 
@@ -257,7 +281,10 @@ class _ConnectionHooks:
         self.savepoints = dict.fromkeys(filter(None, connection.savepoint_ids))
         self.test_writes = SurroundingWrites(connection)
         connection.syncpoint_hooks = self
+        if not hasattr(type(connection), "connection"):
+            type(connection).connection = _JoinOnAccess()  # an instance's attribute has precedence
         connection.ensure_connection = self._ensure_connection
+        connection.is_usable = self._is_usable
         for method in ("commit", "rollback"):
             setattr(connection, method, partial(self._end_transaction, method))
         for method in ("on_commit", "get_rollback", "set_rollback"):
@@ -311,6 +338,15 @@ class _ConnectionHooks:
         if block := self.find_block():
             block.join()
         type(self.connection).ensure_connection(self.connection)
+
+    def _is_usable(self) -> bool:
+        """Check the connection without joining, which would raise if it is dead."""
+        connection = self.connection
+        undo = _swap(connection, {"connection": _get_driver_connection(connection)})
+        try:
+            return bool(type(connection).is_usable(connection))
+        finally:
+            _swap(connection, undo)
 
     def _call_joined(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         if block := self.find_block():
@@ -477,6 +513,9 @@ class _Block:
         state["temporary_connection"] = connection.cursor  # would close what it has opened
         state["close"] = self._close_later
         state["close_if_unusable_or_obsolete"] = partial(setattr, self, "_is_request_over", True)
+        if not is_explicit and vars(connection).get("connection") is not None:
+            state["connection"] = _UNSET  # see `_JoinOnAccess`
+            state["close_if_health_check_failed"] = NoneType  # a no-op, since `join` checks
         self._outer = _swap(connection, state)
         hooks.blocks.append(self)
         transaction.before_commit(self._check_before_commit)
@@ -484,7 +523,7 @@ class _Block:
 
     def _close_later(self) -> None:
         """Abort, but keep the connection from Django's pool while a branch may run on it."""
-        if self.connection.connection is not None:
+        if _get_driver_connection(self.connection) is not None:
             self._is_lost = True
             self.transaction.abort(f"Django's connection {self.connection.alias!r} was closed")
 
@@ -523,6 +562,8 @@ class _Block:
                     inner.update(needs_rollback=True, rollback_exc=error)
             raise
         finally:
+            if self.branch or self._test_savepoint:
+                inner.pop("connection", None)
             self._outer = _swap(connection, inner)
             self._hooks.is_paused = False
 

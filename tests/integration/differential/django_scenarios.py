@@ -424,3 +424,22 @@ def earlier_cursor_copies_and_streams(run):
         run.call(lambda: (load("pin"), refuse()))
         run.call(lambda: (list(cursor.stream("DELETE FROM item RETURNING id")), refuse()))
         run.call(partial(load, "rod"))
+
+
+def insert_through_driver(name):
+    with connection.connection.cursor() as cursor:
+        cursor.execute("INSERT INTO item (name) VALUES (%s)", [name])
+
+
+@program(raises=True)
+def first_statement_is_on_the_drivers_connection(run):
+    connection.ensure_connection()
+    driver_connection = connection.connection
+    run.call(lambda: (insert_through_driver("pin"), take(), refuse()))
+    run.call(lambda: (insert_through_driver("rod"), run.note("inserted")))
+    run.call(lambda: (connection.is_usable(), connection.connection is driver_connection))
+
+
+@program("alias", raises=True)
+def atomic_request_uses_the_drivers_connection(run):
+    request(lambda: (quantities(), run.call(lambda: (insert_through_driver("pin"), refuse()))))
