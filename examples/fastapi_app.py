@@ -26,7 +26,7 @@ from syncpoint import (
 from syncpoint.postgres import PostgreSQL
 
 engine = create_async_engine(os.environ["ACCOUNTS_URL"].replace("://", "+psycopg://", 1))
-accounts = PostgreSQL("accounts", engine, auto_enlist=True)
+accounts = PostgreSQL("accounts", engine, auto_enlist="strict")
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(
     os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),
@@ -69,6 +69,7 @@ async def transfer(order: Order, session: Session, key: Key) -> dict[str, int]:
     balance = result.scalar_one_or_none()
     if balance is None:
         raise HTTPException(404, "no such account")  # any exception rolls both back
+    await session.commit()  # takes effect together with the ledger's entry
     conn = await ledger.connection()
     await conn.execute("INSERT INTO entry VALUES (%s, %s, %s)", (key, order.target, order.amount))
     return {"balance": balance}

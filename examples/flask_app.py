@@ -19,7 +19,7 @@ from syncpoint import (
 from syncpoint.postgres import PostgreSQL
 
 engine = create_engine(os.environ["ACCOUNTS_URL"].replace("://", "+psycopg://", 1))
-accounts = PostgreSQL("accounts", engine, auto_enlist=True)
+accounts = PostgreSQL("accounts", engine, auto_enlist="strict")
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(
     os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),

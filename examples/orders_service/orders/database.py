@@ -11,7 +11,7 @@ from .settings import settings
 
 engine = create_async_engine(str(settings.database_url))
 create_session = async_sessionmaker(engine)
-database = PostgreSQL("orders", engine)
+database = PostgreSQL("orders", engine, auto_enlist="strict")
 coordinator = Coordinator(
     settings.database_url, cluster="orders", service="orders", participants=[database]
 )

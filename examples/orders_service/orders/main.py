@@ -21,7 +21,7 @@ from syncpoint import (
 )
 
 from . import repository
-from .database import coordinator, create_session, database, engine
+from .database import coordinator, create_session, engine
 from .models import Customer, Order, Product
 from .schemas import OrderRequest, OrderView
 
@@ -66,7 +66,6 @@ app = FastAPI(lifespan=lifespan)
 async def place_order(
     body: OrderRequest, session: Session, customer: CurrentCustomer, key: Key
 ) -> OrderView:
-    await database.enlist(session, flush_on_commit=True)
     product = await session.get(Product, body.sku)
     if product is None:
         raise HTTPException(404, "no such product")

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from types import ModuleType
+from typing import Any
 
 import httpx
 import pytest
 from fastapi import Depends
+from sqlalchemy.ext.asyncio import AsyncSession
 
 from syncpoint.testing import assert_atomic, lose_answer, refuse, unreachable
 from tests.integration.howto.serving import BALANCE, ExampleDatabases, load
@@ -138,6 +141,25 @@ async def test_fastapi_current_user_and_committing_repository_are_atomic(
     responses = await asyncio.gather(*(pay("a1", "/patient") for _ in range(30)))
     assert [response.text for response in responses if response.status_code != 200] == []
     assert shop.balance("a1") == BALANCE - 31 * 30 and shop.entries() == {"a1": 31}
+
+
+async def test_fastapi_dependency_begin_block_commits_with_endpoint(
+    client: httpx.AsyncClient, example: ModuleType, shop: ExampleDatabases
+) -> None:
+    async def get_session() -> AsyncIterator[AsyncSession]:
+        async with AsyncSession(example.engine) as session, session.begin():
+            yield session
+
+    async def withdraw_without_commit(session: AsyncSession, account: Any, amount: int) -> None:
+        account.balance -= amount
+
+    example.app.dependency_overrides[example.get_session] = get_session
+    example.withdraw = withdraw_without_commit
+    pay = partial(client.post, "/payments?target=bob&amount=30", headers={"X-User": "a1"})
+    with refuse(example.ledger, "a deferred constraint"):
+        assert (await pay()).status_code == 409
+    assert (await pay()).status_code == 200
+    assert shop.balance("a1") == BALANCE - 30 and shop.entries() == {"a1": 1}
 
 
 async def test_fastapi_non_retryable_abort_is_409(
