@@ -109,6 +109,8 @@ class MySQLBranch:
         """The object on which the application runs its statements."""
         self.proxy: Any = None
         """A wrapper of the session's connection, which runs each statement under `guard`."""
+        self.is_lent = False
+        """True once a statement has run through `proxy`, and so perhaps past an ORM."""
         self.is_in_orm = False
         self.is_demoted = False
         """True once the server was found read-only, so that its sessions must not be reused."""
@@ -293,6 +295,7 @@ class MySQLBranch:
 
         As in PostgreSQL, an error aborts the branch until it is rolled back to a savepoint.
         """
+        self.is_lent = True
         self.before_statement(statement)
         try:
             yield

@@ -160,6 +160,10 @@ class MySQLORMDatabase:
             rows = execute_on_dbapi(self._name, connection, branch.counters_query)
         return branch.has_changed_rows(rows)
 
+    def has_lent_connection(self, transaction: Transaction) -> bool:
+        branch = self._branches.by_transaction.get(transaction)
+        return branch is not None and branch.is_lent
+
     def has_written(self, connection: Any) -> bool | None:
         """Compare the counters with those of the previous call in the same transaction."""
         driver = getattr(connection, "driver_connection", connection)

@@ -199,7 +199,8 @@ class AutoSessionGuard(SessionGuard):
                 self._abort_unfinished()
                 self._ended.append(self._root)
             for guard in self._list_connection_guards():
-                guard.handle.forget_work()
+                if not guard.handle.is_undone_by_close:
+                    guard.handle.forget_work()
         finally:
             close()
 
@@ -218,13 +219,25 @@ class AutoSessionGuard(SessionGuard):
     @property
     def _is_unfinished(self) -> bool:
         """True if `close()` must abort."""
-        return self._has_writes
+        return any(
+            each.handle.has_uncommitted_writes and not each.handle.is_undone_by_close
+            for each in self._list_connection_guards()
+        )
 
     def _before_commit(self) -> Any:
         if self.session.in_transaction():
             return super()._before_commit()
         self.override(self.session, get_bind=self._reject_late_statement)
         return None
+
+    def _prepare_commit(self) -> None:
+        if not self._root.is_active and any(
+            each.handle.wants_savepoint for each in self._list_connection_guards()
+        ):
+            self.session.rollback()  # a failed flush has undone its work already, or has aborted
+            self.override(self.session, get_bind=self._reject_late_statement)
+        else:
+            super()._prepare_commit()
 
     def _prepare_root(self) -> None:
         session = self.session

@@ -29,6 +29,7 @@ from .function_calls import count_changes, find_volatile_calls
 from .guard import AUTOMATIC, BeginBlock, EnlistMode, Guard, Scope, guards, other_transaction_error
 from .interface import SQLDatabase, is_branch_over
 from .participant_pool import dispose_copies
+from .session_savepoint import SessionSavepoint
 from .shared_connection import (
     MODES,
     ConnectionHandle,
@@ -42,6 +43,8 @@ _listeners_lock = threading.Lock()
 
 class ConnectionGuard(Guard):
     """An enlisted `Connection`, whose statements go through `handle` to the branch."""
+
+    is_executing = False
 
     def __init__(self, scope: Scope, connection: Connection, handle: ConnectionHandle) -> None:
         super().__init__(scope, connection)
@@ -80,6 +83,16 @@ class ConnectionGuard(Guard):
     def allow_commit(self) -> None:
         super().allow_commit()
         self.handle.allows_commit = True
+
+    def use_savepoint(self) -> None:
+        """Let a rollback under "strict" undo this connection's work instead of aborting."""
+        if self.mode is EnlistMode.STRICT:
+            if not self.handle.has_uncommitted_writes:
+                self.handle.forget_work()  # applying the connection's options counts as a use
+            self.handle.wants_savepoint = True
+            with self.shared.statement_lock:
+                if self.shared.savepoint is None:
+                    self.shared.savepoint = SessionSavepoint(self._scope, self.shared)
 
     def commit(self, **_: object) -> None:
         super().commit()
@@ -159,11 +172,14 @@ class ConnectionGuard(Guard):
             if not self._holds_lock:
                 raise TransactionAborted("another thread kept the connection until the deadline")
         try:
+            if self.shared.savepoint is not None:
+                self.shared.savepoint.before_statement(self, statement, is_nested=bool(savepoint))
+            self.is_executing = True
             branch.before_statement(statement)
             if self.mode in AUTOMATIC and not self.is_explicit:
                 self._classify(statement, summary.effect, is_savepoint=savepoint is not None)
         except BaseException:
-            self._unlock()
+            self._end_statement()
             raise
         return statement
 
@@ -215,7 +231,7 @@ class ConnectionGuard(Guard):
             if self.mode in AUTOMATIC:
                 self._track_writes(statement)
         finally:
-            self._unlock()
+            self._end_statement()
         if self.shared.branch is not None:
             self.shared.branch.after_statement(statement, rowcount)
 
@@ -261,13 +277,14 @@ class ConnectionGuard(Guard):
                 self._writer = asyncio.current_task()
 
     def note_error(self, error: BaseException) -> None:
-        self._unlock()
+        self._end_statement()
         self.shared.last_error = error
         self.handle.has_failed = True
         if self.shared.branch is not None:
             self.shared.branch.note_error(error)
 
-    def _unlock(self) -> None:
+    def _end_statement(self) -> None:
+        self.is_executing = False
         if self._holds_lock:
             self._holds_lock = False
             with suppress(RuntimeError):  # a listener's error has left it with another thread

@@ -263,6 +263,27 @@ class Scope:
             if has_work:
                 abort()
 
+    def has_work_besides(self, shared: SharedConnection) -> bool:
+        """Return True if a participant other than that of `shared` may have changes."""
+        transaction = cast(GlobalTransaction, self.transaction)
+        if transaction.is_doomed or transaction.is_over or transaction._has_work_elsewhere:
+            return True
+        sessions = (each for each in self.sessions if not each.uses_only(shared.dialect))
+        handles = (each.handle for each in self.connections if each.shared is not shared)
+        own = shared.database.participant
+        branches = (each for each in transaction._list_local_branches() if each[0] is not own)
+        try:
+            return (
+                any(each.has_unflushed_changes for each in sessions)
+                or any(
+                    each.has_uncommitted_writes or each.shared.has_committed_writes
+                    for each in handles
+                )
+                or any(starmap(self._may_have_written, branches))
+            )
+        except Exception:  # without an answer, only an abort is safe
+            return True
+
     def _may_have_written(self, participant: object, xid: Xid) -> bool:
         if isinstance(participant, Memory):
             return participant._has_written(xid)
@@ -298,6 +319,7 @@ class Scope:
             for shared in self.shared.values():
                 shared.is_over = True
                 shared.abort_if_work = None
+                shared.savepoint = None
             for owner in self.connections:
                 sqlalchemy_compat.deactivate_savepoints(owner.connection)
             # The stack runs backwards, so sessions end before the connections that they use.

@@ -126,6 +126,9 @@ class SQLDatabase(Protocol):
         `connection` is the branch's DBAPI connection if SQLAlchemy uses it, and otherwise None.
         """
 
+    def has_lent_connection(self, transaction: Transaction) -> bool:
+        """Return True if the branch may get statements that no ORM sees, as by `connection()`."""
+
     def has_written(self, connection: Any) -> bool | None:
         """Return whether the connection's open transaction has written, or None if unknown.
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.orm import Mapper, Session
 
 from syncpoint.adapter import (
@@ -106,6 +106,11 @@ class SessionGuard(Guard):
     def has_unflushed_changes(self) -> bool:
         session = self.session
         return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))
+
+    def uses_only(self, dialect: Dialect) -> bool:
+        """Return True if the session's transaction is known to concern only one engine."""
+        binds: list[Any] = sqlalchemy_compat.list_session_connections(self.session)
+        return all(bind and bind.dialect is dialect for bind in binds or [self.session.bind])
 
     def enter(self) -> None:
         on_enter, self._on_enter = self._on_enter, lambda: None

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from sqlalchemy import Connection, Dialect, Engine, Pool
@@ -27,6 +27,7 @@ from syncpoint.adapter import (
     TransactionError,
     one_line,
 )
+from syncpoint.coordinator.runtime.frames import get_package
 from syncpoint.coordinator.transaction.retries import is_retryable
 
 from .interface import (
@@ -37,7 +38,10 @@ from .interface import (
     reject_autocommit,
     run_coroutine,
 )
-from .sqlalchemy_compat import BaseProxy, configured_isolation_level
+from .sqlalchemy_compat import EXECUTION_GLOBALS, BaseProxy, configured_isolation_level
+
+if TYPE_CHECKING:
+    from .session_savepoint import SessionSavepoint
 
 _LIBPQ_IDLE = 0
 _ISOLATION_LEVELS = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
@@ -56,6 +60,15 @@ _HINTS = {
     "detach": "it returns to its pool when the transaction ends",
     "begin": "it has begun already; use begin_nested() for a savepoint",
 }
+_ADD_SAVEPOINT = (
+    "To undo only one session's work, bind it to the engine with "
+    'join_transaction_mode="create_savepoint", or use begin_nested()'
+)
+_SAVEPOINT_LIMITS = (
+    'With join_transaction_mode="create_savepoint", a rollback still aborts if another participant '
+    "has work, another session wrote meanwhile, or connection() or a raw cursor was used: change "
+    "the order, or use begin_nested()"
+)
 DISCARD_IF_CHANGED = "syncpoint.discard_if_changed"
 """In the `info` of a connection that must not be reused if its branch changes the session."""
 
@@ -153,6 +166,10 @@ class SharedConnection:
     """The scope's method of that name, under `auto_enlist=True`."""
     has_committed_writes = False
     """True if a handle has committed an evident write. The server cannot report some DDL."""
+    savepoint: SessionSavepoint | None = None
+    """Exists once a session with `join_transaction_mode="create_savepoint"` has joined."""
+    has_raw_use = False
+    """True once a handle has given a cursor or the driver's connection to anyone but SQLAlchemy."""
 
     def __init__(
         self, transaction: Transaction, database: SQLDatabase, dialect: Dialect, proxy: Any
@@ -246,6 +263,8 @@ class SharedConnection:
                 raise ArgumentError(f"isolation_level {level!r} is not one of {_ISOLATION_LEVELS}")
             modes.append(f"ISOLATION LEVEL {level}")
         if modes:
+            if self.savepoint is not None:
+                self.savepoint.release()
             branch = self.require_branch()
             statement = f"SET TRANSACTION {', '.join(modes)}"
             branch.before_statement(statement)
@@ -259,16 +278,24 @@ class SharedConnection:
         known = {"isolation_level": self.dialect.default_isolation_level, **self.modes}
         self.set_modes({key: new for key, new in options.items() if new != known.get(key, False)})
 
-    def abort(self, action: str, error: BaseException | None = None, *, lost: bool = False) -> None:
+    def abort(
+        self, action: str, error: BaseException | None = None, *, lost: bool = False, hint: str = ""
+    ) -> None:
         """Mark the transaction rollback-only, because SQLAlchemy has discarded a part of it."""
         if self.is_over:
             return
         reason = f"{self.database.participant.name} was {action} by SQLAlchemy"
-        doom(self.transaction, reason, error or sys.exc_info()[1] or self.last_error, lost=lost)
+        error = error or sys.exc_info()[1] or self.last_error
+        doom(self.transaction, reason, error, lost=lost, hint=hint)
 
 
 def doom(
-    transaction: Transaction, reason: str, error: BaseException | None, *, lost: bool = False
+    transaction: Transaction,
+    reason: str,
+    error: BaseException | None,
+    *,
+    lost: bool = False,
+    hint: str = "",
 ) -> None:
     """Mark a transaction rollback-only. It is retryable if `error` is."""
     if isinstance(error, asyncio.CancelledError):
@@ -277,6 +304,8 @@ def doom(
         cause = getattr(error, "orig", None) or error
         reason += f" after {type(cause).__name__}: {one_line(cause)}"
     retryable = lost or (error is not None and is_retryable(error))
+    if hint and not retryable:
+        reason = f"{reason.removesuffix('.')}. {hint}"
     abort = TransactionAborted(reason, retryable=retryable)
     abort.__context__ = error  # it may yet be attributed to a read-only server
     transaction.doom(abort)
@@ -287,6 +316,9 @@ class ConnectionHandle(BaseProxy):
 
     Afterwards it leads to `own`, which `check_out` provides if the handle had no connection.
     """
+
+    is_strict = False
+    wants_savepoint = False
 
     def __init__(
         self, shared: SharedConnection, own: Any = None, check_out: Callable[[], Any] | None = None
@@ -313,6 +345,7 @@ class ConnectionHandle(BaseProxy):
 
     def __getattr__(self, name: str) -> Any:
         if name not in ("info", "record_info", "is_detached"):
+            self.shared.has_raw_use |= get_package(sys._getframe(1)) != "sqlalchemy"
             self.shared.note_access()
             self._untracked_uses += 1
         return getattr(self.target, name)
@@ -324,11 +357,14 @@ class ConnectionHandle(BaseProxy):
     @property
     def driver_connection(self) -> Any:
         driver = self._use().driver_connection
+        self.shared.has_raw_use = True
         self.shared.note_access()
         return getattr(driver, "borrowed", driver)
 
     def cursor(self, *args: Any, **options: Any) -> Any:
         cursor = self._use().cursor(*args, **options)
+        if sys._getframe(1).f_globals is not EXECUTION_GLOBALS:  # the usual caller, checked faster
+            self.shared.has_raw_use |= get_package(sys._getframe(1)) != "sqlalchemy"
         self.shared.note_access(cursor)
         return cursor
 
@@ -340,6 +376,23 @@ class ConnectionHandle(BaseProxy):
         if not self.is_valid:
             self.shared.require_branch()
         return self.target
+
+    @property
+    def has_work(self) -> bool:
+        """True if a rollback may have something to undo."""
+        return self.has_uncommitted_writes or self.has_failed or self._untracked_uses > 0
+
+    @property
+    def has_earlier_work(self) -> bool:
+        """Like `has_work`, but without the cursor whose statement is about to run."""
+        return self.has_uncommitted_writes or self.has_failed or self._untracked_uses > 1
+
+    @property
+    def is_undone_by_close(self) -> bool:
+        """True if it has a savepoint, and work that `close()` cannot leave in the transaction."""
+        savepoint = self.shared.savepoint
+        has_savepoint = savepoint is not None and savepoint.is_owned_by(self)
+        return has_savepoint and (self.has_uncommitted_writes or self.has_failed)
 
     def abandon_stream(self) -> None:
         if self.shared.stream is not None and self.shared.stream[0] is self:
@@ -356,6 +409,8 @@ class ConnectionHandle(BaseProxy):
         self._untracked_uses = 0
 
     def commit(self) -> None:
+        if self.shared.savepoint is not None:
+            self.shared.savepoint.release(self)
         self.shared.has_committed_writes |= self.has_uncommitted_writes
         self.has_committed_work |= self.has_uncommitted_writes or self._untracked_uses > 0
         self.forget_work()
@@ -367,11 +422,23 @@ class ConnectionHandle(BaseProxy):
     def rollback(self) -> None:
         if self._has_own:
             self.own.rollback()
-        elif self.has_uncommitted_writes or self.has_failed or self._untracked_uses:
-            self.shared.abort("rolled back")
-            self.forget_work()
+        elif self.has_work:
+            self._discard_work()
+        elif self.shared.savepoint is not None:
+            self.shared.savepoint.release(self)
         elif self._is_used and self.shared.abort_if_work and not _is_local_rollback.get():
             self.shared.abort_if_work(partial(self.shared.abort, "rolled back"))
+
+    def _discard_work(self) -> None:
+        shared = self.shared
+        is_undone = False
+        try:
+            is_undone = shared.savepoint is not None and shared.savepoint.roll_back(self)
+        finally:
+            if not is_undone:
+                hint = _SAVEPOINT_LIMITS if self.wants_savepoint else _ADD_SAVEPOINT
+                shared.abort("rolled back", hint=hint if self.is_strict else "")
+            self.forget_work()
 
     def close(self) -> None:
         if self._has_own:

@@ -57,7 +57,9 @@ class SnapshotConnection(SharedConnection):
     def set_modes(self, options: Mapping[str, Any]) -> None:
         """Keep the modes of the snapshot."""
 
-    def abort(self, action: str, error: BaseException | None = None, *, lost: bool = False) -> None:
+    def abort(
+        self, action: str, error: BaseException | None = None, *, lost: bool = False, hint: str = ""
+    ) -> None:
         """Do nothing: a snapshot has no work to discard."""
 
     def release(self) -> None:

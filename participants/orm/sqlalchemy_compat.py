@@ -28,6 +28,8 @@ from syncpoint.coordinator.runtime.posix import get_start_time
 
 OPEN_BLOCK = dict.fromkeys(("_transaction_is_active", "_rollback_can_be_called"), lambda: True)
 """The methods with which an ended transaction lets its `with` block continue."""
+EXECUTION_GLOBALS = vars(sqlalchemy.engine.default)
+"""The globals of the module that creates the cursors of SQLAlchemy's own statements."""
 _POOL_EVENTS = [name for name in vars(PoolEvents) if name[0] != "_" and name != "dispatch"]
 
 

@@ -156,7 +156,7 @@ class PostgresResourceManager:
         return entry if entry is not None and entry.is_open else None
 
     async def get_connection(
-        self, transaction: GlobalTransaction, lock: LockHandle | None = None
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None, *, lends: bool = True
     ) -> AnyManagedConnection:
         """Return the transaction's connection, opening the branch and checking fences as needed."""
         entry = self._entries.get(transaction)
@@ -168,6 +168,7 @@ class PostgresResourceManager:
         if lock is not None or transaction.guarding:
             await self.fences.check_tokens(transaction, entry, lock)
         entry.is_used = True
+        entry.is_lent |= lends
         return entry.branch.managed
 
     async def _open_branch(self, transaction: GlobalTransaction, entry: Enlistment) -> None:
@@ -192,7 +193,7 @@ class PostgresResourceManager:
         return now + min(seconds, (transaction.waits_end - now) / 2)
 
     def get_sync_connection(
-        self, transaction: GlobalTransaction, lock: LockHandle | None = None
+        self, transaction: GlobalTransaction, lock: LockHandle | None = None, *, lends: bool = True
     ) -> ManagedSyncConnection[Any]:
         """Return a synchronous transaction's connection; called in one of its threads."""
         entry = self._entries.get(transaction)
@@ -203,6 +204,7 @@ class PostgresResourceManager:
         if lock is not None or transaction.guarding:
             self.fences.check_tokens_blocking(transaction, entry, lock)
         entry.is_used = True
+        entry.is_lent |= lends
         managed = entry.managed
         assert isinstance(managed, ManagedSyncConnection)
         return managed
@@ -623,6 +625,8 @@ class Enlistment(msgspec.Struct, eq=False, dict=True):
     """Locks whose fencing tokens were checked, which must precede any user statement."""
     is_used: bool = False
     """True once user code has received the connection."""
+    is_lent: bool = False
+    """True once `connection()` or an outbox has received it, whose statements bypass an ORM."""
     is_opening: bool = False
     """True while a task opens the branch. Other tasks must `wait_for_opening`."""
     opening_ended: asyncio.Event | None = None

@@ -153,6 +153,10 @@ class PostgresDatabase:
         transaction = cast(GlobalTransaction, transaction)
         return write_locks.may_have_written(self._get_manager(), transaction, connection)
 
+    def has_lent_connection(self, transaction: Transaction) -> bool:
+        entry = self._get_manager().find_open(cast(GlobalTransaction, transaction))
+        return entry is not None and entry.is_lent
+
     def is_named_by(self, url: Any) -> bool:
         return inspection.has_location(url, self.location)
 
@@ -426,7 +430,7 @@ class PostgresDatabase:
             finally:
                 raw.lock.release()
                 external.deliver_notifications()
-        manager.get_sync_connection(transaction, lock)
+        manager.get_sync_connection(transaction, lock, lends=False)
 
     async def _enlist_async_psycopg(
         self, transaction: GlobalTransaction, raw: Any, lock: LockHandle | None, owner: str = ""
@@ -441,7 +445,7 @@ class PostgresDatabase:
                     await manager.enlist(transaction, external)
             finally:
                 external.deliver_notifications()
-        await manager.get_connection(transaction, lock)
+        await manager.get_connection(transaction, lock, lends=False)
 
     def _busy_error(self) -> Exception:
         return enlist_error(self._name, "a statement is running on it", "Wait for it to finish")
@@ -505,6 +509,7 @@ class PostgresDatabase:
         entry = self._get_manager().find_open(transaction)
         if entry is None or entry.driver is None:
             return await self.connection(transaction, None)
+        entry.is_lent = True
         return DriverExecutor(await self._enlist_driver(transaction, entry.driver, None))
 
     def blocking_executor(self) -> Any:
@@ -516,6 +521,7 @@ class PostgresDatabase:
         if entry is None or entry.driver is None:
             return self.get_connection(transaction, None)
         session = transaction.run(self._enlist_driver(transaction, entry.driver, None))
+        entry.is_lent = True
         return BlockingDriverExecutor(session, transaction)
 
 
