@@ -119,8 +119,12 @@ class PostgresPool:
         """Make room within the pool's size for a connection that the caller opens and closes."""
         await self._acquire_slot(deadline)
         try:
-            if len(self._idle) > self._free_slots:
-                self._idle.pop().close()
+            async with asyncio.timeout_at(deadline):
+                while self._count_unassigned() > self._free_slots:
+                    if self._idle:
+                        self._idle.pop().close()
+                    else:
+                        await asyncio.wait(self._openings, return_when=asyncio.FIRST_COMPLETED)
             yield
         finally:
             self._release_slot()
@@ -295,6 +299,10 @@ class PostgresPool:
 
     def _pending_waiters(self) -> list[asyncio.Future[ServerConnection]]:
         return [waiter for waiter in self._connection_waiters if not waiter.done()]
+
+    def _count_unassigned(self) -> int:
+        """Count idle connections, and attempts whose waiter has received another connection."""
+        return len(self._idle) + len(self._openings) - len(self._pending_waiters())
 
     def _count_connected(self) -> int:
         return self.size - self._free_slots - len(self._connection_waiters) + len(self._idle)

@@ -234,3 +234,16 @@ async def test_pooler_with_capacity_allows_full_pool() -> None:
     pool.enable_pooler_mode()
     await asyncio.sleep(capacity.INITIAL_GROWTH_INTERVAL * 12)
     assert pool.capacity.limit == 20
+
+
+async def test_reserved_slot_counts_a_connection_that_is_being_opened() -> None:
+    server = FakeServer(9, seconds=1.0)
+    pool = PostgresPool(server.open, size=2)
+    first = await pool.acquire(FOREVER)
+    waiting = asyncio.create_task(pool.acquire(FOREVER))
+    await asyncio.sleep(0.1)
+    pool.release(first)
+    assert await waiting is first
+    async with pool.reserve_slot(FOREVER):
+        await server.open()
+        assert server.used == 2
