@@ -172,6 +172,8 @@ class SagaDriver:
         self._calls: dict[StepId, tuple[CallStep, asyncio.Task[None]]] = {}
         self._failing: dict[StepId, frozenset[str]] = {}
         """The participants of each step whose last call or fence may have failed to connect."""
+        self._released_steps: set[StepId] = set()
+        """The steps whose first call has no backoff, since only the previous owner was at fault."""
         self._timers: dict[StepId, CancellableTimer] = {}
         self._committed: StepId | None = None
         """The latest transactional step that this driver has seen commit."""
@@ -302,6 +304,8 @@ class SagaDriver:
     def open(self, arguments: bytes, entries: Sequence[JournalEntry] = ()) -> None:
         """Start the state machine with the complete journal, which is empty for a new saga."""
         self.keys.load(arguments, entries)
+        if entries:
+            self._released_steps = self._host.fitness.find_released_steps(entries)
         self._function = EvictableFunction(
             self._saga, arguments, self.run, self._host.threads, self._context, self.saga_id
         )
@@ -514,6 +518,10 @@ class SagaDriver:
             case CallStep(started):
                 admission = Admission(self._host, self, action)
                 self.admissions[started.step] = admission
+                if started.step in self._released_steps:
+                    self._released_steps.remove(started.step)
+                    if action.not_before_ms <= self._host.clock.now_ms():
+                        admission.end_backoff()
                 self._calls[started.step] = action, self._create_task(self._call(admission))
             case BeginCall(call) if (step := call.started.step) in self.admissions:
                 self._calls[step] = call, self._calls[step][1]

@@ -19,7 +19,8 @@ from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.model import MemberId, RunId
 from syncpoint.coordinator.runtime.retry import exponential_delay
 
-from ..core.model import UNLOADED
+from ..core.model import UNLOADED, JournalEntry, OwnerChanged, StepId
+from ..core.state import SagaJournalState
 from ..journal.store import PASSED_ON, WOKEN_AHEAD, read_entries
 from ..log_records import log_saga
 from .polling import run_in_batches
@@ -65,6 +66,21 @@ class WorkerFitness:
             return self.has_fitter_peer()
         is_lacking = not release.needs.isdisjoint(self._unreachable)
         return is_lacking and self._has_peer_with(release.needs)
+
+    def find_released_steps(self, entries: Sequence[JournalEntry]) -> set[StepId]:
+        """Return the steps that were failing when an unfit peer released this journal's saga."""
+        members = self._engine.known_members
+        if not any(beat.unreachable for beat in members.values()):
+            return set()
+        events = (event for entry in entries for event in entry.events)
+        changes = [event for event in events if isinstance(event, OwnerChanged)]
+        if len(changes) < 2 or changes[-1] != UNLOADED:
+            return set()
+        owner = members.get(changes[-2].member)
+        if owner is None or set(owner.unreachable or ()) <= self._unreachable.keys():
+            return set()
+        steps = SagaJournalState.from_entries(entries).steps.values()
+        return {step.id for step in steps if step.current.failures}
 
     async def drop_released(self, chosen: Sequence[SagaRun]) -> Sequence[SagaRun]:
         """Omit from a claim what others have released, since a fitter peer may only be busy."""

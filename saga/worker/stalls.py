@@ -3,7 +3,7 @@
 A *stall* is a period without a turn of the loop, so long that other members may presume this one
 dead. A late timer reveals it afterwards. A coroutine's time between two suspensions is measured, so
 its blocking calls are attributed to it. A task that it creates, or a thread that holds the GIL,
-cannot be told from other code or from a paused process, so such a step is only a *suspect*.
+looks the same as other code or a paused process, so such a step is only a *suspect*.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from datetime import datetime
 
 import pytest
@@ -227,6 +227,21 @@ async def test_saga_waits_while_every_worker_is_unfit(workers, fault) -> None:
     other.ledger.fault = ""
     other.errors = [ConnectionError()]  # the earlier outages have used up no attempt
     await asyncio.wait_for(handle.result(), 100)
+
+
+@pytest.mark.parametrize("saga", ["order", "declined"])
+async def test_next_owner_does_not_repeat_the_backoff(workers, saga) -> None:
+    first, second = workers
+    for worker in workers:
+        worker.ledger.fault = "refused"
+    handle = await getattr(first, saga).start()
+    await asyncio.sleep(120)  # the backoff reaches its maximum
+    second.ledger.fault = ""
+    with suppress(SagaCompensated):
+        await handle.result()
+    entries = await first.read_journal(handle.id)
+    [release] = [entry for entry in entries if entry.events == (UNLOADED,)]
+    assert entries[-1].clock_ms - release.clock_ms < 5000
 
 
 async def test_release_is_not_a_crash(workers) -> None:
