@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Coroutine, Mapping
 from contextvars import Token
 from functools import partial
+from traceback import walk_tb
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -22,7 +23,8 @@ from ..engine.names import NameKind
 from ..errors import TransactionAborted, TransactionError
 from ..locks.lock import current_locks
 from ..model import Claim, TransactionId
-from ..runtime.log_setup import log_transaction
+from ..runtime.frames import format_frame, is_syncpoint_frame
+from ..runtime.log_setup import emit, log_transaction
 from ..runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked, run_or_undo
 from ..sanitize import get_error_message
 from . import idempotency
@@ -43,11 +45,15 @@ from .context import (
 from .fingerprint_codec import CallFingerprint, encode_fingerprint
 from .hooks import JoinExit, JoinObserver
 from .labels import MAX_LABELS
+from .retries import is_retryable
 from .transaction import GRACE_SECONDS, GlobalTransaction
 
 _T = TypeVar("_T")
 
 logger = logging.getLogger("syncpoint.transactional")
+
+_warned: set[tuple[str, str, int]] = set()
+"""The functions for which `_warn_of_undone_commit` has logged: their name, file and line."""
 
 
 class TransactionOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,6 +118,8 @@ class _BaseScope:
         hooks = transaction.hooks
         hooks.joined_blocks -= 1
         if error is not None:
+            if hooks.is_called and not hooks.joined_blocks:
+                _warn_of_undone_commit(transaction, error, self._options)
             # The outer body may catch the error, but this block's partial work must not commit.
             transaction.doom(_abort_cause_for(error, transaction))
             return
@@ -200,7 +208,7 @@ class TransactionScope(_BaseScope):
                 await transaction.hooks.run_before_commit()
             except BaseException as raised:
                 error = hook_error = raised
-        conclusion = _leave_body(transaction, token, error)
+        conclusion = _leave_body(transaction, token, error, self._options)
         # The deadline must no longer cancel this task: the commit has its own handling of it.
         task, self._body_task = self._body_task, None
         transaction._driver.timer.clear(transaction)
@@ -301,7 +309,7 @@ class BlockingTransactionScope(_BaseScope):
                 transaction.hooks.run_before_commit_blocking()
             except BaseException as raised:
                 error = hook_error = raised
-        conclusion = _leave_body(transaction, token, error)
+        conclusion = _leave_body(transaction, token, error, self._options)
         try:
             transaction.run(conclusion)
         except EventLoopBlocked as stalled:
@@ -382,14 +390,17 @@ def _leave_body(
     transaction: GlobalTransaction,
     token: Token[GlobalTransaction | None],
     error: BaseException | None,
+    options: TransactionOptions,
 ) -> Coroutine[Any, Any, None]:
     """Restore the previous current transaction, and return the coroutine that finishes this one.
 
     Call it after the `before_commit` callbacks, whose work belongs in the transaction.
     """
     reset_current(token)
-    if isinstance(error, GeneratorExit):
-        _log_generator_closed(transaction)
+    if error is not None:
+        _warn_of_undone_commit(transaction, error, options)
+        if isinstance(error, GeneratorExit):
+            _log_generator_closed(transaction)
     if transaction.hooks.outside_work_checks or transaction.hooks.unknown_outcomes:
         return _conclude_with_outside_work(transaction, error)
     return transaction.conclude(error)
@@ -444,6 +455,39 @@ def _log_generator_closed(transaction: GlobalTransaction) -> None:
             "are rolled back: do not yield values inside a transaction"
         )
         log_transaction(logger, logging.ERROR, transaction.id_in_logs, "generator-closed", message)
+
+
+def _warn_of_undone_commit(
+    transaction: GlobalTransaction, error: BaseException, options: TransactionOptions
+) -> None:
+    """Warn, once per function, if its exception rolls back writes that it has committed."""
+    hooks = transaction.hooks
+    if not hooks.has_session_commit or hooks.join_observer is not None:
+        return
+    is_failure = isinstance(error, TransactionError) or is_retryable(error)
+    if is_failure or not isinstance(error, Exception):  # the function did not choose to raise
+        return
+    frames = (frame for frame, _ in walk_tb(error.__traceback__) if not is_syncpoint_frame(frame))
+    if (frame := next(frames, None)) is None:
+        return
+    # Functions may share a name, and those with another decorator share their first frame's code.
+    name = f"the step {options.step}" if options.step else options.description
+    key = (name, frame.f_code.co_filename, frame.f_code.co_firstlineno)
+    if key in _warned:
+        return
+    _warned.add(key)
+    emit(
+        logger,
+        logging.WARNING,
+        "commit-undone",
+        "{function} raised {error} after a session's commit(), so those writes are rolled back too "
+        "({place}). To keep them, make them in a function with propagation='requires_new', or "
+        "raise outside the transaction. This is logged once per function",
+        function=name,
+        error=type(error).__name__,
+        place=format_frame(frame),
+        transaction=transaction.id_in_logs,
+    )
 
 
 def _abort_cause_for(error: BaseException, transaction: GlobalTransaction) -> TransactionAborted:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from sqlalchemy import Connection, Dialect, Engine, Pool
@@ -411,7 +411,10 @@ class ConnectionHandle(BaseProxy):
     def commit(self) -> None:
         if self.shared.savepoint is not None:
             self.shared.savepoint.release(self)
-        self.shared.has_committed_writes |= self.has_uncommitted_writes
+        if self.has_uncommitted_writes:
+            self.shared.has_committed_writes = True
+            if self.is_strict:
+                cast(Any, self.shared.transaction).hooks.has_session_commit = True
         self.has_committed_work |= self.has_uncommitted_writes or self._untracked_uses > 0
         self.forget_work()
         if self._has_own:

@@ -19,7 +19,7 @@ from tests.integration.differential.comparison import (
 )
 from tests.integration.differential.engine_run import STRICT, execute, wait
 from tests.integration.differential.sql_scenarios import DUPLICATE, QUANTITIES, TAKE
-from tests.integration.differential.sqlalchemy_scenarios import ASYNC, Item, state, take
+from tests.integration.differential.sqlalchemy_scenarios import ASYNC, Item, refuse, state, take
 
 SCENARIOS = Scenarios(STRICT)
 body, program = SCENARIOS.body, SCENARIOS.program
@@ -47,6 +47,12 @@ def duplicates_between_commits(run, _):
 def duplicate_without_the_setting(run, session):
     save(session, "pin")
     save(session, "nut")
+
+
+@body(raises=True, **differs(Difference.COMMIT, stored=""))
+def exception_follows_commit(run, _):
+    save(run.session(**SETTING), "pin")
+    refuse()
 
 
 @program()

@@ -1,4 +1,4 @@
-"""Existing error handling keeps working under "strict", or the application is told why not."""
+"""Existing error handling keeps working under "strict", on every driver."""
 
 from __future__ import annotations
 
