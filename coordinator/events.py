@@ -45,7 +45,13 @@ class Enlisted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Published(msgspec.Struct, frozen=True, gc=False):
-    """The transaction id is about to leave this process, so a commit must be recorded."""
+    """The transaction id is about to leave this process, so a commit must be recorded.
+
+    Attributes:
+        by_heartbeat: The only cause is the transaction's age.
+    """
+
+    by_heartbeat: bool = False
 
 
 class CommitRequested(msgspec.Struct, frozen=True, gc=False):
@@ -73,10 +79,15 @@ class AbortRequested(msgspec.Struct, frozen=True, gc=False):
 
 
 class Voted(msgspec.Struct, frozen=True, gc=False):
-    """A branch responded to `Prepare`. An exception from the participant counts as ABORTED."""
+    """A branch responded to `Prepare`. An exception from the participant counts as ABORTED.
+
+    Attributes:
+        as_last_resource: It has used `Prepare.may_delegate`, and is still open.
+    """
 
     branch: BranchId
     vote: Vote
+    as_last_resource: bool = False
 
 
 class Decided(msgspec.Struct, frozen=True, gc=False):
@@ -161,11 +172,12 @@ class Prepare(msgspec.Struct, frozen=True, gc=False):
     """Ask a branch to prepare.
 
     With `carries`, the branch may stay open and vote READY instead. At most one branch gets that
-    option.
+    option. With `may_delegate`, it is the only branch, and may stay open as a last resource.
     """
 
     branch: Branch
     carries: bool = False
+    may_delegate: bool = False
 
 
 class Decide(msgspec.Struct, frozen=True, gc=False):

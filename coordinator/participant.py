@@ -249,6 +249,21 @@ class LastResource(Protocol):
 
 
 @runtime_checkable
+class OptionalLastResource(OnePhase, LastResource, Protocol):
+    """A participant that can commit some work that it cannot prepare. Not for other adapters.
+
+    Its owner commits such a branch with `commit_one_phase`. With `commit=True`, `ask` only reads
+    the outcome. It raises `OutcomeUnknown` if the resource can no longer tell.
+    """
+
+    async def _vote_as_last_resource(self, xid: Xid, home: LogLocation | None) -> Vote | None:
+        """Leave a branch open and vote PREPARED with a token for `ask`, or vote ABORTED.
+
+        Return None if it should vote as usual, for example to record the decision at `home`.
+        """
+
+
+@runtime_checkable
 class LoggingLastResource(Protocol):
     """A participant whose commit can record the decision, if the log is in its database.
 

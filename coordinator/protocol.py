@@ -27,6 +27,10 @@ an unrequested vote. With two branches the commit is recorded even if one is rea
 knowing that before PREPARE would cost a round trip. Read-only branches end after the decision; a
 private transaction with no others has no record.
 
+Some work can commit but not prepare, and its duration must not decide its outcome. So if only the
+heartbeat has ruled out a one-phase commit, the branch may vote as a last resource. It commits in
+one phase after `Decided(delegated)`, which excludes a recorded abort.
+
 An abort under a claim is recorded, because the next attempt waits for that record. Its rollbacks
 are sent at the same time, so that an unavailable log keeps no rows locked. Other aborts that need
 no record are recorded afterwards, for operators.
@@ -110,6 +114,7 @@ class TransactionStateMachine:
         "_heuristic",
         "_locks",
         "_one_phase",
+        "_open_last_resource",
         "_open_requests",
         "_private",
         "_sagas",
@@ -119,6 +124,7 @@ class TransactionStateMachine:
         "has_claims",
         "has_last_resource",
         "id",
+        "may_delegate",
         "outcome",
         "phase",
         "reason",
@@ -140,6 +146,10 @@ class TransactionStateMachine:
         self.retryable = False
         self.has_claims = bool(claims)
         self.has_last_resource = False
+        self.may_delegate = False
+        """True if the id would be private but for the heartbeat."""
+        self._open_last_resource: Branch | None = None
+        """The branch that has voted `as_last_resource`, until it is told to end."""
         self._private = private and not claims and not votes_shared
         self._claims = claims
         self._votes_shared = votes_shared
@@ -244,6 +254,7 @@ class TransactionStateMachine:
         return []
 
     def _publish(self, event: Published) -> list[Action]:
+        self.may_delegate = event.by_heartbeat and (self._private or self.may_delegate)
         self._private = False
         return []
 
@@ -270,6 +281,9 @@ class TransactionStateMachine:
         if not unvoted:
             return self._on_all_voted()
         chosen = self._choose_logging_branch(unvoted, last)
+        if self.may_delegate and len(self._enlisted) == 1 and unvoted[0].one_phase:
+            may_delegate = not (event.attachment or event.sagas)
+            return [Prepare(unvoted[0].branch, chosen is not None, may_delegate)]
         actions: list[Action] = [Prepare(other.branch) for other in unvoted if other is not chosen]
         if chosen is not None:
             actions.append(Prepare(chosen.branch, True))  # last, since it may vote synchronously
@@ -297,6 +311,8 @@ class TransactionStateMachine:
             return []
         if event.vote.kind is VoteKind.ABORTED:
             return self._abort(event.vote.reason, event.vote.retryable)
+        if event.as_last_resource:
+            self._open_last_resource = self._get_branch(event.branch)
         if self._one_phase is not None and len(self._votes) == len(self._enlisted) - 1:
             last, self._one_phase = self._one_phase, None
             if self._private and all(v.kind is VoteKind.READ_ONLY for v in self._votes.values()):
@@ -321,7 +337,7 @@ class TransactionStateMachine:
             if vote.kind not in (VoteKind.PREPARED, VoteKind.READY):
                 continue
             branch = self._get_branch(name)
-            if self._enlisted[name].last_resource:
+            if self._enlisted[name].last_resource or self._open_last_resource:
                 last = branch
                 continue
             named.append(branch)
@@ -398,6 +414,9 @@ class TransactionStateMachine:
         if event.answer is Verdict.ABORT or event.decision.last_resource is None:
             return self._roll_back()
         self.phase = Phase.DELEGATED
+        if (branch := self._open_last_resource) is not None:
+            self._open_last_resource = None
+            return [CommitOnePhase(branch)]
         # Only the process that proposed the commit may attempt it. Recovery asks for an abort.
         return [AskLastResource(event.decision.last_resource, commit=self._commit_proposed)]
 
@@ -431,6 +450,10 @@ class TransactionStateMachine:
             for branch, vote in self._votes.items()
             if vote.kind is VoteKind.READ_ONLY and branch in self._enlisted
         ]
+        if self._open_last_resource is not None:  # recovery finds only prepared branches
+            readers.append(self._open_last_resource.id)
+            self._open_last_resource = None
+            self._commit_proposed = False  # a late delegation must not ask for its commit
         # Their responses can arrive in any later phase.
         self._open_requests |= dict.fromkeys(readers, 0)
         return [Rollback(self._enlisted.pop(branch).branch) for branch in readers]
@@ -556,7 +579,7 @@ class TransactionStateMachine:
         known = {branch.id: branch for branch in self.branches}
         if self._decision is not None:
             known |= {b.id: self._locate_branch(b.id, b) for b in self._decision.branches}
-            if self._decision.last_resource is not None:
+            if self._decision.last_resource is not None and self._open_last_resource is None:
                 known.pop(self._decision.last_resource.id, None)  # it has already aborted
         if not known:
             self.phase = Phase.ENDED

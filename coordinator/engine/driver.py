@@ -91,6 +91,7 @@ from ..participant import (
     FastPathParticipant,
     LastResource,
     LoggingLastResource,
+    OptionalLastResource,
     Participant,
     SendRequest,
 )
@@ -466,8 +467,15 @@ class TransactionDriver:
         branch = action.branch
         location = self._colocated_log.home if action.carries else None
         try:
+            participant = self._get_participant(branch)
+            if (
+                action.may_delegate
+                and isinstance(participant, OptionalLastResource)
+                and (vote := await participant._vote_as_last_resource(branch.xid, location))
+            ):
+                return Voted(branch.id, vote, as_last_resource=True)
             if location is None:
-                vote = await self._get_participant(branch).prepare(branch.xid)
+                vote = await participant.prepare(branch.xid)
             else:
                 resource = self.context.logging_resources[branch.participant]
                 vote = await resource.prepare_or_stay(branch.xid, location)
@@ -563,6 +571,11 @@ class TransactionDriver:
         except ProtocolError:
             raise
         except TransactionError as error:
+            participant = self._get_participant(action.branch)
+            if self.core.phase is Phase.DELEGATED and isinstance(participant, LastResource):
+                with suppress(Exception):  # recovery asks again, and reports the error
+                    verdict = await participant.ask(action.branch, commit=False)
+                    return ResourceDecided(verdict, str(error), retryable=True)
             # No event follows, and no other process can release the read-only sessions.
             readers = (branch for branch in self.core.branches if branch.id != action.branch.id)
             rollbacks = (self._get_participant(reader).rollback(reader) for reader in readers)
@@ -661,9 +674,12 @@ class TransactionDriver:
 
     def _find_branch_sender(self, action: Prepare | Commit | AskLastResource) -> SendRequest | None:
         branch = action.branch
-        if isinstance(action, Prepare) and action.carries:
-            return self._defer_prepare(branch)
-        if isinstance(action, AskLastResource) and not action.commit:
+        if isinstance(action, Prepare):
+            if action.may_delegate:
+                return None
+            if action.carries:
+                return self._defer_prepare(branch)
+        elif isinstance(action, AskLastResource) and not action.commit:
             return None
         participant = self.context.fast_path.get(branch.participant)
         if participant is None or (self.remote_branches and branch.id in self.remote_branches):

@@ -589,7 +589,7 @@ class TransactionEngine:
         lister = BranchSessionLister(self.participants)
         activity = self.deadlocks.list_activity(now - PUBLISH_AFTER_SECONDS)
         for driver in self.drivers.values():
-            # A listed id rules out a one-phase commit. Leave out the short transactions, which
+            # A listed id needs a recorded commit. Leave out the short transactions, which
             # would pay for a record, and those that cannot have one.
             if (
                 now - driver.started_at < PUBLISH_AFTER_SECONDS
@@ -599,7 +599,7 @@ class TransactionEngine:
                 continue
             if driver.core.private and not driver.core.decided:
                 # Anyone who can read the id may request an abort, so the commit must be recorded.
-                driver.post(Published())
+                driver.post(Published(by_heartbeat=True))
             branches = tuple(branch.participant for branch in driver.core.branches)
             remaining = max(driver.deadline - now, 0.0)
             in_flight.append(

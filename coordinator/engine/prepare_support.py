@@ -5,7 +5,8 @@ written and the commit needs no record, or together with the decision, if the lo
 database. Every other combination is rejected, and a retry cannot change that.
 
 Such a writer waits for the other votes, and its transaction's id is not published by the heartbeat.
-It cannot be a last resource: its outcome would be looked up by an xid, which a crash can reassign.
+It cannot be a last resource for other branches: its outcome would be looked up by an xid, which
+proves nothing after a promotion.
 
 `is_called` is True in a service that was called within another service's transaction.
 """

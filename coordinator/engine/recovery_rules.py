@@ -133,8 +133,11 @@ class InDoubtTracker:
         # Any ordinary commit is briefly prepared, so one observation is no sign of a problem.
         if observation.sweeps < 2:
             return False
-        # Following a recorded decision cannot abort work that its owner would have committed.
-        return record is not None or not self._is_live(transaction, owners, now, alive)
+        # Following a recorded decision cannot abort work that its owner would have committed. A
+        # last resource could be aborted, which is urgent only if other branches wait for it.
+        if record is not None and (branches or get_sole_last_resource(record) is None):
+            return True
+        return not self._is_live(transaction, owners, now, alive)
 
     def _is_live(
         self,
@@ -160,6 +163,13 @@ def get_owners(branches: tuple[Branch, ...], record: DecisionRecord | None) -> s
     """Return the members that prepared `branches` or, if there are none, the record's branches."""
     named = () if record is None else record.decision.named
     return {branch.xid.member for branch in branches or named}
+
+
+def get_sole_last_resource(record: DecisionRecord) -> Branch | None:
+    """Return the undecided last resource of a record that has no other branch."""
+    if record.unresolved and not record.decision.branches:
+        return record.decision.last_resource
+    return None
 
 
 def list_pending(record: DecisionRecord | None) -> list[Branch]:

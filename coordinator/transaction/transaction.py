@@ -180,12 +180,13 @@ class GlobalTransaction:
         Reading it forces the commit to be recorded, because anyone who knows the id may request an
         abort. If it is read too late for a record, only this process can report the outcome.
         """
-        if self._driver.core.private:
+        core = self._driver.core
+        if core.private or (core.may_delegate and core.phase is Phase.ACTIVE):
             if self.blocking and asyncio_compat.running_loop() is not self.loop:
                 self.run(self._publish_on_loop())
             else:
                 self._publish_id()
-        return self._driver.core.id
+        return core.id
 
     @property
     def id_in_logs(self) -> TransactionId:
@@ -198,11 +199,11 @@ class GlobalTransaction:
     def _publish_id(self) -> None:
         """Publish the id, so that the outcome can be queried. Call on the event loop."""
         core = self._driver.core
-        if not core.private:
+        if not (core.private or core.may_delegate):
             return
         if core.phase in _BEFORE_PROPOSAL:
             self._driver.post(Published())
-        else:  # too late for a record
+        elif core.private:  # too late for a record
             self._engine.track_unrecorded(core)
 
     @property

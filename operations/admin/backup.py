@@ -33,6 +33,7 @@ from rich.progress import Progress
 
 from syncpoint._console import notify
 from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.recovery_rules import get_sole_last_resource
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import LogFreeze, RegisteredResource
@@ -438,6 +439,7 @@ class Backup:
 
         async def read_resources() -> None:
             resources.extend(await freeze.resources())
+            await self._check_no_delegation(freeze)
 
         if self.kind == "dump":
             captures = [database.mark(self._id, _EXPORT) for database in self._databases]
@@ -447,6 +449,17 @@ class Backup:
         await gather_all([read_resources(), *captures])
         await run_concurrently(*(database.unmark() for database in self._databases))
         self._match(resources)  # a service may have registered another database
+
+    async def _check_no_delegation(self, freeze: LogFreeze) -> None:
+        """Fail this attempt if a restore could not tell whether a database has a commit."""
+        names = {name for database in self._databases for name in database.participants}
+        for record in await freeze.unfinished():
+            last = get_sole_last_resource(record)
+            if last is not None and last.participant in names:
+                raise TransactionError(
+                    f"transaction {record.transaction} is still committing in {last.participant}; "
+                    "if its process has ended, run `syncpoint recover`"
+                )
 
     async def _create_restore_point(self, first: _Database) -> None:
         """Mark all databases on the server of `first`, and then create its restore point."""

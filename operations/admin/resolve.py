@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 
 import msgspec
 
@@ -19,8 +20,13 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import AbortCause, AbortReason
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.recovery import read_record, scan_participants
-from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
+from syncpoint.coordinator.engine.recovery_rules import RecoveryCase, get_sole_last_resource
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    OutcomeUnknown,
+    TransactionError,
+    one_line,
+)
 from syncpoint.coordinator.log.base import (
     DecisionRecord,
     Incident,
@@ -49,7 +55,7 @@ from syncpoint.coordinator.model import (
     Verdict,
     Xid,
 )
-from syncpoint.coordinator.participant import Participant
+from syncpoint.coordinator.participant import OptionalLastResource, Participant
 from syncpoint.coordinator.passwords import mask_passwords
 from syncpoint.coordinator.runtime.log_setup import emit, log_transaction
 from syncpoint.coordinator.runtime.scheduling import now_ms
@@ -368,6 +374,11 @@ async def _roll_back(
 async def _resolve_branch(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
     engine = coordinator.engine()
     record = await _read_record(engine.log, order.transaction)
+    last = None if record is None else get_sole_last_resource(record)
+    if last is not None and last.id == order.branch:
+        resource = _get_participant(coordinator, last.participant)
+        if isinstance(resource, OptionalLastResource) and await engine.locator.drop_foreign([last]):
+            return await _record_lost_outcome(engine.log, resource, last, order)
     incident = await _find_quarantined(engine.log, order)
     xid = Xid.parse(incident.gid)
     assert xid is not None
@@ -394,6 +405,27 @@ async def _resolve_branch(coordinator: Coordinator, order: ResolveOrder) -> Reso
         how = f"{order.verb} was ordered by {decision.by}, and it ended otherwise: {outcome.kind}"
     evidence = f" ({outcome.evidence})" if outcome.evidence else ""
     return Resolution(f"{label}: {how}{evidence}{conflicts}", [branch], "", outcome, decision)
+
+
+async def _record_lost_outcome(
+    log: Log, resource: OptionalLastResource, branch: Branch, order: ResolveOrder
+) -> Resolution:
+    """Record how a last resource ended, if only an operator can tell. No data changes."""
+    label = f"branch {branch.id} of {branch.participant}"
+    with suppress(OutcomeUnknown):
+        verdict = await resource.ask(branch, commit=True)
+        raise ResolveRejected(
+            f"the database reports {verdict} for {label}: the sweep records that, or "
+            "`syncpoint recover`"
+        )
+    await _check_earlier_decisions(log, str(branch.xid), order)
+    if order.dry_run:
+        return Resolution(f"{label} would be recorded as ended by {order.verb}", [branch])
+    decision = await record_decision(log, str(branch.xid), order.verdict, order.reason, order.by)
+    _check_against_decision(decision, order)
+    if await log.record_answer(order.transaction, order.verdict) is not order.verdict:
+        raise ResolveRejected(f"another outcome of {label} was recorded first")
+    return Resolution(f"{label} is recorded as ended by {order.verb}", [branch], decision=decision)
 
 
 async def _check_earlier_decisions(log: Log, gid: str, order: ResolveOrder) -> str:

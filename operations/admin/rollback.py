@@ -15,6 +15,7 @@ import msgspec
 
 from syncpoint.coordinator.config import OIDCConfig
 from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.recovery_rules import get_sole_last_resource
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.log import base, open_log
 from syncpoint.coordinator.log.base import KEY_SPACE, PAGE_SIZE, DecisionRecord, Log
@@ -44,6 +45,7 @@ _EXPIRE = "stop recording such results, and wait for `key_retention`, or repeate
 _RULES: dict[str, dict[str, tuple[str, str]]] = {
     "0.5.0": {
         "shared-name": ("Unfinished transactions under a name of several resources", _RECOVER),
+        "delegated": ("Unfinished commits of slow transactions on one database", _RECOVER),
         "remote-call": ("Sagas that have called a remote saga", _FINISH),
         "remote-arguments": ("Queued remote sagas with a secret or optional argument", _START),
         "parked-step": ("Sagas with a parked step", "resume or compensate them"),
@@ -138,6 +140,13 @@ async def _iter_features(
         async for record in base.scan_all_records(log):
             if isinstance(record, DecisionRecord) and any(pins_identity(record, n) for n in shared):
                 yield "shared-name", record.transaction
+    databases = {
+        each.name for each in await log.resources() if each.identity.startswith("postgres")
+    }
+    async for record in base.scan_all_records(log):
+        last = get_sole_last_resource(record) if isinstance(record, DecisionRecord) else None
+        if last is not None and last.participant in databases:
+            yield "delegated", record.transaction
     if release not in ("0.2.0", "0.1.0"):  # later ones support the rest, which takes a read per key
         return
     after = ""

@@ -404,6 +404,22 @@ class PostgreSQL(OutageProbe):
                 manager.slots.release(xid.branch)
             return vote
 
+    async def _vote_as_last_resource(self, xid: Xid, home: LogLocation | None) -> Vote | None:
+        manager = self._require_open()
+        open_branch = manager.branches.get(xid.branch)
+        if open_branch is None:
+            return None
+        async with open_branch.lock:  # after a failure, the rollback drops the branch
+            return await open_branch.vote_as_last_resource(manager.completer, home)
+
+    async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
+        """Report the outcome of a slow transaction's only branch; see `LastResource.ask`.
+
+        Only `commit_one_phase` commits such a branch. `DatabaseUnavailable` means that the call
+        should be retried, and `OutcomeUnknown` that the server can no longer tell.
+        """
+        return await self._require_open().completer.resolve_last_resource(branch, aborts=not commit)
+
     def prepare_at_once(self, xid: Xid) -> SendRequest | None:
         """Prepare a branch on the fast path; see `FastPathParticipant.prepare_at_once`."""
         manager = self._require_open()

@@ -21,6 +21,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import lru_cache
+from typing import Self
 
 import msgspec
 from psycopg import IsolationLevel
@@ -88,6 +89,12 @@ def reports_cancelled_wait(message_level: str | None, synchronous_commit: str | 
 def confirm(same_server: str) -> bytes:
     """Build a transaction that waits for the standbys; it returns a row if `same_server` holds."""
     return f"{LABEL}{AWAIT_STANDBYS}; SELECT 1 WHERE {same_server}".encode()
+
+
+def persist_xids(same_server: str) -> bytes:
+    """Like `confirm`, but always flush the WAL, so that no crash can reassign an earlier xid."""
+    # This write needs no table or privilege, and logical decoding does not report it.
+    return f"{LABEL}{AWAIT_STANDBYS}; SELECT lo_unlink(lo_create(0)) WHERE {same_server}".encode()
 
 
 # The commit protocol.
@@ -402,7 +409,7 @@ class PostgresBranchToken(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.encode(self)
 
     @classmethod
-    def decode(cls, token: bytes) -> PostgresBranchToken | None:
+    def decode(cls, token: bytes) -> Self | None:
         """Decode a token; return None for an empty one, as a branch found by recovery has."""
         if not token:
             return None
@@ -410,6 +417,12 @@ class PostgresBranchToken(msgspec.Struct, frozen=True, array_like=True):
             return msgspec.msgpack.decode(token, type=cls)
         except msgspec.DecodeError as error:
             raise ProtocolError(f"{token!r} is not a token of a PostgreSQL branch") from error
+
+
+class LastResourceToken(PostgresBranchToken, frozen=True):
+    """The token of a branch that commits unprepared, and whose xid is durable nevertheless."""
+
+    has_foreign_servers: bool = False
 
 
 class VolatileXid(PostgresBranchToken, frozen=True):

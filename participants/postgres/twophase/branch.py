@@ -57,6 +57,7 @@ from .connections import BranchConnection, DriverConnection, LibpqConnection, Se
 from .slots import PreparedSlots
 from .votes import PrecommitChecker
 
+POOLER_WAIT_SECONDS = 1.0
 STILL_OPEN = Vote(VoteKind.READY, reason="its branch must be prepared first")
 """The result of a commit that could not record the decision, and has left the branch intact."""
 EXTENSION_DELAY = 0.5
@@ -264,6 +265,43 @@ class PostgresBranch:
             return vote
         finally:
             await self._connection.release()
+
+    async def vote_as_last_resource(
+        self, completer: BranchCompleter, location: LogLocation | None
+    ) -> Vote | None:
+        """Stay open for `commit_one_phase`, or return None if `prepare` must follow.
+
+        A failed PREPARE rolls back, and no query reveals a pending NOTIFY, so every writer that
+        cannot record the decision at `location` avoids it.
+        """
+        try:
+            session = self._connection.end_for_commit()
+            if self._libpq.is_unused:
+                return None
+            state = await self._run_precommit_check(session, keeps_role=True)
+            if state.xid8 is None:
+                return None
+            if location and state.login_role and await self._can_record_decision(session, location):
+                return None
+            server = session.server_info
+            timeout = self._context.seconds_left / 2
+            if session.is_pooled:  # its other connections may all wait for this branch's locks
+                timeout = min(timeout, POOLER_WAIT_SECONDS)
+            if not await completer.persist_xids(server, timeout):
+                return None
+            # A crash before that could have reassigned the xid, but would have ended the session.
+            if not (reply := await session.execute(unprepared.HAS_XID)).succeeded:
+                raise votes.reject_failed_check(self._name, reply)
+        except BaseException as error:
+            return await self._vote_no_or_raise(error)
+        token = statements.LastResourceToken(
+            state.xid8,
+            server.system_identifier,
+            server.timeline,
+            server.incarnation,
+            has_foreign_servers=bool(state.foreign_servers),
+        )
+        return Vote(VoteKind.PREPARED, token.encode())
 
     async def _prepare_driver_writer(
         self, session: AnySession, slots: PreparedSlots, location: LogLocation | None

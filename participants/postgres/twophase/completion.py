@@ -22,7 +22,7 @@ from typing import TypeVar
 
 import psycopg
 
-from syncpoint.coordinator.errors import ConfigurationError, ProtocolError, one_line
+from syncpoint.coordinator.errors import ConfigurationError, OutcomeUnknown, ProtocolError, one_line
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
@@ -57,6 +57,7 @@ from ..sql.responses import (
 )
 from ..sql.statements import (
     InDoubtPrepare,
+    LastResourceToken,
     PostgresBranchToken,
     PostgresServerInfo,
     PrecommitState,
@@ -298,6 +299,51 @@ class BranchCompleter:
                 return await self._resolve_missing_on_rollback(connection, branch, token)
             self._raise_unless_done(response, reply, branch.xid)
         return FINISHED
+
+    async def persist_xids(self, server: PostgresServerInfo, timeout: float) -> bool:
+        """Make the xids that a server has assigned as durable as prepared ones; return success."""
+        try:
+            async with asyncio.timeout(timeout):
+                reply = await self.execute(statements.persist_xids(statements.same_server(server)))
+        except (TimeoutError, DatabaseUnavailable, ConfigurationError):
+            return False
+        return (
+            reply.succeeded
+            and bool(reply.rows)
+            and not reply.replication_unconfirmed
+            and self.incarnations.current == server.incarnation
+        )
+
+    async def resolve_last_resource(self, branch: Branch, *, aborts: bool) -> Verdict:
+        """Return how a last resource ended. With `aborts`, terminate it if it is still running.
+
+        Raises:
+            OutcomeUnknown: The server can no longer tell, so an operator must.
+        """
+        token = LastResourceToken.decode(branch.token)
+        if token is None:
+            raise ProtocolError(f"branch {branch.xid} has not voted as a last resource")
+        async with self._checkout() as connection:
+            await self.identify(connection)
+            server = connection.server_info
+            if server.system_identifier != token.system_identifier:
+                raise _build_unknown_outcome(branch, "its url leads to another cluster now")
+            status = await self.fetch_xact_status(connection, token)
+            is_same_timeline = server.timeline == token.timeline
+            if status is XactStatus.IN_PROGRESS:
+                if aborts and is_same_timeline and server.incarnation == token.incarnation:
+                    await connection.execute(statements.terminate_by_xid(token.xid8, server))
+                raise DatabaseUnavailable(f"{self._name}: xid {token.xid8} is still in progress")
+            if status is XactStatus.ABORTED:
+                if token.has_foreign_servers:
+                    raise _build_unknown_outcome(branch, votes.FOREIGN_WRITES_WARNING)
+                return Verdict.ABORT
+            may_be_reused = not is_same_timeline or self.incarnations.may_have_lost(token, server)
+            if status is XactStatus.COMMITTED and not may_be_reused:
+                await self.confirm_replication(connection)
+                return Verdict.COMMIT
+        cause = f"xid {token.xid8} is {status}, but the server may have been promoted or restored"
+        raise _build_unknown_outcome(branch, cause)
 
     async def query_until_known(
         self,
@@ -568,6 +614,16 @@ class BranchCompleter:
                     f"{text}. Fix the role, the url or pg_hba.conf; the call will be retried"
                 ) from error
             raise DatabaseUnavailable(text) from error
+
+
+def _build_unknown_outcome(branch: Branch, cause: str) -> OutcomeUnknown:
+    transaction = branch.xid.transaction
+    return OutcomeUnknown(
+        f"{branch.participant} cannot tell how its commit ended: {cause}. Check the data, then run "
+        f"`syncpoint resolve {transaction}` with `--branch {branch.id}` and commit or rollback",
+        transaction_id=transaction,
+        recorded=False,
+    )
 
 
 async def resolve_lost_commit(

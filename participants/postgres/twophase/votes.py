@@ -50,9 +50,7 @@ from ..sql.statements import UNCONFIRMED, PostgresBranchToken, PostgresServerInf
 
 logger = logging.getLogger("syncpoint.postgres")
 
-_ONE_PHASE_HINT = (
-    "do that work in a short transaction without other participants or an idempotency key"
-)
+_ONE_PHASE_HINT = "do that work in a transaction without other participants or an idempotency key"
 _TEMP_TABLE_HINT = (
     "a function or trigger may have used the temporary one. Hand the rows over as arrays "
     "(INSERT ... SELECT * FROM unnest(%s::int[], %s::text[])), or put them into an UNLOGGED table"

@@ -12,12 +12,13 @@ There is one command per event; brackets mark optional parts:
     begin [handed] [claiming KEY]
     recover [NAME ...]
     enlist NAME [one-phase] [last-resource] [with-log] [VOTE]
-    publish
+    publish [by heartbeat]
     commit [with TEXT]
     commit starting SAGA
     commit under LOCK
     abort [retryable] [REASON]
     vote NAME VOTE                           VOTE: prepared, ready, read-only, aborted [REASON]
+    vote NAME last-resource
     stands abort
     stands commit [NAME ...] [ended NAME ...]
     stands delegated [NAME ...] to NAME [answered commit|abort] [ended NAME ...]
@@ -120,8 +121,8 @@ class Script:
         match keyword, rest:
             case "enlist", [name, *more]:
                 return self._enlisted(name, more)
-            case "publish", []:
-                return Published()
+            case "publish", [] | ["by", "heartbeat"]:
+                return Published(by_heartbeat=bool(rest))
             case "commit", []:
                 return CommitRequested()
             case "commit", ["with", *text]:
@@ -136,6 +137,8 @@ class Script:
                 return AbortRequested(" ".join(reason), retryable=True)
             case "abort", reason:
                 return AbortRequested(" ".join(reason))
+            case "vote", [name, "last-resource"]:
+                return Voted(branch(name).id, _vote(["prepared"]), as_last_resource=True)
             case "vote", [name, *vote]:
                 return Voted(branch(name).id, _vote(vote))
             case "stands", [verdict, *more]:

@@ -131,6 +131,8 @@ def describe(action: Action, names: dict[BranchId, str]) -> str:
             return f"Decide {describe_decision(decision)}{held}{noted}{begun}{under}"
         case CommitWithDecision(target, decision):
             return f"CommitWithDecision {target.participant}: {describe_decision(decision)}"
+        case Prepare(target, may_delegate=True):
+            return f"Prepare {target.participant}, or be the last resource"
         case Prepare(target, carries=True):
             return f"Prepare {target.participant}, or stay open"
         case AskLastResource(last_resource, commit):

@@ -1,0 +1,242 @@
+"""A slow transaction's only branch is its last resource. The log must agree with the database."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import psycopg
+import pytest
+from rich.progress import Progress
+
+from syncpoint import Coordinator, Status, TransactionAborted, TransactionError
+from syncpoint._operations.admin.backup import Backup
+from syncpoint._operations.admin.resolve import ResolveRejected, parse_order, resolve
+from syncpoint._operations.admin.rollback import find_blockers
+from syncpoint.coordinator.engine import engine
+from syncpoint.coordinator.runtime import failpoint
+from syncpoint.postgres import PostgreSQL
+from syncpoint.testing import crash_at, lose_response
+from tests.support.coordinator.slow_transactions import slow_transactions
+from tests.support.participants.postgres.bank import TAKE
+from tests.support.participants.postgres.branches import BALANCE
+from tests.support.participants.postgres.durable_bank import QUICK
+from tests.support.participants.postgres.private_server import PrivateServer
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import clean_database, gids, query
+from tests.support.waiting import PATIENCE, until
+
+NOTIFY = "NOTIFY jobs"
+XID = "SELECT pg_current_xact_id()::text::bigint"
+BLOCK_COMMIT = "DECLARE held CURSOR WITH HOLD FOR SELECT pg_advisory_xact_lock(7)"
+BLOCKED = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'advisory'"
+
+
+class Shop:
+    """A process with one database. `id` is that of its latest transaction."""
+
+    def __init__(self, database: str, log: Path | str) -> None:
+        self.accounts = PostgreSQL("accounts", database)
+        url = log if isinstance(log, str) else f"sqlite:///{log}/log.db"
+        self.coordinator = Coordinator(
+            url, cluster="shop", participants=[self.accounts], settings=QUICK
+        )
+
+    async def run(self, *statements: str) -> None:
+        async with self.coordinator.transaction() as transaction:
+            self.id = transaction.id_in_logs
+            connection = await self.accounts.connection()
+            for statement in statements:
+                await connection.execute(statement)
+
+    async def crash(self, point: str) -> None:
+        await self.coordinator.open()
+        async with crash_at(self.coordinator, point):
+            await self.run(TAKE, NOTIFY)
+
+    async def recover(self) -> Status:
+        """Open, try to abort the latest transaction, and return its final status."""
+        async with self.coordinator:
+            while (status := await self.coordinator.abort(self.id)) is Status.UNDECIDED:
+                await self.coordinator.recover()
+            return status
+
+
+@pytest.fixture(autouse=True)
+def slow() -> Iterator[None]:
+    with slow_transactions():
+        yield
+
+
+@pytest.fixture
+def shop(database: str, tmp_path: Path) -> Shop:
+    return Shop(database, tmp_path)
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[PrivateServer]:
+    with PrivateServer() as server:
+        yield server
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
+@pytest.mark.parametrize("has_log", [False, True])
+@pytest.mark.parametrize("fixture", ["database", "stock_database"])
+async def test_slow_notify_commits(request, tmp_path, fixture, has_log, level) -> None:
+    database = request.getfixturevalue(fixture)
+    shop = Shop(database, database if has_log else tmp_path)
+    async with shop.coordinator:
+        await shop.run(f"SET TRANSACTION ISOLATION LEVEL {level}", TAKE, NOTIFY)
+    assert query(database, BALANCE) == [(99,)]
+
+
+@pytest.mark.parametrize(("size", "statement"), [("5", NOTIFY), ("1", "SELECT 1")])
+async def test_slow_commit_behind_pgbouncer(database, tmp_path, size, statement) -> None:
+    pooler = Pgbouncer([database], {"pool_mode": "transaction", "default_pool_size": size})
+    try:
+        shop = Shop(pooler.start().urls[0], tmp_path)
+        async with shop.coordinator:
+            await shop.run(TAKE, statement)
+    finally:
+        pooler.close()
+    assert query(database, BALANCE) == [(99,)]
+
+
+async def test_slow_notify_commits_under_lock(shop, database) -> None:
+    async with shop.coordinator, shop.coordinator.lock("report"):
+        await shop.run(TAKE, NOTIFY)
+    assert query(database, BALANCE) == [(99,)]
+
+
+async def test_listed_transaction_can_be_aborted(shop, database, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(engine, "PUBLISH_AFTER_SECONDS", 0.0)
+    async with shop.coordinator, Shop(database, tmp_path).coordinator as operator:
+
+        async def list_ids() -> list[str]:
+            members = await operator.engine().members.alive()
+            return [each.transaction for member in members.values() for each in member.in_flight]
+
+        with pytest.raises(TransactionAborted, match="abort was recorded first"):
+            async with shop.coordinator.transaction():
+                await (await shop.accounts.connection()).execute(f"{TAKE}; {NOTIFY}")
+                await until(list_ids)
+                assert await operator.abort((await list_ids())[0]) is Status.ABORTED
+        assert query(database, f"{BALANCE} FOR UPDATE NOWAIT") == [(100,)]
+
+
+@pytest.mark.parametrize("is_taken_over", [False, True])
+async def test_running_commit_is_undecided(shop, database, tmp_path, is_taken_over) -> None:
+    other = Shop(database, tmp_path)
+    async with shop.coordinator, other.coordinator as operator:
+        with psycopg.connect(database) as blocker, pytest.MonkeyPatch.context() as patch:
+            patch.setattr(engine, "PUBLISH_AFTER_SECONDS", 0.0)
+            blocker.execute("SELECT pg_advisory_xact_lock(7)")
+            running = asyncio.create_task(shop.run(TAKE, BLOCK_COMMIT))
+            await until(lambda: query(database, BLOCKED))
+            for _ in range(3):
+                await operator.recover()
+                assert await operator.abort(shop.id) is Status.UNDECIDED
+            if is_taken_over:
+                record = (await operator.engine().log.read(shop.id)).record
+                with pytest.raises(TransactionError, match="still in progress"):
+                    await other.accounts.ask(record.decision.last_resource, commit=False)
+                await asyncio.wait([running])
+        with suppress(TransactionAborted):
+            await running
+        found = await operator.status(shop.id), query(database, BALANCE)[0][0]
+    assert found == ((Status.ABORTED, 100) if is_taken_over else (Status.COMMITTED, 99))
+    assert bool(running.exception()) is is_taken_over
+
+
+async def test_rejected_commit_is_recorded_as_aborted(shop) -> None:
+    async with shop.coordinator:
+        with pytest.raises(TransactionAborted, match="23505") as aborted:
+            table = "CREATE TEMPORARY TABLE draft (n int UNIQUE INITIALLY DEFERRED)"
+            await shop.run(table, "INSERT INTO draft VALUES (1), (1)")
+        assert not aborted.value.retryable
+        assert await shop.coordinator.status(shop.id) is Status.ABORTED
+
+
+async def test_lost_response_is_looked_up(shop, database) -> None:
+    async with shop.coordinator:
+        with lose_response(shop.accounts, "commit_one_phase"):
+            await shop.run(TAKE, NOTIFY)
+        assert await shop.coordinator.status(shop.id) is Status.COMMITTED
+    assert query(database, BALANCE) == [(99,)]
+
+
+POINTS = [
+    f"{effect}:{when}"
+    for effect in ("prepare", "decide", "one-phase", "record-answer")
+    for when in ("before", "after")
+]
+
+
+@pytest.mark.parametrize("point", POINTS)
+async def test_recovery_agrees_with_database(shop, database, point) -> None:
+    await shop.crash(point)
+    has_committed = POINTS.index(point) >= POINTS.index("one-phase:after")
+    assert await shop.recover() is (Status.COMMITTED if has_committed else Status.ABORTED)
+    assert query(database, BALANCE) == [(100 - has_committed,)]
+    assert not gids(database)
+
+
+@pytest.mark.parametrize(
+    ("point", "status"),
+    [("one-phase:before", Status.ABORTED), ("one-phase:after", Status.COMMITTED)],
+)
+async def test_recovery_agrees_after_server_crash(server, tmp_path, point, status) -> None:
+    database = clean_database(server.start())
+    shop = Shop(database, tmp_path)
+    await shop.coordinator.open()
+    async with crash_at(shop.coordinator, point):
+        crash_process = failpoint.handler
+
+        def crash_both(reached: str) -> None:
+            if reached == point:
+                server.stop("immediate")
+            crash_process(reached)
+
+        failpoint.install(crash_both)
+        # XID writes no WAL, so the crash could reassign its xid.
+        await shop.run(XID if status is Status.ABORTED else TAKE, NOTIFY)
+    server.start()
+    for _ in range(5):
+        query(database, XID)
+    assert await shop.recover() is status
+
+
+async def test_backup_waits_for_the_outcome(shop, tmp_path) -> None:
+    def back_up(timeout: float) -> object:
+        bar = Progress(disable=True)
+        return Backup(shop.coordinator, "restore-point", tmp_path / "copy", (), timeout, bar).run()
+
+    await shop.crash("one-phase:after")
+    with pytest.raises(TransactionError, match="no consistent snapshot"):
+        await asyncio.to_thread(back_up, 3)
+    await shop.recover()
+    assert await asyncio.to_thread(back_up, PATIENCE)
+
+
+async def test_operator_records_only_an_unprovable_outcome(server, tmp_path) -> None:
+    database = clean_database(server.start())
+    shop = Shop(database, tmp_path)
+    coordinator = shop.coordinator
+    await shop.crash("one-phase:after")
+    assert [each.kind for each in await find_blockers(coordinator, "0.5.0")] == ["delegated"]
+    await coordinator.open(sweep=False)
+    branch = (await coordinator.engine().log.read(shop.id)).record.decision.last_resource
+    with pytest.raises(ResolveRejected, match="the database reports commit"):
+        await resolve(coordinator, parse_order(shop.id, "rollback", branch.id, "guess", by="ann"))
+    await coordinator.close()
+
+    server.stop("immediate")
+    server.start()
+    query(database, "CHECKPOINT")  # now a restore would look the same
+    async with coordinator:
+        await coordinator.recover()
+        assert await coordinator.abort(shop.id) is Status.UNDECIDED
+        await resolve(coordinator, parse_order(shop.id, "commit", branch.id, "checked", by="ann"))
+        assert await coordinator.status(shop.id) is Status.COMMITTED

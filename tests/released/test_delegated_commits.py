@@ -1,0 +1,44 @@
+"""Release 0.5.0 leaves the interrupted commit of a slow transaction to a newer process."""
+
+from __future__ import annotations
+
+import pytest
+
+from syncpoint import Coordinator, Status
+from syncpoint.postgres import PostgreSQL
+from syncpoint.testing import crash_at
+from tests.released.versions import run
+from tests.support.coordinator.slow_transactions import slow_transactions
+from tests.support.participants.postgres.bank import TAKE
+
+pytestmark = pytest.mark.long
+
+ABORT = """
+import sys
+from syncpoint import Coordinator
+from syncpoint.postgres import PostgreSQL
+log, database, transaction = sys.argv[1:]
+shop = Coordinator(log, cluster="shop", participants=[PostgreSQL("accounts", database)])
+with shop.blocking:
+    shop.blocking.recover()
+    print(shop.blocking.abort(transaction).name)
+"""
+
+
+async def test_release_0_5_0_does_not_abort_delegated_commit(fifth, database, tmp_path):
+    log = f"sqlite:///{tmp_path}/log.db"
+    accounts = PostgreSQL("accounts", database)
+    shop = Coordinator(log, cluster="shop", participants=[accounts])
+    await shop.open()
+    with slow_transactions():
+        async with crash_at(shop, "one-phase:after"), shop.transaction() as transaction:
+            await (await accounts.connection()).execute(TAKE)
+    arguments = "-c", ABORT, log, database, transaction.id_in_logs
+    assert run(fifth, *arguments, cwd=tmp_path) == "UNDECIDED\n"
+    await shop.open(sweep=False)
+    try:
+        await shop.recover()
+        assert await shop.status(transaction.id_in_logs) is Status.COMMITTED
+    finally:
+        await shop.close()
+    assert run(fifth, *arguments, cwd=tmp_path) == "COMMITTED\n"

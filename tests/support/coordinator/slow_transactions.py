@@ -1,0 +1,23 @@
+"""Makes transactions count as slow, without waiting."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+
+@contextmanager
+def slow_transactions() -> Iterator[None]:
+    """List each transaction for a heartbeat just before it commits, as if it were old enough."""
+    commit = GlobalTransaction.commit
+
+    async def list_and_commit(transaction: GlobalTransaction) -> None:
+        transaction._engine._publish_in_flight(transaction.loop.time() + 2 * PUBLISH_AFTER_SECONDS)
+        await commit(transaction)
+
+    with patch.object(GlobalTransaction, "commit", list_and_commit):
+        yield
