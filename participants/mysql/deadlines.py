@@ -20,6 +20,7 @@ from syncpoint.adapter import LogId
 
 from .drivers import ServerSession
 from .errors import ServerError
+from .sql import format_kill
 
 GRACE_SECONDS = 3
 """The time after the deadline in which a live process ends its branch. Rounding adds up to 2 s."""
@@ -58,7 +59,11 @@ class DeadlineLocks:
 
 
 async def end_overdue_sessions(log: LogId, control: ServerSession) -> list[str]:
-    """Kill the sessions of the log's unprepared branches that have expired. Return their ids."""
+    """Kill the sessions of the log's unprepared branches that have expired. Return their ids.
+
+    Raises:
+        ServerError: The only such sessions are those of other users.
+    """
     sessions = "FROM information_schema.processlist"  # without PROCESS, those of the same user
     is_unprepared = f"IS_USED_LOCK({_format_name(log, 'id')}) = id"
     # The full test is long, so an idle server is spared it.
@@ -70,15 +75,19 @@ async def end_overdue_sessions(log: LogId, control: ServerSession) -> list[str]:
     now = int(clock[0][0])
     overdue = await control.execute(f"SELECT id {sessions} WHERE {_format_overdue(log, 'id', now)}")
     ended = []
+    is_denied = False
     for (session,) in overdue:
         try:
-            # The server repeats the test, since the session may have moved on to other work.
-            await control.execute(f"KILL IF({_format_overdue(log, session, now)}, {session}, NULL)")
+            await control.execute(format_kill(session, _format_overdue(log, session, now)))
         except ServerError as error:
             if error.code not in (ER.NO_SUCH_THREAD, ER.KILL_DENIED_ERROR):
                 raise
+            is_denied |= error.code == ER.KILL_DENIED_ERROR
         else:
             ended.append(session)
+    if is_denied and not ended:  # otherwise the next sweep reports it
+        message = "they belong to another user. Fix: give all processes the same database user"
+        raise ServerError(ER.KILL_DENIED_ERROR, message)
     return ended
 
 

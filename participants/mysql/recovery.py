@@ -25,7 +25,14 @@ from syncpoint.adapter import (
 from .database import MySQLDatabase
 from .drivers import Query
 from .errors import DatabaseUnavailable, ServerError
-from .sql import XA_RECOVER, format_lock_name, format_one_phase_lock_name, format_xa_id, parse_xa_id
+from .sql import (
+    XA_RECOVER,
+    format_kill,
+    format_lock_name,
+    format_one_phase_lock_name,
+    format_xa_id,
+    parse_xa_id,
+)
 
 OWNER_GRACE_SECONDS = 1
 """How long a session that still holds a branch may take to finish it, before it is killed."""
@@ -167,7 +174,7 @@ class BranchRecovery:
             if not owner:
                 return
             try:
-                await query(f"KILL {owner}")
+                await query(format_kill(owner, f"IS_USED_LOCK({lock}) = {owner}"))
             except ServerError as error:
                 if error.code != ER.NO_SUCH_THREAD:
                     raise

@@ -52,6 +52,15 @@ def format_one_phase_lock_name(xid: Xid) -> str:
     return f"'sp1:{xid.transaction}:{xid.branch}'"
 
 
+def format_kill(session: str, condition: str) -> str:
+    """Return a KILL that fails with NO_SUCH_THREAD unless the condition holds when it arrives.
+
+    By then the session may have other work, or a restart may have reused its id. ProxySQL would
+    also take a plain number for the id of one of its own clients.
+    """
+    return f"KILL IF({condition}, {session}, NULL)"
+
+
 def select_on_primary(*expressions: str) -> str:
     """Return a query for the expressions that also shows whether the server is read-only."""
     return f"SELECT {', '.join(('@@read_only', *expressions))} LIMIT 1"

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from syncpoint import Coordinator, TransactionAborted
+from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.adapter import FINISHED
 from syncpoint.mysql import MySQL
 from syncpoint.participants import conformance
@@ -73,6 +73,35 @@ async def test_delayed_kill_spares_the_next_branch_of_the_session(mysql_database
             assert await sweeping == 0
         assert await sweep_after(OVERDUE, mysql_database, client.stock._log) == 0
     assert balance(mysql_database) == 80
+
+
+async def test_delayed_kill_of_recovery_spares_the_next_branch_of_the_session(mysql_database):
+    database = mysql_database
+    async with (
+        Proxy(database.server.port) as proxy,
+        open_client("aiomysql", database, url=proxy.url(database.url)) as client,
+    ):
+        proxy.hold(b"KILL")
+        branches = client.stock._require_open()
+        async with blocked(client, database):
+            [branch] = branches.by_id.values()
+            recovering = asyncio.create_task(branches.recovery.abandon(branch.xid))
+            await until(proxy.held.is_set)
+        async with blocked(client, database):
+            proxy.deliver.set()
+            await recovering
+    assert balance(database) == 80
+
+
+async def test_sweep_reports_overdue_session_of_another_user(mysql_database):
+    database = mysql_database
+    user = database.name
+    database.query(f"CREATE USER {user} IDENTIFIED BY %s", [database.server.password])
+    database.query(f"GRANT SELECT, PROCESS ON *.* TO {user}")
+    async with open_client("pooled", database) as client, blocked(client, database):
+        with pytest.raises(TransactionError, match="the same database user"):
+            await sweep_after(OVERDUE, database, client.stock._log, user=user)
+    assert balance(database) == 90
 
 
 async def test_sweep_spares_session_with_its_own_timestamp(mysql_database):
