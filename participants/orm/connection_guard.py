@@ -153,8 +153,12 @@ class ConnectionGuard(Guard):
             active = active_transaction()
             if active is not self.transaction and (active or suspended_transaction()):
                 raise other_transaction_error(self.connection)
-        owner, result = self.shared.stream or (self.handle, None)
-        if owner is not self.handle and getattr(result, "cursor", None) is not None:
+        stream = self.shared.stream
+        if (
+            stream
+            and stream[0] is not self.handle
+            and getattr(stream[1], "cursor", None) is not None
+        ):
             raise TransactionError(
                 "another session or connection is streaming a result on the transaction's "
                 "connection, and would lose its remaining rows: fetch them first, or close it"
@@ -168,7 +172,8 @@ class ConnectionGuard(Guard):
             if summary.commands != ("select",):
                 self._notify_others(savepoint, is_write=summary.effect is Effect.WRITES)
         if self.transaction.blocking and not self._holds_lock:
-            self._holds_lock = self.shared.statement_lock.acquire(timeout=self._seconds_left)
+            acquire = self.shared.statement_lock.acquire
+            self._holds_lock = acquire(blocking=False) or acquire(timeout=self._seconds_left)
             if not self._holds_lock:
                 raise TransactionAborted("another thread kept the connection until the deadline")
         try:

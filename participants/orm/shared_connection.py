@@ -369,12 +369,15 @@ class ConnectionHandle(BaseProxy):
         return cursor
 
     def _use(self) -> Any:
-        if not self.shared.is_over and self.shared.branch is None:
-            self.shared.begin()
+        shared = self.shared
+        if shared.branch is None and not shared.is_over:
+            shared.begin()
         self._is_used = True
         self._untracked_uses += 1
+        if not shared.is_over and shared.proxy.is_valid:
+            return shared.proxy
         if not self.is_valid:
-            self.shared.require_branch()
+            shared.require_branch()
         return self.target
 
     @property
