@@ -186,6 +186,21 @@ async def test_own_sessions_and_connections_join(
     assert query(second_database, ENTRIES) == [("alice", 5), ("alice", 1), ("alice", -1)]
 
 
+async def test_error_handling_examples_keep_their_writes(
+    names: dict[str, Any], define: Define, second_database: str
+) -> None:
+    for text in ("create_async_engine", "add_fee", "save_entry", "pay_out"):
+        define(text)
+    async with names["coordinator"]:
+        for expected in ("saved", "duplicate"):
+            assert await names["save_entry"](Entry(id=0, account="alice", amount=3)) == expected
+        with pytest.raises(PermissionError):
+            await names["pay_out"]("bob", 101)
+        await names["pay_out"]("bob", 5)
+    await names["engine"].dispose()
+    assert query(second_database, ENTRIES) == [("alice", 3), ("bob", 0), ("bob", -5)]
+
+
 async def test_log_in_participant_commits(
     names: dict[str, Any], define: Define, second_database: str
 ) -> None:
