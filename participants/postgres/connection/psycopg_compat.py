@@ -173,6 +173,15 @@ def rebind_cursor(cursor: Any, connection: Any) -> None:
     cursor.format, cursor.arraysize = settings
 
 
+def rebind_notifies(exchange: PQGen[Any], pgconn: Any) -> PQGen[Any]:
+    """Move an exchange of `notifies()` to another libpq object. Return any other unchanged."""
+    frame = getattr(exchange, "gi_frame", None)
+    if frame is None or frame.f_code.co_name != "notifies" or set(frame.f_locals) != {"pgconn"}:
+        return exchange
+    rebound: PQGen[Any] = frame.f_globals["notifies"](pgconn)
+    return rebound
+
+
 def recreate_execute(arguments: Mapping[str, Any]) -> PQGen[Any]:
     """Return a new exchange for a call of `Cursor.execute`, given the arguments of the first.
 

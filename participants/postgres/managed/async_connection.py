@@ -24,6 +24,7 @@ from syncpoint.coordinator.transaction.unawaited import format_call
 
 from ..connection.channel import FOREIGN_LOOP, ExchangeTimeout
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
+from ..connection.psycopg_compat import rebind_notifies
 from .base import (
     ASYNC_REJECTIONS,
     CANCEL_TIMEOUT,
@@ -116,7 +117,11 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
     """
 
     async def wait(
-        self, gen: PQGen[_T], interval: float = 1.0, timeout: float | None = None, **_: object
+        self,
+        gen: PQGen[_T],
+        interval: float | None = None,
+        timeout: float | None = None,
+        **_: object,
     ) -> _T:
         """Run one exchange with the server. All of psycopg's I/O passes through here."""
         arguments = self._begin_exchange(gen)
@@ -129,9 +134,13 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
                 gen = remainder
             if self._rebound is not None:
                 self._rebind(arguments.get("self"))
+                gen = rebind_notifies(gen, self.pgconn)
             if timeout is not None:  # psycopg expects its own timeout exception
                 self._session.channel.detach()
                 return await super().wait(gen, timeout=timeout)
+            if interval is not None:  # before psycopg 3.3.6, `notifies()` polls for its timeout
+                self._session.channel.detach()
+                return await super().wait(gen, interval)
             result = await self._session.channel.run(gen)
             self._record_command_tag()
             return result

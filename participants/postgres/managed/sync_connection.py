@@ -24,6 +24,7 @@ from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 
 from ..connection.channel import ExchangeTimeout, run_blocking
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
+from ..connection.psycopg_compat import rebind_notifies
 from ..connection.server_connection import ServerConnection
 from .base import (
     REJECTIONS,
@@ -54,7 +55,11 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
         self._socket_fd = os.dup(self.pgconn.socket)
 
     def wait(
-        self, gen: PQGen[_T], interval: float = 0.1, timeout: float | None = None, **_: object
+        self,
+        gen: PQGen[_T],
+        interval: float | None = None,
+        timeout: float | None = None,
+        **_: object,
     ) -> _T:
         """Run one exchange with the server. All of psycopg's I/O passes through here."""
         arguments = self._begin_exchange(gen)
@@ -68,8 +73,11 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
                 gen = remainder
             if self._rebound is not None:
                 self._rebind(arguments.get("self"))
+                gen = rebind_notifies(gen, self.pgconn)
             if timeout is not None:  # psycopg expects its own timeout exception
                 return super().wait(gen, timeout=timeout)
+            if interval is not None:  # before psycopg 3.3.6, `notifies()` polls for its timeout
+                return super().wait(gen, interval)
             result = run_blocking(gen, self.pgconn.socket)
             self._record_command_tag()
             return result

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
+from importlib.metadata import version
 from typing import Any
 
 import psycopg
 import pytest
+from packaging.version import Version
 from psycopg import AsyncConnection, Connection
 from sqlalchemy import text
 
@@ -127,11 +129,14 @@ async def _many(connection: AsyncConnection[Any]) -> None:
     await connection.cursor().executemany("UPDATE account SET balance = %s", [(1,), (2,)])
 
 
+EXECUTEMANY_HAS_TAG = Version(version("psycopg")) >= Version("3.3.4")
+"""Without a command tag, the server is asked whether the branch has written, as after COPY."""
+
 WRITES: dict[str, tuple[bool, Callable[[AsyncConnection[Any]], Awaitable[None]]]] = {
     "copy": (False, _copy),
     "pipeline": (True, _pipeline),
     "cursor on the server": (False, _server_cursor),
-    "executemany": (True, _many),
+    "executemany": (EXECUTEMANY_HAS_TAG, _many),
 }
 
 
@@ -177,7 +182,7 @@ def test_fast_path_detects_writes_of_every_sync_api(database: str, second_databa
         (False, _copy_blocking),
         (True, _pipeline_blocking),
         (False, _server_cursor_blocking),
-        (True, _many_blocking),
+        (EXECUTEMANY_HAS_TAG, _many_blocking),
     )
     with blocking_bank((database, second_database)) as bank:
         for is_fast, write in cases:
