@@ -5,7 +5,7 @@
     python -m tests.dependencies oldest [pytest arguments]
 
 `latest` installs the newest versions that `pyproject.toml` allows. `oldest` installs the lower
-bound of every dependency that users get; test tools keep their newest compatible version. Each
+bound of every dependency that users get; test tools keep their pinned versions. Each
 command uses a new temporary environment and leaves `.venv` unchanged.
 """
 
@@ -26,6 +26,9 @@ from packaging.utils import canonicalize_name
 ROOT = Path(__file__).parents[1]
 CONSTRAINTS = ROOT / "constraints.txt"
 HEADER = "# Versions for development and CI. `make constraints` rewrites this file.\n"
+
+COUPLED_TOOLS = ("fastapi", "opentelemetry-sdk")
+"""Test tools whose pinned versions do not run on the lower bounds, so `oldest` lowers them too."""
 
 DRIVER_TESTS = (
     "tests/integration/postgres",
@@ -68,20 +71,26 @@ def lower_bound_pins(requirements: list[Requirement]) -> list[str]:
     return pins
 
 
-def _oldest_requirements() -> list[str]:
-    # DBOS is only a benchmark baseline, and it needs a newer SQLAlchemy than Syncpoint does.
-    requirements = [
-        str(item) for item in declared_requirements(development=True) if item.name != "dbos"
-    ]
-    pins = lower_bound_pins(declared_requirements(development=False))
-    return ["--editable", str(ROOT), *requirements, *pins]
+def _install(python: Path, *arguments: str) -> None:
+    install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+    subprocess.run([*install, "--no-compile", *arguments], check=True)
 
 
-def _create_environment(directory: Path, requirements: list[str]) -> Path:
+def _downgrade_to_lower_bounds(python: Path) -> None:
+    """Install the lower bounds, even where a development tool declares a higher one."""
+    requirements = declared_requirements(development=False)
+    requirements += [r for r in declared_requirements(development=True) if r.name in COUPLED_TOOLS]
+    pins = lower_bound_pins(requirements)
+    _install(python, "--no-warn-conflicts", *map(str, requirements), *pins)
+
+
+def _create_environment(directory: Path, *, oldest: bool) -> Path:
     venv.create(directory, with_pip=True, symlinks=True)
     python = directory / "bin" / "python"
-    install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    subprocess.run([*install, "--no-compile", *requirements], check=True)
+    constraints = ["--constraint", str(CONSTRAINTS)] if oldest else []
+    _install(python, *constraints, "--editable", f"{ROOT}[dev]")
+    if oldest:
+        _downgrade_to_lower_bounds(python)
     return python
 
 
@@ -98,10 +107,8 @@ def main() -> int:
     parser.add_argument("command", choices=("refresh", "latest", "oldest"))
     parser.add_argument("pytest_arguments", nargs=argparse.REMAINDER)
     options = parser.parse_args()
-    oldest = options.command == "oldest"
-    requirements = _oldest_requirements() if oldest else ["--editable", f"{ROOT}[dev]"]
     with tempfile.TemporaryDirectory(prefix="syncpoint-dependencies-") as directory:
-        python = _create_environment(Path(directory), requirements)
+        python = _create_environment(Path(directory), oldest=options.command == "oldest")
         versions = _installed_versions(python)
         if options.command == "refresh":
             lines = (f"{name}=={version}\n" for name, version in versions.items())
