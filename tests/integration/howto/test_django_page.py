@@ -37,6 +37,24 @@ assert client.post("/users", {"name": "alice"}).status_code == 201
 assert client.post("/users", {"name": "taken"}).status_code == 500
 """
 
+DELETIONS = """
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from django.db import transaction
+from shop.signals import current
+from shop.transactions import coordinator
+
+call_command("migrate")
+User.objects.create_user("outside").delete()
+with transaction.atomic():
+    User.objects.create_user("plain").delete()
+seen = []
+with coordinator.blocking.transaction():
+    User.objects.create_user("inside").delete()
+    transaction.on_commit(lambda: seen.append(current()))
+assert seen == [None], seen
+"""
+
 SECOND_ALIAS = """
 INSTALLED_APPS += ["books"]
 ledger_name = conninfo_to_dict(os.environ["LEDGER_URL"])["dbname"]
@@ -130,6 +148,14 @@ def test_django_guide_works_in_new_project(
     assert query(second_database, "SELECT note FROM entry ORDER BY id") == [("taken",), ("alice",)]
     assert "Ran 2 tests" in project.manage("test", "--no-input")
     assert query(database, "SELECT username FROM auth_user") == [("alice",)]
+
+
+def test_signal_receiver_writes_only_in_global_transaction(
+    postgres_server, second_database, tmp_path
+):
+    project = Project(tmp_path, new_database(postgres_server), second_database)
+    project.manage("shell", "--command", DELETIONS)
+    assert query(second_database, "SELECT note FROM entry") == [("deleted inside",)]
 
 
 def test_command_without_settings_module_names_the_variable(tmp_path):

@@ -6,6 +6,7 @@ Nothing is opened before the first request, in whichever process that is.
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 from werkzeug.test import TestResponse
@@ -89,6 +90,28 @@ def test_flask_maps_outcomes_to_responses(
         until_blocking(lambda: client.get(where).json == {"status": "committed"})
         assert client.get("/transactions/nonsense").status_code == 404
         until_blocking(lambda: shop.entries() == {"k": 1})
+
+
+def test_flask_factory_commits_both_binds_or_neither(
+    shop: ExampleDatabases, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    example = load("flask_factory", shop, monkeypatch)
+    for source in ("a1", "a2"):  # two applications share `db` and the blueprint
+        app = example.create_app()
+        with app.app_context():
+            for engine in example.db.engines.values():
+                request.addfinalizer(engine.dispose)
+        coordinator = app.extensions["syncpoint"]
+        order = {"id": source, "target": "bob", "amount": 30}
+        post = partial(app.test_client().post, f"/accounts/{source}/transfers", json=order)
+        with coordinator.blocking:
+            for participant in coordinator.participants:
+                with refuse(participant):
+                    assert post().status_code == 500
+                assert shop.balance(source) == BALANCE and source not in shop.entries()
+            with refuse(coordinator.participant("ledger"), retryable=True):
+                assert post().json == {"balance": BALANCE - 30}
+    assert shop.entries() == {"a1": 1, "a2": 1}
 
 
 def test_flask_preload_forks_before_opening(shop: ExampleDatabases) -> None:

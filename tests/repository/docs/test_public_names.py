@@ -26,7 +26,10 @@ OLDER_PATHS = {
     "syncpoint.participants.postgres.embedded.EmbeddedServer",
 }
 """Classes that are public under the paths that `syncpoint._legacy` lists."""
-OLDER_FUNCTIONS = {"syncpoint.coordinator.tracing.install"}
+OLDER_FUNCTIONS = {
+    "syncpoint.coordinator.tracing.install",
+    "syncpoint.coordinator.transaction.context.current",
+}
 
 
 @cache
