@@ -107,8 +107,8 @@ class ConnectionGuard(Guard):
         if self.mode is EnlistMode.LENIENT:
             if self.handle.has_committed_work:
                 self.abort()
-            elif self.shared.abort_if_work and not self.connection.in_transaction():
-                self.shared.abort_if_work(self.abort)  # in a transaction, the handle calls it
+            elif not self.connection.in_transaction():
+                self._scope.abort_if_work(self.abort)  # in a transaction, the handle calls it
         Connection.rollback(self.connection)
 
     @property

@@ -321,3 +321,16 @@ async def test_rollback_covers_the_other_side_of_a_call(
                     await read_and_roll_back(app)
                 await connection.execute(DEBIT)
     assert not debits()
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+async def test_rollback_on_connection_of_provided_session_aborts_under_strict(make, debits):
+    app = await make(auto_enlist="strict")
+
+    def work():
+        execute(app, app.other, DEBIT)
+        app.notes.blocking.session().bind.rollback()
+
+    with expect(aborts=True):
+        await app.run(work)
+    assert not debits()
