@@ -195,6 +195,8 @@ class AutoSessionGuard(SessionGuard):
                 guard.handle.abandon_stream()
             if self.is_explicit and session.in_transaction() and session.is_active:
                 self.commit()
+            elif self.is_explicit and self._has_undone_flush:
+                self.abort()
             elif self._is_unfinished:
                 self._abort_unfinished()
                 self._ended.append(self._root)
@@ -224,6 +226,13 @@ class AutoSessionGuard(SessionGuard):
             for each in self._list_connection_guards()
         )
 
+    @property
+    def _has_undone_flush(self) -> bool:
+        """True if a failed flush has rolled back to the session's savepoint, or has aborted."""
+        return not self.session.is_active and any(
+            each.handle.wants_savepoint for each in self._list_connection_guards()
+        )
+
     def _before_commit(self) -> Any:
         if self.session.in_transaction():
             return super()._before_commit()
@@ -231,10 +240,8 @@ class AutoSessionGuard(SessionGuard):
         return None
 
     def _prepare_commit(self) -> None:
-        if not self._root.is_active and any(
-            each.handle.wants_savepoint for each in self._list_connection_guards()
-        ):
-            self.session.rollback()  # a failed flush has undone its work already, or has aborted
+        if not self._root.is_active and self._has_undone_flush:
+            self.session.rollback()
             self.override(self.session, get_bind=self._reject_late_statement)
         else:
             super()._prepare_commit()

@@ -268,13 +268,12 @@ class Scope:
         transaction = cast(GlobalTransaction, self.transaction)
         if transaction.is_doomed or transaction.is_over or transaction._has_work_elsewhere:
             return True
-        sessions = (each for each in self.sessions if not each.uses_only(shared.dialect))
         handles = (each.handle for each in self.connections if each.shared is not shared)
         own = shared.database.participant
         branches = (each for each in transaction._list_local_branches() if each[0] is not own)
         try:
             return (
-                any(each.has_unflushed_changes for each in sessions)
+                any(each.has_changes_outside(shared.dialect) for each in self.sessions)
                 or any(
                     each.has_uncommitted_writes or each.shared.has_committed_writes
                     for each in handles

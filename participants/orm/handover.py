@@ -11,7 +11,7 @@ an asynchronous session cannot load on access.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -26,7 +26,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from . import sqlalchemy_compat
 from .expiry import copy_loaded, defer_expiry
 from .interface import SQLDatabase, Statement, StatementHistory, open_transaction_error
-from .shared_connection import MODES
+from .shared_connection import MODES, ConnectionHandle
 
 ConnectionOptions = dict[Engine, dict[str, Any]]
 """The execution options of a session's connection to each engine."""
@@ -94,9 +94,12 @@ def apply_settings(connection: Connection, settings: LocalSettings) -> None:
 def _use_driver(connection: Connection) -> Iterator[Any]:
     """Yield the DBAPI connection, which fires no events, and report errors as SQLAlchemy does."""
     dialect = connection.dialect
-    driver = connection.connection.dbapi_connection
+    proxy: Any = connection.connection
+    is_shared = isinstance(proxy, ConnectionHandle) and not proxy.shared.is_over
+    driver = proxy.shared.dbapi_connection if is_shared else proxy.dbapi_connection
     try:
-        yield driver
+        with proxy.hand_over() if is_shared else nullcontext():
+            yield driver
     except dialect.loaded_dbapi.Error as error:
         if is_lost := dialect.is_disconnect(error, driver, None):
             connection.invalidate(error)

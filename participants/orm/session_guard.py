@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from sqlalchemy import Connection, Dialect, Engine, event
-from sqlalchemy.orm import Mapper, Session
+from sqlalchemy.orm import Mapper, Session, object_mapper
 
 from syncpoint.adapter import (
     TransactionError,
@@ -107,10 +107,17 @@ class SessionGuard(Guard):
         session = self.session
         return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))
 
-    def uses_only(self, dialect: Dialect) -> bool:
-        """Return True if the session's transaction is known to concern only one engine."""
-        binds: list[Any] = sqlalchemy_compat.list_session_connections(self.session)
-        return all(bind and bind.dialect is dialect for bind in binds or [self.session.bind])
+    def has_changes_outside(self, dialect: Dialect) -> bool:
+        """Return True if a flush would write to an engine other than that of `dialect`."""
+        session = self.session
+        if not session.in_transaction():
+            return False
+        is_sharded = bool(sqlalchemy_compat.list_shards(session))
+        for each in (*session.new, *session.deleted, *filter(session.is_modified, session.dirty)):
+            options: Any = {"instance": each} if is_sharded else {}
+            if session.get_bind(object_mapper(each), **options).dialect is not dialect:
+                return True
+        return False
 
     def enter(self) -> None:
         on_enter, self._on_enter = self._on_enter, lambda: None

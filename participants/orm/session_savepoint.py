@@ -41,6 +41,8 @@ class SessionSavepoint:
         self._has_nested = False
         """True if the owner's latest statement concerned a savepoint of `begin_nested()`."""
         self._is_release_scheduled = False
+        self._running = {each for each in scope.connections if each.shared is shared}
+        """Those that may be executing. The scope's list grows with each of a session's commits."""
 
     def is_owned_by(self, handle: ConnectionHandle) -> bool:
         return self._owner is not None and self._owner.handle is handle
@@ -59,10 +61,11 @@ class SessionSavepoint:
                     self._set(guard)
             if self._owner is guard:
                 self._has_nested = is_nested
+            self._running = {guard, *(each for each in self._running if each.is_executing)}
 
     def release(self, handle: ConnectionHandle | None = None) -> None:
         """Keep the work since the savepoint. With `handle`, do so only if that owns it."""
-        if self._owner is not None:
+        if handle is None or self._owner is not None:  # another task may be setting it
             with self._locked():
                 if handle is None or self.is_owned_by(handle):
                     self._release()
@@ -76,6 +79,10 @@ class SessionSavepoint:
             return False  # only a new transaction gets a new snapshot, and frees all locks
         if self._scope.has_work_besides(shared):
             return False
+        if handle.has_uncommitted_writes and any(
+            each.handle.has_failed for each in self._scope.connections if each.shared is not shared
+        ):
+            return False  # the failed one would abort if it came first, and the order is arbitrary
         with self._locked():
             if not self.is_owned_by(handle):
                 return False
@@ -104,8 +111,9 @@ class SessionSavepoint:
         """Return True if all of the session's work, and no other, would follow a new savepoint."""
         if guard.handle.has_earlier_work or guard.connection.in_nested_transaction():
             return False
-        others = (each for each in self._scope.connections if each is not guard)
-        return not any(each.is_executing and each.shared is self._shared for each in others)
+        if self._shared.handovers:
+            return False
+        return not any(each.is_executing for each in self._running if each is not guard)
 
     def _set(self, guard: ConnectionGuard) -> None:
         if self._send("SAVEPOINT"):

@@ -10,8 +10,8 @@ import asyncio
 import os
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
@@ -66,8 +66,8 @@ _ADD_SAVEPOINT = (
 )
 _SAVEPOINT_LIMITS = (
     'With join_transaction_mode="create_savepoint", a rollback still aborts if another participant '
-    "has work, another session wrote meanwhile, or connection() or a raw cursor was used: change "
-    "the order, or use begin_nested()"
+    "has work, the transaction spans services or starts a saga, another session wrote meanwhile, "
+    "or connection(), an outbox or a raw cursor was used: change the order, or use begin_nested()"
 )
 DISCARD_IF_CHANGED = "syncpoint.discard_if_changed"
 """In the `info` of a connection that must not be reused if its branch changes the session."""
@@ -170,6 +170,8 @@ class SharedConnection:
     """Exists once a session with `join_transaction_mode="create_savepoint"` has joined."""
     has_raw_use = False
     """True once a handle has given a cursor or the driver's connection to anyone but SQLAlchemy."""
+    handovers = 0
+    """The number of open `ConnectionHandle.hand_over` blocks."""
 
     def __init__(
         self, transaction: Transaction, database: SQLDatabase, dialect: Dialect, proxy: Any
@@ -368,6 +370,22 @@ class ConnectionHandle(BaseProxy):
         self.shared.note_access(cursor)
         return cursor
 
+    @contextmanager
+    def hand_over(self) -> Iterator[None]:
+        """Let the block apply a session's earlier settings, outside any session's savepoint."""
+        shared = self.shared
+        shared.note_access()
+        if not self.wants_savepoint:
+            self._untracked_uses += 1
+        with shared.statement_lock:
+            shared.handovers += 1
+            try:
+                if shared.savepoint is not None:
+                    shared.savepoint.release()
+                yield
+            finally:
+                shared.handovers -= 1
+
     def _use(self) -> Any:
         shared = self.shared
         if shared.branch is None and not shared.is_over:
@@ -416,8 +434,7 @@ class ConnectionHandle(BaseProxy):
             self.shared.savepoint.release(self)
         if self.has_uncommitted_writes:
             self.shared.has_committed_writes = True
-            if self.is_strict:
-                cast(Any, self.shared.transaction).hooks.has_session_commit = True
+            cast(Any, self.shared.transaction).hooks.has_session_commit = True
         self.has_committed_work |= self.has_uncommitted_writes or self._untracked_uses > 0
         self.forget_work()
         if self._has_own:

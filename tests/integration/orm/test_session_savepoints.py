@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import create_engine, insert, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from syncpoint import TransactionAborted
+from syncpoint import Coordinator, Sagas, TransactionAborted
+from syncpoint.participants.postgres.sql import fence_table
+from syncpoint.postgres import PostgreSQL
 from tests.integration.differential.engine_run import execute, wait
-from tests.integration.orm.notes_app import Note, count, on
+from tests.integration.orm.notes_app import App, Note, count, on
 from tests.support.servers.postgres import query
 
 SETTING = {"join_transaction_mode": "create_savepoint"}
@@ -96,3 +99,172 @@ async def test_savepoints_are_released_and_need_the_setting(app, options, keys, 
 
     await app.run(work)
     assert await app.outside(read_counters) == [expected, expected]
+
+
+@on("psycopg", among=["psycopg", "pymysql"])
+async def test_enlisted_session_aborts_when_closed_after_a_failed_flush(app):
+    def work():
+        with suppress(IntegrityError), app.sessions(**SETTING) as session:
+            app.notes.blocking.enlist(session)
+            session.execute(insert(Note).values(id=1))
+            session.add(Note(id=1))
+            session.flush()
+
+    with pytest.raises(TransactionAborted):
+        await app.run(work)
+
+
+@on("psycopg", "asyncpg", among=["psycopg", "asyncpg", "psycopg2"])
+async def test_rollback_keeps_the_fence_and_settings_of_the_branch(app):
+    state = (
+        "SELECT current_setting('syncpoint.branch'), "
+        "current_setting('idle_in_transaction_session_timeout'), "
+        "(SELECT count(*) FROM pg_cursors WHERE is_holdable), count(*) "
+        "FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'advisory'"
+    )
+    seen = []
+    app.query(fence_table.CREATE)
+
+    def work():
+        with app.sessions(**SETTING) as session:
+            for end in (session.rollback, session.commit):
+                session.execute(insert(Note).values(id=1))
+                seen.append(session.execute(text(state)).one())
+                end()
+
+    for _ in range(2):
+        await app.run(work, lock=lambda: "notes", idempotency_key=lambda: "key", record_result=True)
+    before, after = seen
+    assert before == after
+    assert after[-1] > 0
+    assert app.stored == [1]
+
+
+@on("psycopg", "asyncpg", among=["psycopg", "asyncpg", "psycopg2"])
+async def test_rollback_works_in_session_that_had_settings_before_the_call(app):
+    def work(session):
+        for end in (session.rollback, session.commit):
+            session.execute(insert(Note).values(id=1))
+            end()
+
+    def handle_request():
+        with app.sessions(**SETTING) as session:
+            session.execute(text("SET LOCAL app.tenant = 'one'"))
+            app.call(partial(work, session))
+
+    await app.outside(handle_request)
+    assert app.stored == [1]
+
+
+@on("psycopg", among=["psycopg", "asyncpg"])
+async def test_rollback_aborts_instead_of_undoing_the_settings_of_another_session(make):
+    app = await make(auto_enlist="strict", pool_size=2)
+
+    def work(earlier):
+        with app.sessions(**SETTING) as session:
+            session.execute(insert(Note).values(id=1))
+            earlier.get(Note, 1)
+            session.rollback()
+
+    def handle_request():
+        with app.sessions() as earlier:
+            earlier.execute(text("SET LOCAL app.tenant = 'one'"))
+            app.call(partial(work, earlier))
+
+    with pytest.raises(TransactionAborted, match="another session"):
+        await app.outside(handle_request)
+
+
+@on("psycopg", among=["psycopg", "pymysql"])
+async def test_rollback_continues_in_a_step_but_aborts_after_an_enqueue(
+    server, driver, second_database
+):
+    app = App(server, driver, second_database, auto_enlist="strict")
+    sagas = Sagas(app.coordinator, service="notes")
+
+    @sagas.step(transactional=True, pivot=True)
+    def store() -> None:
+        save(app, 1, 1, 2, **SETTING)
+
+    @sagas.saga
+    async def publish() -> None:
+        await store()
+
+    def enqueue_and_save():
+        sagas.blocking.enqueue("ship", service="shipping")
+        save(app, 3, 3, **SETTING)
+
+    async with app.coordinator:
+        await publish()
+        with pytest.raises(TransactionAborted, match="saga"):
+            await app.run(enqueue_and_save)
+    app.engine.dispose()
+    assert app.stored == [1, 2]
+
+
+class LedgerBase(DeclarativeBase):
+    pass
+
+
+class Credit(LedgerBase):
+    __tablename__ = "credit"
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+
+
+@pytest.fixture
+def two_binds(server, driver, second_database):
+    """An application whose sessions are bound to both databases."""
+    app = App(server, driver, second_database, auto_enlist="strict")
+    engine = create_engine(second_database.replace("://", "+psycopg://", 1))
+    LedgerBase.metadata.create_all(engine)
+    participants = [app.notes, PostgreSQL("ledger", engine, auto_enlist="strict")]
+    app.coordinator = Coordinator("memory:", cluster="shop", participants=participants)
+    app.sessions = partial(Session, binds={Note: app.engine, Credit: engine}, **SETTING)
+    with app.coordinator.blocking:
+        yield app
+    LedgerBase.metadata.drop_all(engine)
+    engine.dispose()
+    app.engine.dispose()
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pymysql"])
+def test_two_binds_continue_if_the_other_database_was_only_read(two_binds):
+    with two_binds.coordinator.blocking.transaction(), two_binds.sessions() as session:
+        for key in (1, 1, 2):
+            session.get(Credit, 1)
+            session.add(Note(id=key))
+            with suppress(IntegrityError):
+                session.commit()
+            session.rollback()
+    assert two_binds.stored == [1, 2]
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pymysql"])
+def test_two_binds_abort_if_the_other_database_has_unflushed_changes(two_binds):
+    @two_binds.coordinator.transactional
+    def transfer():
+        with two_binds.sessions() as session:
+            session.get(Note, 1)
+            session.add(Credit(id=1))
+            save(two_binds, 1, 1)
+            session.commit()
+
+    with pytest.raises(TransactionAborted, match="another participant"):
+        transfer()
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pymysql"])
+@pytest.mark.parametrize("first", [Note, Credit])
+def test_two_binds_abort_in_either_order_of_their_rollbacks(two_binds, first):
+    @two_binds.coordinator.transactional
+    def transfer():
+        with two_binds.sessions() as session:
+            session.execute(insert(Note).values(id=1))
+            with pytest.raises(IntegrityError):
+                session.execute(insert(Credit).values([{"id": 1}, {"id": 1}]))
+            # SQLAlchemy itself rolls them back in the order of a set.
+            session.connection({"mapper": first}).connection.rollback()
+            session.rollback()
+
+    with pytest.raises(TransactionAborted, match="another participant"):
+        transfer()
