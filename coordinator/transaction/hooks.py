@@ -44,7 +44,7 @@ class TransactionHooks:
     is_called = False
     """True in a called service."""
     has_session_commit = False
-    """True once the body has called `commit()` for a write, under `auto_enlist="strict"`."""
+    """True once the body has called `commit()` for a write, under `auto_enlist`."""
     joined_blocks = 0
     """The number of open blocks that have joined the transaction."""
     join_observer: JoinObserver | None = None

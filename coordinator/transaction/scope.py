@@ -471,7 +471,7 @@ def _warn_of_undone_commit(
     if (frame := next(frames, None)) is None:
         return
     # Functions may share a name, and those with another decorator share their first frame's code.
-    name = f"the step {options.step}" if options.step else options.description
+    name = f"the step {options.name}" if options.step else options.description
     key = (name, frame.f_code.co_filename, frame.f_code.co_firstlineno)
     if key in _warned:
         return

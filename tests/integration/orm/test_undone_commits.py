@@ -5,12 +5,16 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
+import httpx
 import pytest
+from fastapi import FastAPI, HTTPException
 from sqlalchemy.util import greenlet_spawn
 
-from syncpoint import TransactionAborted
+from syncpoint import Coordinator, Sagas, TransactionAborted
 from syncpoint.coordinator.transaction import scope
-from tests.integration.orm.notes_app import Note, count, on
+from syncpoint.http import Services, TransactionMiddleware
+from tests.integration.orm.notes_app import App, Note, count, on
+from tests.support.closed_port import CLOSED_ADDRESS
 
 
 @pytest.fixture
@@ -25,8 +29,9 @@ def commit_and_raise(app, error):
 
 
 @on("psycopg", "asyncpg", "pymysql")
-async def test_warning_is_logged_once_per_function(make, list_warnings):
-    app = await make(auto_enlist="strict")
+@pytest.mark.parametrize("mode", ["strict", True])
+async def test_warning_is_logged_once_per_function(make, list_warnings, mode):
+    app = await make(auto_enlist=mode)
 
     async def call_in_block():
         async with app.coordinator.transaction():
@@ -66,3 +71,55 @@ async def test_warning_needs_a_committed_write_and_the_functions_own_error(make,
             await app.run(body)
     assert list_warnings() == []
     assert app.stored == [2]
+
+
+@on("psycopg", among=["psycopg"])
+async def test_warning_names_a_saga_step(server, driver, second_database, list_warnings):
+    app = App(server, driver, second_database, auto_enlist="strict")
+    sagas = Sagas(app.coordinator, service="notes")
+
+    @sagas.step(transactional=True, pivot=True, errors=(PermissionError,))
+    def charge(amount: int) -> None:
+        commit_and_raise(app, PermissionError())
+
+    @sagas.saga
+    async def order(amount: int) -> None:
+        with suppress(PermissionError):
+            await charge(amount)
+
+    async with app.coordinator:
+        await order(1)
+        await order(2)
+    app.engine.dispose()
+    (warning,) = list_warnings()
+    assert "the step charge raised PermissionError" in warning
+    assert app.stored == []
+
+
+@on("asyncpg", among=["asyncpg"])
+async def test_warning_names_the_function_of_a_called_service(
+    server, driver, second_database, list_warnings
+):
+    app = App(server, driver, second_database, auto_enlist="strict")
+    secret = "s" * 40
+    services = Services("services", [f"http://{CLOSED_ADDRESS}"], secret=secret)
+    caller = Coordinator(second_database, cluster="shop", participants=[services])
+    callee = Coordinator(second_database, cluster="shop", participants=[app.notes])
+    service = FastAPI()
+    service.add_middleware(TransactionMiddleware, coordinator=callee, secret=secret)
+
+    @service.post("/")
+    @callee.transactional(propagation="mandatory")
+    async def sign_in():
+        await greenlet_spawn(commit_and_raise, app, HTTPException(401))
+
+    transport = services.transport(httpx.ASGITransport(service))
+    async with callee, caller, httpx.AsyncClient(transport=transport) as client:
+        for _ in range(2):
+            with pytest.raises(TransactionAborted):
+                async with caller.transaction():
+                    await client.post(f"http://{CLOSED_ADDRESS}/")
+    await app.given.dispose()
+    (warning,) = list_warnings()
+    assert "sign_in() raised HTTPException" in warning
+    assert app.stored == []
