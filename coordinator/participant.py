@@ -20,6 +20,7 @@ from typing import Any, Protocol, runtime_checkable
 import msgspec
 
 from .config import Settings
+from .errors import ProtocolError
 from .model import (
     Branch,
     BranchId,
@@ -249,18 +250,32 @@ class LastResource(Protocol):
 
 
 @runtime_checkable
-class OptionalLastResource(OnePhase, LastResource, Protocol):
+class OptionalLastResource(OnePhase, Protocol):
     """A participant that can commit some work that it cannot prepare. Not for other adapters.
 
-    Its owner commits such a branch with `commit_one_phase`. With `commit=True`, `ask` only reads
-    the outcome. It raises `OutcomeUnknown` if the resource can no longer tell.
+    Its owner commits such a branch with `commit_one_phase`.
     """
 
     async def _vote_as_last_resource(self, xid: Xid, home: LogLocation | None) -> Vote | None:
-        """Leave a branch open and vote PREPARED with a token for `ask`, or vote ABORTED.
+        """Leave a branch open and vote PREPARED with a token, or vote ABORTED.
 
         Return None if it should vote as usual, for example to record the decision at `home`.
         """
+
+    async def _ask_as_last_resource(self, branch: Branch, *, commit: bool) -> Verdict:
+        """Like `LastResource.ask`, but `commit=True` only reads the outcome.
+
+        Raises `OutcomeUnknown` if the resource can no longer tell.
+        """
+
+
+async def ask_last_resource(participant: object, branch: Branch, *, commit: bool) -> Verdict:
+    """Ask either kind of last resource for a branch's outcome; see `LastResource.ask`."""
+    if isinstance(participant, OptionalLastResource):
+        return await participant._ask_as_last_resource(branch, commit=commit)
+    if isinstance(participant, LastResource):
+        return await participant.ask(branch, commit=commit)
+    raise ProtocolError(f"{branch.participant} is not a last resource")
 
 
 @runtime_checkable

@@ -34,7 +34,7 @@ from .log import base
 from .log.base import DecisionRecord, FreezableLog, LogFreeze, ReadResult
 from .log.directory import find_shared_names
 from .model import Branch, MemberId, Verdict, Xid
-from .participant import LastResource, OptionalLastResource, SnapshotReader, SnapshotSource
+from .participant import LastResource, SnapshotReader, SnapshotSource
 from .passwords import redacted_repr
 from .runtime.loop_thread import run_on_loop, run_or_undo
 from .runtime.retry import Backoff
@@ -446,12 +446,8 @@ class _Scope:
                     "coordinator, as in snapshot(accounts, ledger)"
                 )
             name = found.name
-            # The commit of a last resource becomes visible without a write to the log. That is
-            # harmless for an optional one, which is the only branch of its transaction.
-            is_last = isinstance(found, LastResource) and not isinstance(
-                found, OptionalLastResource
-            )
-            if is_last or not isinstance(found, SnapshotSource):
+            # The commit of a last resource becomes visible without a write to the log.
+            if isinstance(found, LastResource) or not isinstance(found, SnapshotSource):
                 raise ConfigurationError(
                     f"participant {name!r} is a {type(found).__name__}, which has no snapshots: "
                     "give only PostgreSQL, MySQL or Memory participants"

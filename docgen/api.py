@@ -42,7 +42,7 @@ INTERNAL = {
     "Consumer": {"assigned", "revoked"},
     "Kafka": {"cluster", "outbox"},
     "PostgreSQL": {"barriers", "fences", "pool_size", "commit_carrying_at_once", "schemas"}
-    | {"pool_limits", "ask"},
+    | {"pool_limits"},
     "Services": {"transaction_for", "begin"},
     "Participant": {"functions", "links"},
     "Transport": {"handle_async_request", "aclose"},

@@ -6,9 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
-from ..errors import (
-    ProtocolError,
-)
 from ..model import (
     Branch,
     BranchOutcome,
@@ -16,9 +13,9 @@ from ..model import (
 )
 from ..participant import (
     FastPathParticipant,
-    LastResource,
     LoggingLastResource,
     Participant,
+    ask_last_resource,
 )
 from .driver import DriverContext
 
@@ -51,12 +48,7 @@ class UnlistedParticipant:
         return await self._request(lambda participant: participant.rollback(branch))
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
-        def ask_last_resource(participant: Participant) -> Awaitable[Verdict]:
-            if not isinstance(participant, LastResource):
-                raise ProtocolError(f"{branch.participant} is not a last resource")
-            return participant.ask(branch, commit=commit)
-
-        return await self._request(ask_last_resource)
+        return await self._request(lambda target: ask_last_resource(target, branch, commit=commit))
 
     async def _request(self, send: Callable[[Participant], Awaitable[_T]]) -> _T:
         clock = asyncio.get_running_loop().time

@@ -89,11 +89,11 @@ from ..model import (
 )
 from ..participant import (
     FastPathParticipant,
-    LastResource,
     LoggingLastResource,
     OptionalLastResource,
     Participant,
     SendRequest,
+    ask_last_resource,
 )
 from ..protocol import TransactionStateMachine
 from ..runtime import failpoint
@@ -572,9 +572,9 @@ class TransactionDriver:
             raise
         except TransactionError as error:
             participant = self._get_participant(action.branch)
-            if self.core.phase is Phase.DELEGATED and isinstance(participant, LastResource):
+            if self.core.phase is Phase.DELEGATED:
                 with suppress(Exception):  # recovery asks again, and reports the error
-                    verdict = await participant.ask(action.branch, commit=False)
+                    verdict = await ask_last_resource(participant, action.branch, commit=False)
                     return ResourceDecided(verdict, str(error), retryable=True)
             # No event follows, and no other process can release the read-only sessions.
             readers = (branch for branch in self.core.branches if branch.id != action.branch.id)
@@ -585,9 +585,7 @@ class TransactionDriver:
     async def _ask_last_resource(self, action: AskLastResource) -> Event:
         def ask() -> Awaitable[Verdict]:
             participant = self._get_participant(action.branch)  # a recovering process may lack it
-            if not isinstance(participant, LastResource):
-                raise ProtocolError(f"{action.branch.participant} is not a last resource")
-            return participant.ask(action.branch, commit=action.commit)
+            return ask_last_resource(participant, action.branch, commit=action.commit)
 
         return ResourceDecided(await self._retry(action.branch.participant, ask))
 

@@ -14,6 +14,7 @@ from ..errors import ConfigurationError, ProtocolError
 from ..log.base import Log
 from ..log.directory import DirectoryEntry, Resource, read_entry
 from ..model import FINISHED, Branch, BranchOutcome, MemberId, Verdict
+from ..participant import ask_last_resource
 from .names import find_service
 
 MAX_LOADED = 100_000
@@ -145,7 +146,7 @@ class UncertainResource:
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
         with suppress(ProtocolError):
-            if await self._participant.ask(branch, commit=commit) is Verdict.COMMIT:
+            if await ask_last_resource(self._participant, branch, commit=commit) is Verdict.COMMIT:
                 return Verdict.COMMIT
         raise _build_uncertain_error(branch)
 

@@ -10,7 +10,7 @@ from ..engine.recovery import SweepResult
 from ..errors import ConfigurationError, LogUnavailable, TransactionError
 from ..log.base import DecisionRecord, UndecodableRecord, scan_all_records
 from ..model import BranchOutcomeKind, TransactionId, Verdict
-from ..participant import LastResource
+from ..participant import LastResource, OptionalLastResource, ask_last_resource
 from ..sanitize import escape_text
 from ..transaction.context import active_transaction
 
@@ -144,8 +144,8 @@ async def _verify_commit(coordinator: Coordinator, record: DecisionRecord) -> li
         if participant is None:
             problem = "there is no such participant here to be asked"
         elif branch == record.decision.last_resource:
-            if isinstance(participant, LastResource):
-                verdict = await participant.ask(branch, commit=True)
+            if isinstance(participant, LastResource | OptionalLastResource):
+                verdict = await ask_last_resource(participant, branch, commit=True)
                 problem = "" if verdict is Verdict.COMMIT else f"it answers {verdict}"
         else:
             outcome = await participant.commit(branch)

@@ -413,7 +413,7 @@ async def _record_lost_outcome(
     """Record how a last resource ended, if only an operator can tell. No data changes."""
     label = f"branch {branch.id} of {branch.participant}"
     with suppress(OutcomeUnknown):
-        verdict = await resource.ask(branch, commit=True)
+        verdict = await resource._ask_as_last_resource(branch, commit=True)
         raise ResolveRejected(
             f"the database reports {verdict} for {label}: the sweep records that, or "
             "`syncpoint recover`"

@@ -335,13 +335,18 @@ class PostgreSQL(OutageProbe):
             )
         if self._django is not None:
             self._factory.dsn = PostgresDSN(self._name, self._django.read_url())
+        self._database.location = str(self._factory.dsn)
+        self._unopened = unenlisted.UnopenedDatabase(
+            self, self._database.dialects, self._database.is_named_by
+        )
+        unenlisted.watch(self._unopened, self._factory.engine)
         first = await connect_checked(self._name, self._factory)
+        self._database.location = str(self._factory.dsn)  # an engine's listener may have moved it
         self._manager = PostgresResourceManager(
             self, binding, self._factory, self._begin_options, first
         )
         self.neighbours.register(self._manager.server_key)
         self._database.identity = self.identity
-        self._database.location = str(self._factory.dsn)
         unenlisted.watch(self._database, self._factory.engine)
         return self.identity
 
@@ -412,12 +417,7 @@ class PostgreSQL(OutageProbe):
         async with open_branch.lock:  # after a failure, the rollback drops the branch
             return await open_branch.vote_as_last_resource(manager.completer, home)
 
-    async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
-        """Report the outcome of a slow transaction's only branch; see `LastResource.ask`.
-
-        Only `commit_one_phase` commits such a branch. `DatabaseUnavailable` means that the call
-        should be retried, and `OutcomeUnknown` that the server can no longer tell.
-        """
+    async def _ask_as_last_resource(self, branch: Branch, *, commit: bool) -> Verdict:
         return await self._require_open().completer.resolve_last_resource(branch, aborts=not commit)
 
     def prepare_at_once(self, xid: Xid) -> SendRequest | None:

@@ -1,4 +1,4 @@
-"""Release 0.5.0 leaves the interrupted commit of a slow transaction to a newer process."""
+"""Release 0.5.0 finishes the interrupted commit of a slow transaction, unless it is delegated."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from syncpoint.testing import crash_at
 from tests.released.versions import run
 from tests.support.coordinator.slow_transactions import slow_transactions
 from tests.support.participants.postgres.bank import TAKE
+from tests.support.participants.postgres.branches import BALANCE
+from tests.support.servers.postgres import query
 
 pytestmark = pytest.mark.long
 
@@ -25,6 +27,19 @@ with shop.blocking:
 """
 
 
+async def test_release_0_5_0_finishes_ordinary_slow_commit(fifth, database, tmp_path):
+    log = f"sqlite:///{tmp_path}/log.db"
+    accounts = PostgreSQL("accounts", database)
+    shop = Coordinator(log, cluster="shop", participants=[accounts])
+    await shop.open()
+    with slow_transactions():
+        async with crash_at(shop, "decide:after"), shop.transaction() as transaction:
+            await (await accounts.connection()).execute(TAKE)
+    arguments = "-c", ABORT, log, database, transaction.id_in_logs
+    assert run(fifth, *arguments, cwd=tmp_path) == "COMMITTED\n"
+    assert query(database, BALANCE) == [(99,)]
+
+
 async def test_release_0_5_0_does_not_abort_delegated_commit(fifth, database, tmp_path):
     log = f"sqlite:///{tmp_path}/log.db"
     accounts = PostgreSQL("accounts", database)
@@ -32,7 +47,7 @@ async def test_release_0_5_0_does_not_abort_delegated_commit(fifth, database, tm
     await shop.open()
     with slow_transactions():
         async with crash_at(shop, "one-phase:after"), shop.transaction() as transaction:
-            await (await accounts.connection()).execute(TAKE)
+            await (await accounts.connection()).execute(f"{TAKE}; NOTIFY jobs")
     arguments = "-c", ABORT, log, database, transaction.id_in_logs
     assert run(fifth, *arguments, cwd=tmp_path) == "UNDECIDED\n"
     await shop.open(sweep=False)

@@ -112,6 +112,7 @@ class DriverSession:
         self.user = ""
         self.has_guard = False
         """True while the guard cursor is expected to be open."""
+        self._has_unpreparable_statement = False
         self.has_sent_write = False
         """True if a statement was seen to change rows, so that the branch probably has an xid."""
         self.is_intercepted = False

@@ -14,6 +14,7 @@ from typing import Any
 from psycopg import BaseConnection
 
 from ...sql_scanner import cache_by_text, split_statements
+from ..sql.unpreparable import prevents_prepare
 from . import psycopg_compat
 from .first_exchange import MAX_PIPELINED_LENGTH, is_pipelinable, subtract_length
 from .statement_text import may_control_transaction, searchable_text
@@ -115,7 +116,7 @@ class StatementCache:
         )
 
     def record(self, query: object, parameters: object) -> bool:
-        """Record a statement before it runs; return True if it may control the transaction."""
+        """Record a statement before it runs; return True if it may affect how its branch ends."""
         if parameters is not None:
             self._record_parameters(query, parameters)
         key = hash(query if isinstance(query, (str, bytes)) else repr(query))
@@ -123,7 +124,7 @@ class StatementCache:
             return may_control
         self.needs_thorough_reset = True
         text = searchable_text(query)
-        may_control = may_control_transaction(text)
+        may_control = may_control_transaction(text) or prevents_prepare(text)
         if not (_CHANGES_SESSION.search(text) and self._record_change(text)):
             if len(self._known_texts) >= MAX_KNOWN_TEXTS:
                 self._known_texts.clear()

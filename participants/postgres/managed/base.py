@@ -54,9 +54,11 @@ from ..connection.statement_text import (
     TransactionEnd,
     find_transaction_end,
     may_set_modes,
+    searchable_text,
 )
 from ..sql.responses import IN_FAILED_TRANSACTION
 from ..sql.statements import has_written
+from ..sql.unpreparable import prevents_prepare
 
 logger = logging.getLogger("syncpoint.postgres")
 
@@ -172,6 +174,7 @@ class BaseManagedConnection(BaseConnection[Row]):
     """True once the user has ended the branch, or tried to. Further statements are rejected."""
     has_changed_modes = False
     """True if a statement may have changed the transaction's modes."""
+    _has_unpreparable_statement = False
     has_written = False
     """True if the branch is known to have an xid. False proves nothing."""
     deferred_begin: DeferredBegin | None = None
@@ -403,6 +406,7 @@ class BaseManagedConnection(BaseConnection[Row]):
         if not self._session.statement_cache.record(query, parameters):
             return True
         self.has_changed_modes |= may_set_modes(query)
+        self._has_unpreparable_statement |= prevents_prepare(searchable_text(query))
         is_standard = self.pgconn.parameter_status(b"standard_conforming_strings") != b"off"
         end = find_transaction_end(query, standard_strings=is_standard)
         if end:

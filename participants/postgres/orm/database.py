@@ -53,6 +53,7 @@ from ..connection.psycopg_compat import convert_connection
 from ..managed.external import ExternalConnection, check_candidate, enable_reset, enlist_error
 from ..resource_manager import Enlistment, PostgresResourceManager
 from ..sql.responses import abort_if_unavailable
+from ..sql.unpreparable import prevents_prepare
 from . import inspection, write_locks
 from .session_changes import FunctionCatalog, may_change_session
 
@@ -586,6 +587,7 @@ class _DriverBranch(ORMBranch):
         session.check_usable()
         session.statement = statement
         session.statement_number += 1
+        session._has_unpreparable_statement |= prevents_prepare(statement)
         if (
             not (session.has_guard or session.is_intercepted)
             and scan(statement, "postgresql").commands not in _TAKES_NO_SNAPSHOT

@@ -420,9 +420,19 @@ class PostgresBranchToken(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LastResourceToken(PostgresBranchToken, frozen=True):
-    """The token of a branch that commits unprepared, and whose xid is durable nevertheless."""
+    """The token of a branch that commits unprepared."""
 
     has_foreign_servers: bool = False
+    stats_reset_us: int | None = None
+    """As in `VolatileXid`, or None if the xid is durable."""
+
+    def for_lookup(self) -> PostgresBranchToken:
+        """Return a `VolatileXid` if a crash could have reassigned the xid."""
+        if self.stats_reset_us is None:
+            return self
+        return VolatileXid(
+            self.xid8, self.system_identifier, self.timeline, self.incarnation, self.stats_reset_us
+        )
 
 
 class VolatileXid(PostgresBranchToken, frozen=True):

@@ -40,7 +40,7 @@ from ..connection.driver_session import AnySession, DriverSession
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
 from ..managed.external import AnyManagedConnection
-from ..sql import statements, time_limits
+from ..sql import statements, time_limits, unpreparable
 from ..sql.responses import (
     DatabaseUnavailable,
     PostgresReply,
@@ -98,6 +98,8 @@ class PostgresBranch:
         self._checker = checker
         self._is_called = False
         """True in a called service, whose caller decides the outcome."""
+        self._has_declined_delegation = False
+        """True if it is prepared only because no work was found that prevents that."""
         self._log_table = ""
         """After a READY vote, the table in which the commit records the decision."""
         self._commit_check = b""
@@ -271,8 +273,7 @@ class PostgresBranch:
     ) -> Vote | None:
         """Stay open for `commit_one_phase`, or return None if `prepare` must follow.
 
-        A failed PREPARE rolls back, and no query reveals a pending NOTIFY, so every writer that
-        cannot record the decision at `location` avoids it.
+        Only a writer stays open, if it can neither prepare nor record the decision at `location`.
         """
         try:
             session = self._connection.end_for_commit()
@@ -283,12 +284,14 @@ class PostgresBranch:
                 return None
             if location and state.login_role and await self._can_record_decision(session, location):
                 return None
+            if not await self._has_unpreparable_work(session, state):
+                self._has_declined_delegation = True
+                return None
             server = session.server_info
             timeout = self._context.seconds_left / 2
             if session.is_pooled:  # its other connections may all wait for this branch's locks
                 timeout = min(timeout, POOLER_WAIT_SECONDS)
-            if not await completer.persist_xids(server, timeout):
-                return None
+            is_durable = await completer.persist_xids(server, timeout)
             # A crash before that could have reassigned the xid, but would have ended the session.
             if not (reply := await session.execute(unprepared.HAS_XID)).succeeded:
                 raise votes.reject_failed_check(self._name, reply)
@@ -300,8 +303,27 @@ class PostgresBranch:
             server.timeline,
             server.incarnation,
             has_foreign_servers=bool(state.foreign_servers),
+            stats_reset_us=None if is_durable else server.stats_reset_us,
         )
         return Vote(VoteKind.PREPARED, token.encode())
+
+    async def _has_unpreparable_work(self, session: AnySession, state: PrecommitState) -> bool:
+        """Return True if PREPARE would probably fail. May raise `BranchRejected`."""
+        sender = session if isinstance(session, DriverSession) else self.managed
+        if sender is not None and sender._has_unpreparable_statement:
+            return True
+        if state.has_cursors or self._checker.has_missed_unpreparable:
+            return True
+        reply = await session.execute(unpreparable.BEGIN_SEARCH, self._commit_timeout)
+        if reply.succeeded:
+            reply = await session.execute(unpreparable.NEEDS_SEARCH, self._commit_timeout)
+        if reply.succeeded and reply.rows[0][0] == "t":
+            reply = await session.execute(unpreparable.SEARCH, self._commit_timeout)
+        if reply.succeeded:
+            return reply.rows[0][0] == "t"
+        if reply.connected and (await session.execute(unpreparable.UNDO_SEARCH)).succeeded:
+            return False
+        raise votes.reject_failed_check(self._name, reply)
 
     async def _prepare_driver_writer(
         self, session: AnySession, slots: PreparedSlots, location: LogLocation | None
@@ -742,7 +764,12 @@ class PostgresBranch:
                 self.in_doubt = None
             elif state is None:
                 self.in_doubt = VolatileXid.from_server(int(reply.rows[0][1] or 0), server_info)
-            return votes.no_vote(self._name, self.xid, reply)
+            vote = votes.no_vote(self._name, self.xid, reply)
+            if self._has_declined_delegation and votes.prepare_error_hint(reply):
+                self._checker.has_missed_unpreparable = True
+                reason = f"{self._name}: {reply}: retry, and it commits without PREPARE"
+                return Vote(VoteKind.ABORTED, reason=reason, retryable=True)
+            return vote
         if response is ResponseClass.UNEXPECTED:
             raise ProtocolError(f"{self._name} answered PREPARE of {self.xid}: {reply}")
         if response is not ResponseClass.DONE:

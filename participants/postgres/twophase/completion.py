@@ -328,7 +328,7 @@ class BranchCompleter:
             server = connection.server_info
             if server.system_identifier != token.system_identifier:
                 raise _build_unknown_outcome(branch, "its url leads to another cluster now")
-            status = await self.fetch_xact_status(connection, token)
+            status = await self.fetch_xact_status(connection, token.for_lookup())
             is_same_timeline = server.timeline == token.timeline
             if status is XactStatus.IN_PROGRESS:
                 if aborts and is_same_timeline and server.incarnation == token.incarnation:
@@ -342,7 +342,7 @@ class BranchCompleter:
             if status is XactStatus.COMMITTED and not may_be_reused:
                 await self.confirm_replication(connection)
                 return Verdict.COMMIT
-        cause = f"xid {token.xid8} is {status}, but the server may have been promoted or restored"
+        cause = f"xid {token.xid8} proves nothing after a crash, promotion or restore"
         raise _build_unknown_outcome(branch, cause)
 
     async def query_until_known(

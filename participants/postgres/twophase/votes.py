@@ -10,7 +10,7 @@ A lock on a foreign table that is stronger than a reader's makes the branch a wr
 rejects. A cursor WITH HOLD calls its functions at commit, so it is exhausted before the vote,
 unless the user's own session keeps it for later.
 
-A no vote includes a hint if PostgreSQL cannot prepare the work. A short transaction on this
+A no vote includes a hint if PostgreSQL cannot prepare the work. A transaction on this
 database alone commits without PREPARE, so the same work succeeds there. A trigger, function or
 library may have done the work without the user's knowledge. See `docs/guides/postgresql.md`.
 
@@ -94,6 +94,8 @@ class PrecommitChecker:
         self._identify = identify
         self.has_seen_other_role = False
         """True once a branch has reached the fast path in another role than the login role."""
+        self.has_missed_unpreparable = False
+        """True once PREPARE has rejected a slow branch's work that `unpreparable` did not find."""
         self.expected_log: LogLocation | None = None
         """The log that the next branch will probably write its decision to, as the last one did.
 

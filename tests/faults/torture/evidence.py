@@ -100,18 +100,12 @@ class Observer:
         if isinstance(record, UndecodableRecord):
             key = (str(record.transaction), "unreadable", ())
         else:
-            verdict, named = record.decision.verdict, record.decision.branches
-            last = record.decision.last_resource
-            if last is not None and last.participant in self._postgresql and not named:
-                if record.answer is None:
-                    return  # a slow transaction's own commit decides, and a later scan checks it
-                verdict, named = record.answer, (last,)
             branches = tuple(
                 RecordedBranch(branch.participant, _number(branch.token))
-                for branch in named
+                for branch in record.decision.branches
                 if branch.participant in self._postgresql
             )
-            key = (str(record.transaction), str(verdict), branches)
+            key = (str(record.transaction), str(record.decision.verdict), branches)
         known = self._seen.get(key)
         first = scan if known is None else known.first
         self._seen[key] = Recorded(*key, first=first, last=scan)

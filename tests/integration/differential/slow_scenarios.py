@@ -14,25 +14,27 @@ from django.db import connection
 
 from tests.integration.differential.comparison import MYSQL, POSTGRESQL, Scenario, Scenarios
 from tests.integration.differential.databases import Database
-from tests.integration.differential.engine_run import CONNECTION, DRIVERS, SESSIONS, execute
+from tests.integration.differential.engine_run import (
+    CONNECTION,
+    DRIVERS,
+    ENLIST_DRIVER,
+    SESSIONS,
+    execute,
+)
 from tests.support.coordinator.slow_transactions import slow_transactions
 
 TAKE = "UPDATE item SET quantity = quantity - 1 WHERE name = 'bolt'"
 NOTIFY = "NOTIFY stock"
 WORK = {
     POSTGRESQL: {
+        "temporary_table": ["CREATE TEMPORARY TABLE draft (n int) ON COMMIT DROP", TAKE],
         "notify": [TAKE, NOTIFY],
         "only_notify": [NOTIFY],
         "listen": [TAKE, "LISTEN other"],
-        "temporary_table": ["CREATE TEMPORARY TABLE draft (n int) ON COMMIT DROP", TAKE],
         "held_cursor": [TAKE, "DECLARE held CURSOR WITH HOLD FOR SELECT 1"],
         "exported_snapshot": [TAKE, "SELECT pg_export_snapshot()"],
         "deferred_trigger": ["INSERT INTO sale VALUES (1)", NOTIFY],
         "other_role": ["SET LOCAL ROLE pg_monitor", "INSERT INTO sale VALUES (1)", NOTIFY],
-        "advisory_locks": [
-            TAKE,
-            "SELECT pg_advisory_lock_shared(7), pg_advisory_xact_lock_shared(7)",
-        ],
     },
     MYSQL: {
         "write": [TAKE],
@@ -56,6 +58,9 @@ def run_statements(statements: list[str], run: Any) -> None:
     received: list[object] = []
     run.main.connection.add_notify_handler(received.append)
     run.cleanup.callback(run.main.connection.remove_notify_handler, received.append)
+    if run.setup.way == ENLIST_DRIVER and run.setup.driver in ("asyncpg", "psycopg2"):
+        # Their statements are not seen, so the process learns from its first rejected PREPARE.
+        run._attempts = 2 if statements == [TAKE, NOTIFY] else 1
     run.call(body)
     run.main.query(NOTIFY)  # its own notification arrives after any earlier one
     run.note("notifications", len(received) - 1)

@@ -1,4 +1,4 @@
-"""A slow transaction's only branch is its last resource. The log must agree with the database."""
+"""A slow transaction's only branch is its last resource if it cannot prepare."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 from rich.progress import Progress
 
 from syncpoint import Coordinator, Status, TransactionAborted, TransactionError
@@ -16,6 +17,7 @@ from syncpoint._operations.admin.backup import Backup
 from syncpoint._operations.admin.resolve import ResolveRejected, parse_order, resolve
 from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint.coordinator.engine import engine
+from syncpoint.coordinator.participant import ask_last_resource
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import crash_at, lose_response
@@ -26,6 +28,7 @@ from tests.support.participants.postgres.durable_bank import QUICK
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import clean_database, gids, query
+from tests.support.servers.replicas import Standby
 from tests.support.waiting import PATIENCE, until
 
 NOTIFY = "NOTIFY jobs"
@@ -55,6 +58,10 @@ class Shop:
         await self.coordinator.open()
         async with crash_at(self.coordinator, point):
             await self.run(TAKE, NOTIFY)
+
+    async def was_delegated(self) -> bool:
+        record = (await self.coordinator.engine().log.read(self.id)).record
+        return record.decision.last_resource is not None
 
     async def recover(self) -> Status:
         """Open, try to abort the latest transaction, and return its final status."""
@@ -92,7 +99,7 @@ async def test_slow_notify_commits(request, tmp_path, fixture, has_log, level) -
     assert query(database, BALANCE) == [(99,)]
 
 
-@pytest.mark.parametrize(("size", "statement"), [("5", NOTIFY), ("1", "SELECT 1")])
+@pytest.mark.parametrize(("size", "statement"), [("5", NOTIFY), ("1", NOTIFY), ("1", "SELECT 1")])
 async def test_slow_commit_behind_pgbouncer(database, tmp_path, size, statement) -> None:
     pooler = Pgbouncer([database], {"pool_mode": "transaction", "default_pool_size": size})
     try:
@@ -102,6 +109,79 @@ async def test_slow_commit_behind_pgbouncer(database, tmp_path, size, statement)
     finally:
         pooler.close()
     assert query(database, BALANCE) == [(99,)]
+
+
+SCHEMA = """
+CREATE TABLE job (n int); CREATE TABLE mail (n int); CREATE TABLE audited (notify text);
+CREATE FUNCTION wake() RETURNS void LANGUAGE sql AS $$ SELECT pg_notify('jobs', '') $$;
+CREATE FUNCTION on_job() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NOTIFY jobs; RETURN NULL; END';
+CREATE FUNCTION on_mail() RETURNS trigger LANGUAGE plpgsql
+    AS 'BEGIN PERFORM public.wake(); RETURN NULL; END';
+CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
+    AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(36), NEW.notify; RETURN NULL; END';
+CREATE TRIGGER on_job AFTER INSERT ON job EXECUTE FUNCTION on_job();
+CREATE CONSTRAINT TRIGGER on_mail AFTER INSERT ON mail INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION on_mail();
+CREATE TRIGGER audit AFTER INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit();
+CREATE EXTENSION file_fdw; CREATE SERVER files FOREIGN DATA WRAPPER file_fdw;
+CREATE FOREIGN TABLE import (n text) SERVER files OPTIONS (filename 'PG_VERSION');
+CREATE EXTENSION postgres_fdw; CREATE SERVER remote FOREIGN DATA WRAPPER postgres_fdw
+    OPTIONS (host '{host}', port '{port}', dbname '{dbname}');
+CREATE USER MAPPING FOR PUBLIC SERVER remote OPTIONS (user '{user}', password '{password}');
+CREATE FOREIGN TABLE remote_job (n int) SERVER remote OPTIONS (table_name 'job');
+CREATE ROLE clerk; REVOKE SELECT ON pg_proc FROM PUBLIC
+"""
+PREPARABLE = [
+    "SELECT * FROM job",
+    "SELECT * FROM import",
+    "INSERT INTO audited (notify) VALUES ('; NOTIFY jobs')",
+    "CREATE TABLE draft (n int); DROP TABLE draft",
+    "SET LOCAL ROLE clerk",
+]
+UNPREPARABLE = [
+    "/* wake */ notify jobs",
+    "SELECT pg_catalog.pg_notify('jobs', '')",
+    "SELECT pg_export_snapshot()",
+    "LISTEN jobs",
+    "INSERT INTO job VALUES (1)",
+    "INSERT INTO mail VALUES (1)",
+    "CREATE TEMPORARY TABLE draft (n int)",
+    "CREATE TEMPORARY TABLE draft (n int); DROP TABLE draft",
+    "DECLARE held CURSOR WITH HOLD FOR SELECT 1",
+    "SELECT * FROM remote_job",
+]
+
+
+@pytest.fixture(scope="module")
+def queue_database() -> Iterator[str]:
+    with PrivateServer() as server:
+        database = clean_database(server)
+        query(database, SCHEMA.format(**conninfo_to_dict(database)))
+        yield database
+
+
+@pytest.mark.parametrize("statement", PREPARABLE + UNPREPARABLE)
+async def test_only_unpreparable_work_is_delegated(queue_database, tmp_path, statement) -> None:
+    shop = Shop(queue_database, tmp_path)
+    async with shop.coordinator:
+        for _ in range(2):  # the second time, the session knows the text
+            await shop.run(TAKE, statement)
+            assert await shop.was_delegated() is (statement in UNPREPARABLE)
+        await shop.run(TAKE)
+        assert not await shop.was_delegated()
+
+
+@pytest.mark.parametrize(
+    "statement", ["SELECT wake()", "SELECT pg_advisory_lock(8), pg_advisory_xact_lock(8)"]
+)
+async def test_unrecognized_work_commits_on_retry(queue_database, tmp_path, statement) -> None:
+    shop = Shop(queue_database, tmp_path)
+    async with shop.coordinator:
+        with pytest.raises(TransactionAborted, match="retry") as aborted:
+            await shop.run(TAKE, statement)
+        assert aborted.value.retryable
+        await shop.run(TAKE, statement)
+        assert await shop.was_delegated()
 
 
 async def test_slow_notify_commits_under_lock(shop, database) -> None:
@@ -141,7 +221,9 @@ async def test_running_commit_is_undecided(shop, database, tmp_path, is_taken_ov
             if is_taken_over:
                 record = (await operator.engine().log.read(shop.id)).record
                 with pytest.raises(TransactionError, match="still in progress"):
-                    await other.accounts.ask(record.decision.last_resource, commit=False)
+                    await ask_last_resource(
+                        other.accounts, record.decision.last_resource, commit=False
+                    )
                 await asyncio.wait([running])
         with suppress(TransactionAborted):
             await running
@@ -206,6 +288,46 @@ async def test_recovery_agrees_after_server_crash(server, tmp_path, point, statu
     for _ in range(5):
         query(database, XID)
     assert await shop.recover() is status
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+async def test_unflushed_xid_is_trusted_until_a_crash(tmp_path, has_crashed) -> None:
+    with PrivateServer() as server:
+        database = clean_database(server)
+        query(database, "ALTER FUNCTION lo_create RENAME TO unavailable")
+        shop = Shop(database, tmp_path)
+        await shop.crash("one-phase:after")
+        if has_crashed:
+            server.stop("immediate")
+            server.start()
+        async with shop.coordinator:
+            await shop.coordinator.recover()
+            status = await shop.coordinator.abort(shop.id)
+        assert status is (Status.UNDECIDED if has_crashed else Status.COMMITTED)
+
+
+@pytest.mark.parametrize(
+    ("statement", "point", "status", "balance"),
+    [
+        ("SELECT 1", "decide:after", Status.COMMITTED, 99),
+        (NOTIFY, "one-phase:before", Status.ABORTED, 100),
+        (NOTIFY, "one-phase:after", Status.UNDECIDED, 99),
+    ],
+)
+async def test_recovery_after_promotion(server, tmp_path, statement, point, status, balance):
+    database = clean_database(server.start())
+    shop = Shop(database, tmp_path)
+    with Standby(server) as standby:
+        await shop.coordinator.open()
+        async with crash_at(shop.coordinator, point):
+            await shop.run(TAKE, statement)
+        await standby.catch_up()
+        query(standby.url(), "SELECT pg_promote()")
+        promoted = database.replace(f":{server.port}", f":{standby.port}")
+        async with Shop(promoted, tmp_path).coordinator as coordinator:
+            await coordinator.recover()
+            assert await coordinator.abort(shop.id) is status
+        assert query(promoted, f"{BALANCE} FOR UPDATE NOWAIT") == [(balance,)]
 
 
 async def test_backup_waits_for_the_outcome(shop, tmp_path) -> None:

@@ -55,7 +55,6 @@ LOGGING_RESOURCE_METHODS = (
     "prepare_or_stay",
     "commit_carrying",
     "commit_carrying_at_once",
-    "ask",
     "can_prepare",
     "is_writer",
     "has_written",

@@ -1,0 +1,61 @@
+"""Recognize work that PostgreSQL can commit but not prepare.
+
+A failed PREPARE rolls back, and no query reveals a pending NOTIFY, so the evidence comes from the
+text of statements and from the catalog. It selects how a slow transaction commits, and both ways
+are atomic. Without evidence the branch is prepared, which every release can recover.
+"""
+
+from __future__ import annotations
+
+import re
+
+from ...sql_scanner import cache_by_text, split_statements
+
+_COMMANDS = ("notify", "listen", "unlisten")
+_KEYWORD = re.compile("notify|listen|pg_export_snapshot")
+_CALL = re.compile(r"\b(?:pg_notify|pg_export_snapshot)\s*\(")
+
+# The role may be denied these catalogs. The recursion inflates the plan's cost, which enables JIT.
+BEGIN_SEARCH = b"SAVEPOINT syncpoint_search; SET LOCAL jit = off"
+UNDO_SEARCH = b"ROLLBACK TO syncpoint_search"
+
+NEEDS_SEARCH = b"""SELECT pg_my_temp_schema() <> 0 OR EXISTS (SELECT FROM pg_foreign_table)
+    OR EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal)"""
+"""Much cheaper than `SEARCH`, which matters when overload makes every transaction slow."""
+
+# A locked relation without a row in pg_class was dropped by this transaction.
+SEARCH = b"""SELECT * FROM (
+WITH RECURSIVE held AS (
+    SELECT relation, mode FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
+), triggered(source) AS (
+    SELECT lower(prosrc) FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
+     WHERE tgrelid = ANY (ARRAY(SELECT relation FROM held WHERE mode = 'RowExclusiveLock'))
+       AND NOT tgisinternal AND tgenabled <> 'D'
+    UNION
+    SELECT lower(prosrc) FROM triggered JOIN pg_proc ON proname = ANY (ARRAY(
+        SELECT (regexp_matches(source, '([[:alnum:]_]+)[[:space:]]*[(]', 'g'))[1]::name))
+)
+SELECT EXISTS (SELECT FROM triggered
+                WHERE source = 'pg_notify'
+                   OR source ~ '[[:<:]]notify[[:space:]]+[^[:space:]]+[[:space:]]*[,;]')
+    OR pg_my_temp_schema() <> 0 AND EXISTS (
+           SELECT FROM held LEFT JOIN pg_class ON pg_class.oid = relation
+            WHERE coalesce(relpersistence, 't') = 't')
+    OR EXISTS (SELECT FROM held JOIN pg_foreign_table ON ftrelid = relation
+                 JOIN pg_foreign_server AS server ON server.oid = ftserver
+                 JOIN pg_foreign_data_wrapper AS wrapper ON wrapper.oid = srvfdw
+                WHERE fdwname = 'postgres_fdw')
+) AS search"""
+"""Whether the branch wrote to a table whose trigger notifies, or used a temporary or remote one."""
+
+
+@cache_by_text
+def prevents_prepare(text: str) -> bool:
+    """Return True if a query notifies, listens or exports a snapshot."""
+    lowered = text.lower()
+    if not _KEYWORD.search(lowered):
+        return False
+    if _CALL.search(lowered):
+        return True
+    statements = split_statements(text, "postgresql", standard_strings=True, is_brief=True)
+    return any(tokens[0] in _COMMANDS for tokens in statements if tokens)
