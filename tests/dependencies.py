@@ -33,6 +33,7 @@ COUPLED_TOOLS = ("fastapi", "opentelemetry-sdk")
 DRIVER_TESTS = (
     "tests/integration/postgres",
     "tests/integration/conformance/test_participant.py",
+    "tests/integration/orm",
     "tests/integration/mysql",
     "tests/integration/conformance/test_mysql_participant.py",
     "tests/integration/kafka/test_consumer.py",

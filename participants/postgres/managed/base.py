@@ -592,7 +592,8 @@ def fail_savepoint_if_unusable(savepoint: psycopg.Transaction | psycopg.AsyncTra
     managed = savepoint.connection
     if not isinstance(managed, BaseManagedConnection) or managed.is_usable:
         return False
-    savepoint.status = savepoint.Status.FAILED
+    if hasattr(savepoint, "status"):  # new in psycopg 3.3
+        savepoint.status = savepoint.Status.FAILED
     return True
 
 
