@@ -54,6 +54,7 @@ from .interface import (
     list_readers,
     reject_omitted,
 )
+from .statement_hook import StatementHook
 
 _DRIVER_METHODS = ("copy", "stream", "copy_expert", "copy_from", "copy_to")
 """The methods of a driver's cursor that run a statement without Django's `execute_wrappers`."""
@@ -255,7 +256,7 @@ def _get_driver_connection(connection: Any) -> Any:
 class _JoinOnAccess:
     """Provides `connection.connection` while a block that has not joined hides that attribute.
 
-    Django does not see the statements on a driver's connection, so the branch must begin first.
+    Django does not see the statements on a driver's connection, so the block must watch for them.
     A proxy would not do, because the drivers' C functions accept only a real connection.
     """
 
@@ -264,9 +265,9 @@ class _JoinOnAccess:
             return self
         if (hooks := getattr(connection, "syncpoint_hooks", None)) is None:
             raise AttributeError("connection")
-        if context.active_transaction() and (block := hooks.find_block()):
-            block.join()
-        return _get_driver_connection(connection)
+        if hooks.blocks:
+            hooks.blocks[-1].watch_driver()
+        return _get_driver_connection(hooks.connection)  # `connection` may be a shallow copy
 
 
 class _ConnectionHooks:
@@ -342,11 +343,12 @@ class _ConnectionHooks:
     def _is_usable(self) -> bool:
         """Check the connection without joining, which would raise if it is dead."""
         connection = self.connection
-        undo = _swap(connection, {"connection": _get_driver_connection(connection)})
+        was_paused = self.is_paused
+        self.is_paused = True
         try:
             return bool(type(connection).is_usable(connection))
         finally:
-            _swap(connection, undo)
+            self.is_paused = was_paused
 
     def _call_joined(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         if block := self.find_block():
@@ -508,6 +510,7 @@ class _Block:
         """True once the surrounding code is known to have no work on the server's session."""
         self._is_lost = False
         self._is_request_over = False
+        self._driver_hook: StatementHook | None = None
         # The surrounding blocks stay, because one that began before `enlist` may end before this.
         state = _create_state([*connection.atomic_blocks, _enter_atomic(connection)])
         state["temporary_connection"] = connection.cursor  # would close what it has opened
@@ -527,6 +530,23 @@ class _Block:
             self._is_lost = True
             self.transaction.abort(f"Django's connection {self.connection.alias!r} was closed")
 
+    def watch_driver(self) -> None:
+        """Join before a statement on the driver's connection, or now if the driver cannot tell."""
+        driver_connection = _get_driver_connection(self.connection)
+        if driver_connection is not None and self._driver_hook is None:
+            self._driver_hook = StatementHook.install(driver_connection, self._join_if_active)
+            if self._driver_hook is None:
+                self._join_if_active()
+
+    def _unwatch_driver(self) -> None:
+        if self._driver_hook is not None:
+            self._driver_hook.remove()
+            self._driver_hook = None
+
+    def _join_if_active(self) -> None:
+        if context.active_transaction() and (block := self._hooks.find_block()):
+            block.join()
+
     def join(self, lock: Any = None, participant: Any = None) -> None:
         """Begin the branch unless it has begun. The adapter checks a lock or named participant."""
         if self._test_savepoint or (self.branch and lock is None and participant is None):
@@ -534,6 +554,8 @@ class _Block:
         connection = self.connection
         inner = _swap(connection, self._outer)
         self._hooks.is_paused = True
+        was_watching = self._driver_hook is not None
+        self._unwatch_driver()
         try:
             database = (participant or self._participant)._sql_database()
             connection.validate_no_broken_transaction()
@@ -564,6 +586,8 @@ class _Block:
         finally:
             if self.branch or self._test_savepoint:
                 inner.pop("connection", None)
+            elif was_watching:
+                self.watch_driver()
             self._outer = _swap(connection, inner)
             self._hooks.is_paused = False
 
@@ -613,6 +637,7 @@ class _Block:
         after_end = self.transaction.after_end
         inner = _swap(connection, self._outer)
         self._hooks.blocks.remove(self)
+        self._unwatch_driver()
         is_committed = outcome is Outcome.COMMITTED
         # Surrounding blocks that gave up their server transaction end too, and begin anew. A cache
         # would otherwise forget this commit when one of them rolls back.

@@ -11,6 +11,8 @@ from contextvars import copy_context
 from functools import partial
 from types import ModuleType
 
+import psycopg
+import pymysql
 from django.db import connection, models, transaction
 from django.db.backends.signals import connection_created
 from django.db.models import F
@@ -443,3 +445,17 @@ def first_statement_is_on_the_drivers_connection(run):
 @program("alias", raises=True)
 def atomic_request_uses_the_drivers_connection(run):
     request(lambda: (quantities(), run.call(lambda: (insert_through_driver("pin"), refuse()))))
+
+
+@program(raises=True)
+def cursor_class_is_given_the_drivers_connection(run):
+    def insert(name):
+        cursor_class = pymysql.cursors.DictCursor if run.is_mysql else psycopg.ClientCursor
+        with cursor_class(connection.connection) as cursor:
+            cursor.execute("INSERT INTO item (name) VALUES (%s)", [name])
+
+    connection.ensure_connection()
+    run.call(lambda: (insert("pin"), refuse()))
+    run.call(lambda: connection.connection is None)
+    insert("nail")
+    run.call(partial(insert, "rod"))
