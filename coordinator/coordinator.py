@@ -294,7 +294,11 @@ class Coordinator:
         registry = self._registry
         recovery = self._recovery
         assert registry is not None and recovery is not None
-        await run_concurrently(recovery.run(), registry.retry_unreachable(engine.rejoin))
+        await run_concurrently(
+            recovery.run(),
+            registry.retry_unreachable(engine.rejoin),
+            engine.reachability.report_left_out(),
+        )
 
     async def _stop_recovery(self) -> None:
         if (task := self._recovery_task) is None:

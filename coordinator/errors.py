@@ -412,6 +412,13 @@ class ConfigurationError(TransactionError):
     """A setting or an argument is invalid, and nothing was started. The message names the fix."""
 
 
+class ParticipantNotOpen(TransactionAborted, ConfigurationError):
+    """A participant's server has been down since the coordinator opened.
+
+    Applications catch it as either base class: earlier releases raised `ConfigurationError`.
+    """
+
+
 class IdempotencyKeyConflict(ConfigurationError):
     """The idempotency key was already used for a different request. Nothing was started.
 

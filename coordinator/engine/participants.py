@@ -154,6 +154,8 @@ class LeftOutParticipant:
     """The error of the latest attempt to open it."""
     is_outage: bool
     """False if the first attempt found it misconfigured."""
+    is_optional: bool
+    """True under `tolerate_unreachable`, where a function may catch the error and still commit."""
 
 
 class ParticipantRegistry:
@@ -208,7 +210,9 @@ class ParticipantRegistry:
             is_tolerated = tolerate_unreachable or (tolerate_outages and is_outage)
             if isinstance(result, ConfigurationError) and is_tolerated:
                 self.unreachable[name] = reason = str(result)
-                self.left_out[name] = LeftOutParticipant(participant, reason, is_outage)
+                self.left_out[name] = LeftOutParticipant(
+                    participant, reason, is_outage, is_optional=tolerate_unreachable
+                )
                 message = "%s cannot be opened and is left out: %s"
                 log_event(logger, logging.INFO, "left-out", message, name, reason, participant=name)
             elif isinstance(result, BaseException):

@@ -41,6 +41,14 @@ class ReachabilityMonitor:
             await probed.wait()
         return not self.unreachable.keys().isdisjoint(names)
 
+    async def report_left_out(self) -> None:
+        """Report the participants that are not open as problems, until all have rejoined."""
+        engine = self._engine
+        while names := engine.left_out.keys() - engine.participants.keys():
+            for name in sorted(names):
+                engine.duties.note_problem(f"{name} cannot be reached")
+            await asyncio.sleep(PROBE_INTERVAL)
+
     async def _probe_until_reachable(self, name: str) -> None:
         try:
             while not await self._is_reachable(name):

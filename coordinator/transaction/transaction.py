@@ -31,6 +31,7 @@ from ..errors import (
     LockLost,
     LogUnavailable,
     OutcomeUnknown,
+    ParticipantNotOpen,
     PayloadCodecError,
     TransactionAborted,
     TransactionError,
@@ -524,8 +525,9 @@ class GlobalTransaction:
         reason = f"participant {participant.name!r} is not open yet: {missing.reason}"
         if not missing.is_outage:
             raise ConfigurationError(reason)
-        error = TransactionAborted(reason, transaction_id=self.id_in_logs, retryable=True)
-        self.doom(error)  # the body may catch it, but must not commit without this participant
+        error = ParticipantNotOpen(reason, transaction_id=self.id_in_logs, retryable=True)
+        if not missing.is_optional:
+            self.doom(error)  # the body may catch it, but must not commit without this participant
         raise error
 
     def abort(self, reason: str = "abort() was called") -> None:

@@ -216,6 +216,11 @@ class Consumer:
 
     async def _run_client(self, handle: RecordHandler) -> None:
         """Join the group with a new aiokafka consumer, and handle records until an exception."""
+        name = self._kafka.name
+        engine = self._coordinator.engine()
+        missing = engine.left_out.get(name)
+        if missing is not None and missing.is_outage and name not in engine.participants:
+            raise KafkaUnavailable(missing.reason)  # the brokers return before it rejoins
         consumer = AIOKafkaConsumer(**self._options)
         listener = _RebalanceListener(self, consumer)
         try:

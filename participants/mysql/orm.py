@@ -143,9 +143,7 @@ class MySQLORMDatabase:
         return False
 
     def is_named_by(self, url: Any) -> bool:
-        own = self._database.url
-        server = url.query.get("unix_socket") or f"{url.host or 'localhost'}:{url.port or 3306}"
-        return (server, url.database) == (own.server, own.database)
+        return self._database.url.is_named_by(url)
 
     def may_have_written(self, transaction: Transaction, connection: Any) -> bool:
         """Compare the session's counters with those from the start of the branch."""

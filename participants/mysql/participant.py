@@ -339,6 +339,10 @@ class MySQL:
             # Adding a listener later could disturb a thread that is connecting.
             install_probe(getattr(self._engine, "sync_engine", self._engine))
             level = get_modes(self._engine).get("isolation_level")
+        self._unopened = unenlisted.UnopenedDatabase(
+            self, MySQLORMDatabase.dialects, self._url.is_named_by
+        )
+        unenlisted.watch(self._unopened, self._engine)
         database = MySQLDatabase(self._name, self._url, self._pool_size, level)
         try:
             await database.open(may_create=not binding.is_check)

@@ -195,6 +195,11 @@ class MySQLURL:
             return f"is refused by {self}: {text}", fix
         return f"cannot be reached at {self}: {text}", "start the server, or correct the url"
 
+    def is_named_by(self, url: Any) -> bool:
+        """Return True if a SQLAlchemy URL has the same address and database."""
+        server = url.query.get("unix_socket") or f"{url.host or 'localhost'}:{url.port or 3306}"
+        return (server, url.database) == (self.server, self.database)
+
     def redact(self, error: BaseException) -> str:
         """Return the message of an error on one line, with the password masked."""
         password = one_line(self.options.get("password", ""))

@@ -1,8 +1,8 @@
 """Detect SQLAlchemy writes that bypass the active global transaction.
 
 A session or connection that was not enlisted commits on its own, even if the transaction aborts.
-While a SQL participant is open, this module therefore observes all engines and sessions, and
-reports such writes and unflushed changes.
+While a SQL participant is open or left out, this module therefore observes all engines and
+sessions, and reports such writes and unflushed changes.
 
 It also records statements, so that a later `enlist` can tell whether a connection's open
 transaction has only read. Importing this module does not import SQLAlchemy.
@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ReferenceType, WeakKeyDictionary, ref
 
+from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime.frames import find_call_site
 from syncpoint.coordinator.transaction.context import (
     active_transaction,
@@ -46,10 +48,31 @@ _PURE_FUNCTIONS = frozenset(("count", "sum", "min", "max", "avg", "cast", "coale
 MAX_CACHED_READS = 1000
 
 
-class _Watched(NamedTuple):
-    """An open participant. The references are weak, since a program may never close it."""
+@dataclass(eq=False)
+class UnopenedDatabase:
+    """The database of a participant that has yet to open, known only by its engine and address."""
 
-    database: ReferenceType[SQLDatabase]
+    participant: Participant
+    dialects: Collection[str]
+    is_named_by: Callable[[Any], bool]
+
+    def find_connection(self, transaction: GlobalTransaction) -> Any:
+        return None
+
+    def is_target_of(self, connection: Any) -> bool | None:
+        return None
+
+    def has_written(self, connection: Any) -> bool | None:
+        return None
+
+
+_Database = SQLDatabase | UnopenedDatabase
+
+
+class _Watched(NamedTuple):
+    """A participant. The references are weak, since a program may never close it."""
+
+    database: ReferenceType[_Database]
     dialect: ReferenceType[Dialect] | None
     """Identifies the participant's engine, and those that `execution_options` derives."""
 
@@ -58,7 +81,7 @@ class _Candidate(NamedTuple):
     """A participant of the active transaction's coordinator, to which a write may belong."""
 
     transaction: GlobalTransaction
-    database: SQLDatabase
+    database: _Database
     dialect: Dialect | None
 
     def report(self, call_site: str = "") -> None:
@@ -66,7 +89,7 @@ class _Candidate(NamedTuple):
         report_unenlisted_write(self.transaction, self.database.participant, call_site)
 
 
-_Targets = WeakKeyDictionary[SQLDatabase, bool | None]
+_Targets = WeakKeyDictionary[_Database, bool | None]
 """The responses of `is_target_of` for one connection."""
 
 _watched: tuple[_Watched, ...] = ()
@@ -82,8 +105,8 @@ _scheduled_checks = WeakKeyDictionary()
 """The transaction before whose commit each session is checked."""
 
 
-def watch(database: SQLDatabase, engine: Any = None) -> None:
-    """Register a participant that has opened, with its engine, if the program uses SQLAlchemy.
+def watch(database: _Database, engine: Any = None) -> None:
+    """Register a participant's current database and engine, if the program uses SQLAlchemy.
 
     The participant must keep a reference to `database`.
     """
@@ -110,15 +133,20 @@ def listen() -> bool:
     return True
 
 
-def unwatch(database: SQLDatabase) -> None:
+def unwatch(database: _Database) -> None:
     """Remove a participant that is closing."""
     global _watched
     with _lock:
         _watched = _without(database)
 
 
-def _without(database: SQLDatabase) -> tuple[_Watched, ...]:
-    return tuple(other for other in _watched if other.database() not in (None, database))
+def _without(database: _Database) -> tuple[_Watched, ...]:
+    """Return the entries of the other participants."""
+    return tuple(
+        each
+        for each in _watched
+        if (other := each.database()) is not None and other.participant is not database.participant
+    )
 
 
 def _add_listeners() -> None:

@@ -223,7 +223,7 @@ ERROR_KINDS = {
         *("LogUnavailable", "LogFull", "RecordUnreadable", "SagaUndecided", "KeysLocked"),
         *("ReplicationUnconfirmed", "SessionRefused", "StoreRolledBack", "KafkaUnavailable"),
         *("DatabaseUnavailable", "ServerUnresponsive", "JournalUnreadable", "ReadOnlyServer"),
-        "SnapshotUnavailable",
+        *("SnapshotUnavailable", "ParticipantNotOpen"),
     ),
     ErrorKind.CONFIGURATION: (
         *("ConfigurationError", "LogCreationDenied", "ProtocolError", "PositionLost"),

@@ -3,7 +3,8 @@
 As without Syncpoint, work on the other database succeeds, a failed function stores nothing, and
 all work succeeds some time after the database has returned.
 
-As a program, this runs Django. Its arguments are the URLs of the main and the audit database.
+As a program, this runs Django. Its arguments are the URLs of the main and the audit database,
+and the driver.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from unittest.mock import patch
 
 import pytest
 
-from syncpoint import Coordinator, TransactionAborted
+from syncpoint import ConfigurationError, Coordinator, TransactionAborted
 from syncpoint.coordinator.engine import participants
 from syncpoint.coordinator.runtime.loop_thread import LoopThread
 from tests.integration.differential.comparison import Refused
@@ -83,6 +84,8 @@ def check_outage(
     writers: list[Callable[[], object]],
     main: Database,
     audit: Database,
+    *,
+    is_first_use: bool = True,
 ) -> None:
     """Check each stage. `call` writes an audit row and runs its argument, in one transaction."""
     for stage in stages:
@@ -90,10 +93,11 @@ def check_outage(
         audit.reset()
         call(lambda: None)
         for write in writers:
-            for body in write, _catching_abort()(write):
+            for body in (write, _catching_abort()(write)) if is_first_use else (write,):
                 with pytest.raises(TransactionAborted, match="is not open yet") as raised:
                     call(body)
                 assert raised.value.retryable, stage
+                assert isinstance(raised.value, ConfigurationError)
         assert (main.changes(), audit.count("audit")) == ("", 1), stage
     for write in writers:
         main.reset()
@@ -118,12 +122,17 @@ def _failing_afterwards() -> Iterator[None]:
     raise Refused
 
 
-def check_django(main: Database, audit: Database, stack: ExitStack) -> None:
+def check_django(main: Database, audit: Database, driver: str, stack: ExitStack) -> None:
     from django.db import connection, connections
 
     from syncpoint.django import participant
     from tests.integration.differential.django_run import configure
 
+    if driver == "psycopg2":  # Django prefers psycopg, which Syncpoint itself needs
+        with pytest.MonkeyPatch.context() as hidden:
+            hidden.setitem(sys.modules, "psycopg", None)
+            from django.db.backends.postgresql import base
+        assert base.Database.__name__ == driver
     outage = Outage(main, stack)
     configure(outage.database, audit, has_libraries=False)
     both = [participant(), participant("audit")]
@@ -135,6 +144,8 @@ def check_django(main: Database, audit: Database, stack: ExitStack) -> None:
 
     @coordinator.transactional(timeout=60)
     def call(body: Callable[[], object]) -> None:
+        for each in connections.all():  # a health check does not need the participant
+            assert driver == "psycopg2" or each.connection is None or each.is_usable()
         connections["audit"].cursor().execute(AUDIT)
         body()
 
@@ -143,11 +154,24 @@ def check_django(main: Database, audit: Database, stack: ExitStack) -> None:
             connection.ensure_connection()
         connection.connection.cursor().execute(INSERT)
 
-    writers = [write_through_driver, lambda: connection.cursor().execute(INSERT)]
+    def retry_through_driver() -> None:
+        if connection.connection is None:
+            connection.ensure_connection()
+        cursor = connection.connection.cursor()
+        try:
+            cursor.execute(INSERT)
+        except TransactionAborted:
+            cursor.execute(INSERT)
+
+    writers = [
+        write_through_driver,
+        retry_through_driver,
+        lambda: connection.cursor().execute(INSERT),
+    ]
     check_outage(outage.stages(coordinator, asyncio.run), call, writers, main, audit)
 
 
 if __name__ == "__main__":
     with ExitStack() as cleanup:
-        first, second = (cleanup.enter_context(closing(Database(url))) for url in sys.argv[1:])
-        check_django(first, second, cleanup)
+        first, second = (cleanup.enter_context(closing(Database(url))) for url in sys.argv[1:3])
+        check_django(first, second, sys.argv[3], cleanup)

@@ -14,7 +14,7 @@ from sqlalchemy import create_engine, util
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from syncpoint import ConfigurationError, Coordinator
+from syncpoint import ConfigurationError, Coordinator, Settings, TransactionError
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 from tests.integration.differential.comparison import KINDS, Setup
@@ -128,7 +128,14 @@ def check_setup(setup: Setup, main: Database, audit: Database) -> None:
         function = coordinator.transactional(timeout=60)(work_async if run.is_async else work)
         stages = outage.stages(coordinator, wait if run.is_async else asyncio.run)
         writers = list_writers(run, both[0])
-        check_outage(stages, lambda body: wait(function(body)), writers, main, audit)
+        check_outage(
+            stages,
+            lambda body: wait(function(body)),
+            writers,
+            main,
+            audit,
+            is_first_use=not run.is_async,
+        )
         run.cleanup.close()
         assert run.leaks() == []
 
@@ -149,11 +156,11 @@ def test_startup_outage_fails_only_work_on_that_database(databases, setup: Setup
         asyncio.run(util.greenlet_spawn(check_setup, setup, *both))
 
 
-@pytest.mark.parametrize("kind", ADAPTERS)
-def test_startup_outage_fails_only_work_on_that_django_alias(databases, kind: str) -> None:
-    urls = [database.url for database in databases(kind)]
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", pytest.param("pymysql", id="mysql")])
+def test_startup_outage_fails_only_work_on_that_django_alias(databases, driver: str) -> None:
+    urls = [database.url for database in databases(KINDS[driver])]
     done = subprocess.run(
-        [sys.executable, "-m", "tests.integration.differential.startup_outage", *urls],
+        [sys.executable, "-m", "tests.integration.differential.startup_outage", *urls, driver],
         cwd=ROOT, capture_output=True, text=True, timeout=280, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
@@ -180,3 +187,37 @@ def test_engine_does_not_commit_alone_after_the_coordinator_closed(databases, dr
         with pytest.raises(ConfigurationError, match="not open"), run.engine.begin() as connection:
             execute(connection, INSERT)
     assert run.main.changes() == ""
+
+
+@pytest.mark.parametrize("source", ["engine", "url"])
+@pytest.mark.parametrize("driver", ["psycopg", pytest.param("pymysql", id="mysql")])
+def test_unenlisted_write_is_refused_before_a_rejoin(databases, driver: str, source: str) -> None:
+    main, audit = databases(KINDS[driver])
+    main.reset()
+    with ExitStack() as stack:
+        outage = Outage(main, stack)
+        engine = create_engine(outage.database.address.set(drivername=f"{main.kind}+{driver}"))
+        unrelated = create_engine(audit.address.set(drivername="postgresql+psycopg"))
+        stack.callback(engine.dispose)
+        stack.callback(unrelated.dispose)
+        engine.connect().close()  # it outlasts the outage
+        given = engine if source == "engine" else outage.database.url
+        participant = ADAPTERS[main.kind]("main", given)
+        settings = Settings(unenlisted_work="refuse")
+        coordinator = Coordinator(
+            "memory:", cluster="shop", participants=[participant], settings=settings
+        )
+        stack.callback(coordinator.blocking.close)
+        outage.begin(participant)
+
+        @coordinator.transactional(timeout=60)
+        def run(target: Any, statement: str) -> None:
+            with target.begin() as connection:
+                execute(connection, statement)
+
+        for _ in outage.stages(coordinator, asyncio.run):
+            run(unrelated, AUDIT)
+            run(engine, "SELECT name FROM item")
+            with pytest.raises(TransactionError, match="writes to main outside the transaction"):
+                run(engine, INSERT)
+    assert main.changes() == ""

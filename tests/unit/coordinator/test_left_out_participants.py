@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from syncpoint import ConfigurationError, Coordinator, Settings, TransactionAborted
+from syncpoint import ConfigurationError, Coordinator, Sagas, Settings, TransactionAborted
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.transaction.context import reset_current, set_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
@@ -111,3 +111,65 @@ async def test_called_service_prepares_a_participant_that_rejoined_during_the_ca
         vote = await callee.vote(None)
     assert [branch.participant for branch in vote.branches] == ["ledger"]
     await coordinator.close()
+
+
+@virtual_clock
+async def test_function_may_continue_without_a_tolerated_participant() -> None:
+    ledger = Ledger(ConnectionError("down"))
+    orders = Memory("orders")
+    coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, orders])
+    await coordinator.open(tolerate_unreachable=True)
+    async with coordinator.transaction():
+        await orders.put("a", 1)
+        with pytest.raises(ConfigurationError, match="is not open"):
+            await ledger.put("a", 1)
+    await coordinator.close()
+    assert orders.committed == {"a": 1}
+
+
+def test_first_use_of_a_participant_that_is_down_is_a_configuration_error() -> None:
+    ledger = Ledger(ConnectionError("down"))
+    coordinator = create_coordinator(ledger)
+    with closing(coordinator.blocking), pytest.raises(ConfigurationError, match="down"):
+        coordinator.transactional(lambda: ledger.blocking.put("a", 1))()
+
+
+@virtual_clock
+async def test_member_reports_a_problem_until_the_participant_rejoins() -> None:
+    ledger = Ledger(ConnectionError("down"))
+    coordinator = create_coordinator(ledger)
+    await coordinator.open(tolerate_unreachable=True)
+    await asyncio.sleep(30)
+    assert coordinator.engine()._build_heartbeat().problems == ("ledger cannot be reached",)
+    ledger.fault = None
+    await asyncio.sleep(30)
+    assert coordinator.engine()._build_heartbeat().problems == ()
+    await coordinator.close()
+
+
+@virtual_clock
+@pytest.mark.parametrize("is_wrapped", [False, True])
+async def test_saga_waits_for_a_left_out_participant(is_wrapped: bool) -> None:
+    ledger = Ledger(ConnectionError("down"))
+    coordinator = create_coordinator(ledger)
+    sagas = Sagas(coordinator)
+
+    @sagas.step(harmless=True, attempts=1)
+    async def post() -> None:
+        try:
+            async with coordinator.transaction():
+                await ledger.put("a", 1)
+        except TransactionAborted as error:
+            if is_wrapped:
+                raise RuntimeError("not posted") from error
+            raise
+
+    @sagas.saga
+    async def order() -> None:
+        await post()
+
+    await coordinator.open(tolerate_unreachable=True)
+    asyncio.get_running_loop().call_later(60, setattr, ledger, "fault", None)
+    await asyncio.wait_for(order(), 600)
+    await coordinator.close()
+    assert ledger.committed == {"a": 1}
