@@ -134,7 +134,9 @@ class PsycopgLocalConnection(_LibpqConnection):
     async def finds_row(self, statements: str) -> bool:
         with self._raw.cursor(row_factory=_tuple_row) as cursor:
             cursor.execute(statements, prepare=False)
-            return bool(cursor.set_result(-1).rowcount > 0)
+            while cursor.nextset():
+                pass
+            return bool(cursor.rowcount > 0)
 
 
 class PsycopgAsyncLocalConnection(_LibpqConnection):
@@ -160,7 +162,8 @@ class PsycopgAsyncLocalConnection(_LibpqConnection):
     async def finds_row(self, statements: str) -> bool:
         async with self._raw.cursor(row_factory=_tuple_row) as cursor:
             await cursor.execute(statements, prepare=False)
-            await cursor.set_result(-1)
+            while cursor.nextset():
+                pass
             return bool(cursor.rowcount > 0)
 
 
