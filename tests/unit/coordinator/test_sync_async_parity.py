@@ -101,10 +101,6 @@ EXCEPTIONS: dict[tuple[type, str], str] = {
     },
     (ManagedAsyncConnection, "execute"): "psycopg's own, which is remembered until it is awaited",
     (ManagedAsyncConnection, "pipeline"): "psycopg's own, which is remembered until it is entered",
-    (
-        ManagedAsyncConnection,
-        "wait.interval",
-    ): "from psycopg, whose two APIs have different defaults",
     **{
         (each, name): "participant interface, which the engine calls on its event loop"
         for each in (Memory, PostgreSQL)
