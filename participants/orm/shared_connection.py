@@ -103,7 +103,7 @@ def refuse(method: str, subject: str, *_: object) -> NoReturn:
     """Raise the error for a method that would end the transaction."""
     hint = _HINTS[method]
     if method in ("commit", "rollback", "begin"):
-        hint += ". For existing code, use auto_enlist=True or enlist(..., flush_on_commit=True)"
+        hint += '. For existing code, use auto_enlist="strict" or enlist(..., flush_on_commit=True)'
     raise TransactionError(
         f"{method}() on a {subject} of a global transaction is not possible: {hint}"
     )
