@@ -164,7 +164,7 @@ class Cluster:
                 else:
                     seconds = random.uniform(0.2, 0.6)
                     await asyncio.sleep(seconds)
-                    self.sweeps[number] = bool(coordinator.engine().swept)
+                    self.sweeps[number] = bool(coordinator.engine().cluster.swept)
                     if random.random() < self.rate.value * seconds:
                         await count_transfer()
 

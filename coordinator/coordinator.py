@@ -312,7 +312,7 @@ class Coordinator:
             self._recovery_task = None
 
     def _member_count(self) -> int:
-        return 1 if self._engine is None else self._engine.member_count
+        return 1 if self._engine is None else self._engine.cluster.member_count
 
     def _reset_after_fork(self) -> None:
         """Drop inherited state in a forked child, which must not touch the parent's sockets."""
@@ -444,7 +444,7 @@ class Coordinator:
     @property
     def is_drained(self) -> bool:
         """True while this process is drained and rejects new work. Useful in a readiness probe."""
-        return self._engine is not None and self._engine.drain_state.current_order.drains
+        return self._engine is not None and self._engine.cluster.drain_state.current_order.drains
 
     @property
     def is_closed(self) -> bool:

@@ -197,7 +197,11 @@ def _swept(state: MetricsSnapshot) -> Collection[str]:
     """Return the open participants, except those that only other members sweep."""
     if state.engine is None:
         return ()
-    return state.engine.swept if state.engine.runs_recovery else state.engine.participants
+    return (
+        state.engine.cluster.swept
+        if state.engine.cluster.runs_recovery
+        else state.engine.participants
+    )
 
 
 def _participants_up(state: MetricsSnapshot) -> MetricValues:
@@ -426,7 +430,7 @@ FAMILIES = (
         "members",
         "Live coordinators on this log, including this one",
         (),
-        _engine_reader(lambda engine: engine.member_count),
+        _engine_reader(lambda engine: engine.cluster.member_count),
     ),
     MetricDefinition(
         _GAUGE,

@@ -622,7 +622,7 @@ class Sagas:
                 raise ConfigurationError(f"{step.display_name}: {no_barriers_error(barrier.name)}")
         if self.functions:
             with suppress(LogUnavailable):  # the keys of the first steps depend on the members
-                await self._coordinator.engine().live_member_ids()
+                await self._coordinator.engine().cluster.live_member_ids()
             self.engine()
 
     async def closing(self) -> None:
@@ -903,7 +903,7 @@ class Sagas:
         engine = self.engine()
         service = body.service.name if body.service else ""
         if transaction is None and body.enqueued is None:
-            engine.engine.drain_state.ensure_not_drained(f"saga {name}")
+            engine.engine.cluster.drain_state.ensure_not_drained(f"saga {name}")
         requested_id = None if saga_id is None else starts.validate_saga_id(saga_id)
         key_base = _derive_key_base(self._coordinator, name, service, requested_id, body.digest)
         # A parent that waits for another service is unloaded, and its trace must outlast that.

@@ -1,8 +1,8 @@
 """The engine that owns the running transactions of one open coordinator.
 
 An engine runs on one event loop from `start` to `stop`. It generates ids, keeps a driver for each
-transaction, writes completion records in batches, and sends heartbeats that list its in-flight
-transactions.
+transaction, writes completion records in batches, and lists its in-flight transactions in the
+heartbeats that its `ClusterView` sends.
 
 Stopping rejects new transactions, aborts those that have not reached their commit, and waits up to
 `drain_timeout` for second phases. A process reads the *horizon*, the transaction id below which the
@@ -15,9 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import secrets
-import socket
 import time
 from collections.abc import Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
@@ -30,7 +28,6 @@ from .. import tracing
 from ..config import Settings
 from ..description import AbortCause, AbortReason, TransactionDescription
 from ..errors import (
-    ConfigurationError,
     CoordinatorClosed,
     LogFull,
     LogUnavailable,
@@ -46,13 +43,12 @@ from ..log.base import (
 )
 from ..log.retention import RetentionRegistry
 from ..members.base import (
-    RELEASE,
     Heartbeat,
     InFlightTransaction,
     Membership,
-    drop_disconnected,
 )
-from ..members.duties import Duties, find_unmonitored
+from ..members.cluster import LOG_ACCESS_ERRORS, ClusterView
+from ..members.duties import Duties
 from ..model import (
     Branch,
     Claim,
@@ -71,7 +67,7 @@ from ..participant import (
 )
 from ..protocol import TransactionStateMachine
 from ..runtime import failpoint
-from ..runtime.log_setup import emit, log_event, log_transaction, retry_level
+from ..runtime.log_setup import emit, log_transaction, retry_level
 from ..runtime.payloads import Payloads
 from ..runtime.retry import RetryMode
 from ..runtime.scheduling import log_task_failure, now_ms, run_background_job, stop_tasks
@@ -81,7 +77,6 @@ from .branch_sessions import BranchSessionLister
 from .circuit_breaker import CircuitBreakerContext, UnlistedParticipant
 from .clock import CheckedClock
 from .deadlocks import DeadlockDetector
-from .drain import DrainState
 from .driver import TransactionDriver
 from .limiter import ConcurrencyLimiter
 from .locator import BranchLocator
@@ -100,12 +95,8 @@ PUBLISH_AFTER_SECONDS = 1.0
 DEFAULT_MAX_CONCURRENCY = 1000
 """The concurrency limit if no participant sets one."""
 MAX_UNRECORDED = 1000
-MEMBERSHIP_REFRESH_SECONDS = 5.0
-"""How long the list of members is cached when no change is signaled."""
 MAX_REPORTED_LOCK_WAITS = 100
 """The maximum number of lock waits in a heartbeat."""
-LOG_ACCESS_ERRORS = LogUnavailable, ConfigurationError
-"""The errors raised when the log does not respond or no longer accepts this process."""
 
 
 class TransactionEngine:
@@ -150,23 +141,20 @@ class TransactionEngine:
         self.limiter = ConcurrencyLimiter(
             settings.max_concurrency, max_slots=self._max_concurrency()
         )
-        self.member_count = 1
-        self.known_members: Mapping[MemberId, Heartbeat] = {}
-        """The live members and their heartbeats, as last read."""
-        self._roster_departures = 0
-        self._members_read_at = float("-inf")
-        self.runs_recovery = False
-        """True if this process runs periodic recovery sweeps."""
-        self.swept: tuple[str, ...] = ()
-        """The participants that those sweeps list at present."""
         self.always_sweeps = False
         """True if it sweeps without being elected, as the daemon does for its dashboard."""
-        self.has_worked = False
-        """True if it has taken part in a transaction since recovery last reset this flag."""
+        self.work_count = 0
+        """Increases whenever this process takes part in a transaction."""
         self.is_daemon = False
         """True if this process only recovers for others and starts no transactions."""
-        self.drain_state = DrainState(member)
         self.duties = Duties()
+        self.cluster = ClusterView(
+            members,
+            member,
+            self.duties,
+            describe_work=self._describe_work,
+            on_read=self.names.observe,
+        )
         self.reachability = ReachabilityMonitor(self)
         self.read_only = ReadOnlyReporter(
             lambda name: self.participants.get(name), self.duties.note_problem
@@ -179,14 +167,11 @@ class TransactionEngine:
         self.newest_id = id_floor(identity.created_ms)
         self.horizon = id_floor(identity.created_ms)
         self.clock = CheckedClock(now_ms)
-        self._latest_clock_ms = 0
         self._completions: list[CompletionMark] = []
         self._has_completions = asyncio.Event()
-        self._heartbeat_count = 0
         # A reopened coordinator has already published its counts under another member id.
         is_unused = self.stats.heartbeat_counters() == CoordinatorStats().heartbeat_counters()
         self._counts_since_ms = now_ms() if is_unused else 0
-        self._heartbeat_failures = 0
         self._committed_at = float("-inf")
         self._closing = False
         self.awaited_locks: dict[object, tuple[str, float]] = {}
@@ -195,8 +180,6 @@ class TransactionEngine:
         self.releasing: set[tuple[str, TransactionId]] = set()
         """The names and tickets of the locks whose release the log has not confirmed yet."""
         self._retries: set[asyncio.Task[None]] = set()
-        self._heartbeat_error: LogUnavailable | None = None
-        """The error of the last heartbeat. Decisions would fail too, leaving branches prepared."""
         self._idle = asyncio.Event()
         self._background: list[asyncio.Task[None]] = []
 
@@ -238,11 +221,11 @@ class TransactionEngine:
 
     async def start(self) -> None:
         """Join the cluster, and start the heartbeat and completion tasks."""
-        await self.members.join(self.member, self._build_heartbeat())
+        await self.members.join(self.member, self.cluster.build_heartbeat())
         with suppress(LogUnavailable):  # a full log must still open; the next write retries
             await self.retention.renew()
         # Read after joining, so that from here on our clock holds the horizon back.
-        self.horizon = (await self.log.read(self.newest_id)).horizon
+        await self.refresh_horizon()
         await self.refresh_clock()
         self._background = [
             self.loop.create_task(
@@ -250,13 +233,23 @@ class TransactionEngine:
                     "heartbeat", self._send_heartbeat, self.settings.heartbeat_interval
                 )
             ),
-            self.loop.create_task(run_background_job("election", self._follow_election, 0.0)),
+            self.loop.create_task(
+                run_background_job("election", self.cluster.follow_election, 0.0)
+            ),
             self.loop.create_task(self._completion_loop()),
             self.loop.create_task(self.aborts.run()),
             self.loop.create_task(self.deadlocks.run()),
             self.loop.create_task(self.retention.run()),
             self.loop.create_task(self.read_only.run()),
         ]
+
+    async def refresh_horizon(self) -> None:
+        """Read the log's horizon."""
+        self.horizon = (await self.log.read(self.newest_id)).horizon
+
+    async def raise_horizon(self, candidate: TransactionId) -> None:
+        """Raise the log's horizon to `candidate`, unless it is higher already."""
+        self.horizon = await self.log.raise_horizon(candidate)
 
     async def refresh_clock(self) -> None:
         """Compare the local clock with the servers' clocks, unless that was done recently."""
@@ -317,16 +310,16 @@ class TransactionEngine:
             raise CoordinatorClosed("the coordinator is closing: no transaction can begin")
         if self.log.full:
             raise LogFull(f"no transaction can begin: {self.log.full}")
-        if self._heartbeat_error is not None:
-            kind = LogFull if isinstance(self._heartbeat_error, LogFull) else LogUnavailable
-            raise kind(f"no transaction can begin: {self._heartbeat_error}")
+        if (error := self.cluster.heartbeat_error) is not None:
+            kind = LogFull if isinstance(error, LogFull) else LogUnavailable
+            raise kind(f"no transaction can begin: {error}")
         transaction = TransactionId(str(uuid7()))
         if self.identity.former_horizon_ms:
             transaction = tag_id(transaction, self.identity.former_horizon_ms)
         self._check_clock(transaction)
         self.retention.use("retention")
         self.newest_id = max(self.newest_id, transaction)
-        self.has_worked = True
+        self.work_count += 1
         return transaction
 
     def begin(
@@ -361,11 +354,11 @@ class TransactionEngine:
         horizon_ms = self._horizon_ms
         moved = horizon_ms > self.identity.created_ms
         margin_ms = int(self.settings.retention * 500)  # half of the retention
-        if id_ms < self._latest_clock_ms - margin_ms:
+        if id_ms < self.cluster.latest_clock_ms - margin_ms:
             # Heartbeats sent before the clock was set back may have raised the horizon.
             raise LogUnavailable(
                 f"this clock says {_format_time(id_ms)}, but it has said "
-                f"{_format_time(self._latest_clock_ms)} before: correct it and begin again"
+                f"{_format_time(self.cluster.latest_clock_ms)} before: correct it and begin again"
             )
         if id_ms < horizon_ms + (margin_ms if moved else 0):
             raise LogUnavailable(
@@ -440,7 +433,7 @@ class TransactionEngine:
                 driver.remote_branches[branch.id] = guard
 
     def _explain_recovery(self, case: RecoveryCase) -> AbortReason:
-        is_alive = any(xid.member in self.known_members for xid in case.xids)
+        is_alive = any(xid.member in self.cluster.known_members for xid in case.xids)
         problem = "left it undecided" if is_alive else "stopped before it recorded a decision"
         return AbortReason(AbortCause.RECOVERY, message=f"its process {problem}")
 
@@ -450,7 +443,7 @@ class TransactionEngine:
         This lasts until that member's own heartbeats list it, so that no sweep treats the branches
         as abandoned.
         """
-        self.has_worked = True
+        self.work_count += 1
         publish_at = self.loop.time() + PUBLISH_AFTER_SECONDS
         self._remote_prepared[transaction] = (
             publish_at + 2 * self.settings.heartbeat_interval,
@@ -501,48 +494,12 @@ class TransactionEngine:
         elif driver.core.phase is Phase.ENDED:  # otherwise the next sweep retries
             self.stats.recovered[driver.outcome] += 1
 
-    async def read_members(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
-        """Read the live members' heartbeats, and apply any drain order addressed to this member.
-
-        With `promptly`, a member counts as alive without waiting for a sign of life from it.
-        """
-        alive = await (self.members.peek() if promptly else self.members.alive())
-        if (
-            self.known_members.keys() - alive.keys()
-            or drop_disconnected(self.known_members).keys() - drop_disconnected(alive).keys()
-        ):
-            self._note_departure()
-        self.known_members = alive
-        self.duties.unmonitored = find_unmonitored(alive)
-        self._members_read_at = self.loop.time()
-        self.names.observe(self.known_members)
-        if self.drain_state.update(self.known_members):
-            order = self.drain_state.current_order
-            message = "%s, as ordered by %s: %s"
-            arguments = ("drained" if order.drains else "resumed", order.by, order.reason)
-            fields = {"drains": order.drains, "by": order.by, "reason": order.reason}
-            log_event(logger, logging.WARNING, "ordered", message, *arguments, **fields)
-        return self.known_members
-
-    def _note_departure(self) -> None:
-        self.duties.notify()
-        self.duties.request_turn()
-
-    async def live_member_ids(self) -> Collection[MemberId]:
-        """Return the live members, from the cache unless it is stale or a change was signaled."""
-        if (
-            self.members.has_changes()
-            or self.loop.time() - self._members_read_at > MEMBERSHIP_REFRESH_SECONDS
-        ):
-            await self.read_members(promptly=True)
-        return self.known_members.keys()
-
     # Background work.
 
     @property
     def is_heartbeat_failing(self) -> bool:
         """True from a failed heartbeat until the next successful one. No transaction can start."""
-        return self._heartbeat_error is not None
+        return self.cluster.heartbeat_error is not None
 
     def run_until_closed(self, work: Coroutine[object, None, None]) -> None:
         """Run `work` in a task that is cancelled when the engine stops."""
@@ -554,35 +511,8 @@ class TransactionEngine:
             task.cancel()
 
     async def _send_heartbeat(self) -> None:
-        """Send a heartbeat. An outage is handled here, since a backoff would prolong it."""
         self.limiter.max_slots = self._max_concurrency()
-        try:
-            await self.members.send_heartbeat(self._build_heartbeat())
-        except LOG_ACCESS_ERRORS as error:
-            if isinstance(error, ConfigurationError):
-                error = LogUnavailable(str(error))
-            self._heartbeat_error = error
-            self._heartbeat_failures += 1
-            level = retry_level(self._heartbeat_failures)
-            message = "this process could not report that it is alive: {error}"
-            emit(logger, level, "no-beat", message, error=str(error))
-        else:
-            self._heartbeat_error = None
-            self._heartbeat_failures = 0
-
-    async def _follow_election(self) -> None:
-        """Apply the next assignment, and as a watcher notice deaths and drain orders."""
-        assignment = await self.members.next_assignment()
-        self.duties.assign(assignment.ranks)
-        self.duties.calls = assignment.calls
-        if assignment.departures != self._roster_departures:
-            self._roster_departures = assignment.departures
-            self._note_departure()
-        if assignment.is_watcher:
-            with suppress(*LOG_ACCESS_ERRORS):  # the heartbeats report an outage
-                await self.live_member_ids()
-        self.member_count = assignment.member_count or len(self.known_members) or 1
-        self.duties.member_count = self.member_count
+        await self.cluster.send_heartbeat()
 
     def _publish_in_flight(self, now: float) -> list[InFlightTransaction]:
         in_flight = []
@@ -623,11 +553,8 @@ class TransactionEngine:
             )
         return in_flight
 
-    def _build_heartbeat(self) -> Heartbeat:
+    def _describe_work(self, heartbeat: Heartbeat) -> Heartbeat:
         now = self.loop.time()
-        clock_ms = now_ms()
-        self._latest_clock_ms = max(self._latest_clock_ms, clock_ms)
-        self._heartbeat_count += 1
         in_flight = self._publish_in_flight(now)
         running = [
             (now - driver.started_at, driver.deadline - driver.started_at)
@@ -636,20 +563,12 @@ class TransactionEngine:
         ]
         self.stats.stalled = count_stalled(running, now - self._committed_at)
         self.stats.slot_wait = self.limiter.longest_wait
-        return Heartbeat(
-            clock_ms,
-            self._heartbeat_count,
-            in_flight,
-            self.swept,
-            self.stats.heartbeat_counters(),
-            self.drain_state.current_order,
-            self.drain_state.issued_orders,
-            len(running),
-            socket.gethostname(),
-            os.getpid(),
-            self.is_daemon,
-            reads_notes=True,
-            keeps_marks=True,
+        return replace(
+            heartbeat,
+            in_flight=in_flight,
+            tally=self.stats.heartbeat_counters(),
+            working=len(running),
+            is_daemon=self.is_daemon,
             reports_waits=self.settings.deadlock_timeout > 0,
             service=self.names.service,
             awaits=self._lock_waits(now),
@@ -657,10 +576,7 @@ class TransactionEngine:
             stalled=self.stats.stalled,
             slot_wait=self.stats.slot_wait,
             newest_id=self.newest_id,
-            offers=tuple(sorted(self.duties.offered)),
-            problems=self.duties.lasting_problems,
             unreachable=tuple(sorted(self.reachability.unreachable)),
-            release=RELEASE,
             counts_since_ms=self._counts_since_ms,
             saga_workers=tuple(describe() for describe in self.stats.sagas.workers.values()),
             saga_slots=self.settings.saga_concurrency * len(self.stats.sagas.used_slots),

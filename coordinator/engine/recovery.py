@@ -31,7 +31,6 @@ import msgspec
 
 from ..errors import LogUnavailable, one_line
 from ..log.base import (
-    PAGE_SIZE,
     DecisionRecord,
     Incident,
     Log,
@@ -43,20 +42,20 @@ from ..members.base import Heartbeat, drop_disconnected
 from ..members.duties import LOG_PROBLEM, JobTurns
 from ..model import (
     Branch,
-    BranchOutcomeKind,
     MemberId,
     Outcome,
     Phase,
     TransactionId,
-    Xid,
     id_floor,
 )
 from ..participant import Participant
-from ..runtime.log_setup import emit, log_branch, log_event, log_transaction
+from ..runtime.log_setup import log_branch, log_event, log_transaction
 from ..runtime.scheduling import now_ms, run_background_job, run_concurrently
 from .circuit_breaker import UnlistedParticipant
 from .driver import TransactionDriver
 from .engine import TransactionEngine
+from .housekeeping import Housekeeper
+from .lost_markers import find_marker_writers, repair_markers
 from .recovery_rules import (
     IN_DOUBT_AFTER_MS,
     InDoubtTracker,
@@ -69,14 +68,11 @@ from .recovery_rules import (
     find_owned,
     get_owners,
     group_by_participant,
-    horizon_candidate,
     is_overdue_commit,
     list_pending,
     list_rollbacks,
-    low_watermark,
     smallest_clock_ms,
 )
-from .registration import read_resources_in_use
 from .restore_detection import detect_restores
 
 logger = logging.getLogger("syncpoint.recovery")
@@ -91,8 +87,6 @@ STARTUP_WAIT_SECONDS = 2.0
 """How long closing waits for the commits that this process found unfinished when it opened."""
 HOUSEKEEPING_SECONDS = 5.0
 MARKER_CHECK_SECONDS = 30.0
-MAX_PURGE_PAGES = 20
-"""The pages purged per housekeeping run. If more remain, the next sweep continues."""
 
 ProgressCallback = Callable[[int, int], None]
 
@@ -138,7 +132,9 @@ class RecoveryLoop:
         self.standby_at: float | None = None
         """When a round last found that other members sweep instead, by the clock of the stats."""
         self._logger = RecoveryLogger()
-        self._promotions: list[Incident] = []
+        self._housekeeper = Housekeeper(engine)
+        self._followed_work: int | None = 0
+        """The engine's `work_count` when its work was last followed, or None if some remained."""
 
     async def run(self) -> None:
         """Sweep periodically, and immediately when a member dies, until cancelled.
@@ -147,7 +143,7 @@ class RecoveryLoop:
         """
         engine = self._engine
         duties = engine.duties
-        engine.runs_recovery = True
+        engine.cluster.announce_sweeps(())
         # A check for lost markers reads every partition, so it has its own job, which waits first.
         wait_for_markers = partial(
             duties.wait_for_costly_round, MARKER_CHECK_SECONDS, self._sweeps_marker_writer
@@ -167,7 +163,7 @@ class RecoveryLoop:
         finally:
             for duty in self._offered:  # closing may take as long as `drain_timeout`
                 duties.withdraw(duty)
-            engine.swept = ()
+            engine.cluster.announce_sweeps(())
 
     async def finish_startup(self) -> None:
         """Give `run` a moment for the overdue commits, so that short scripts recover them too."""
@@ -195,7 +191,7 @@ class RecoveryLoop:
         if not self._is_elected:
             self.latest = None  # its gauges would go stale
             self.standby_at = engine.stats.clock()
-        sweeps_all = self._is_elected and len(engine.swept) == len(engine.participants)
+        sweeps_all = self._is_elected and len(engine.cluster.swept) == len(engine.participants)
         is_turn = self._turns.take_round() and not sweeps_all
         if is_turn or self._is_elected:
             kind = SweepKind.TURN if is_turn else SweepKind.ELECTED
@@ -214,7 +210,7 @@ class RecoveryLoop:
 
         One call is enough for a transaction, since the others return for as long as it stays.
         """
-        unlisted = report.unreachable.keys() & self._engine.swept
+        unlisted = report.unreachable.keys() & self._engine.cluster.swept
         counts = {key: self._failed_sweeps.get(key, 0) + 1 for key in report.tries}
         self._failed_sweeps = counts
         for name in unlisted:
@@ -286,7 +282,7 @@ class RecoveryLoop:
                 self._engine.on_driver_done(driver)
 
     def _offer_duties(self) -> bool:
-        """Update `engine.swept`, and return whether this member is elected for any sweep."""
+        """Announce the sweeps, and return whether this member is elected for any sweep."""
         engine = self._engine
         duties = engine.duties
         # Members that export metrics have their own election, since the gauges come from sweeps.
@@ -305,8 +301,15 @@ class RecoveryLoop:
         for duty in self._offered - offered:
             duties.withdraw(duty)
         self._offered = offered
-        engine.swept = tuple(swept)
+        engine.cluster.announce_sweeps(swept)
         return bool(swept) or duties.holds(kind)
+
+    @property
+    def _has_own_work(self) -> bool:
+        return self._followed_work != self._engine.work_count
+
+    def _mark_work_followed(self) -> None:
+        self._followed_work = None if self._engine.drivers else self._engine.work_count
 
     async def _follow_own_work(self) -> None:
         """Do the part of a sweep that no other member can do, if this one has run transactions.
@@ -316,16 +319,16 @@ class RecoveryLoop:
         """
         engine = self._engine
         now = engine.loop.time()
-        if engine.has_worked and now - self._housekeeping_at >= HOUSEKEEPING_SECONDS:
+        if self._has_own_work and now - self._housekeeping_at >= HOUSEKEEPING_SECONDS:
             self._housekeeping_at = now
-            engine.has_worked = bool(engine.drivers)
+            self._mark_work_followed()
             try:
                 listed, _ = await scan_participants(engine)
                 await detect_restores(engine, listed)
-                engine.horizon = (await engine.log.read(engine.newest_id)).horizon
+                await engine.refresh_horizon()
                 await engine.refresh_clock()
             except LogUnavailable:
-                engine.has_worked = True
+                self._followed_work = None
                 raise
 
     async def sweep(
@@ -377,11 +380,13 @@ class RecoveryLoop:
         is_housekeeping_due = (
             not dry_run and clock() - self._housekeeping_at >= HOUSEKEEPING_SECONDS
         )
-        read_members = partial(engine.read_members, promptly=kind is not SweepKind.REQUESTED)
-        await (read_members() if is_housekeeping_due else engine.live_member_ids())
+        read_members = partial(
+            engine.cluster.read_members, promptly=kind is not SweepKind.REQUESTED
+        )
+        await (read_members() if is_housekeeping_due else engine.cluster.live_member_ids())
         # Watermarks use the state from before the scan: a transaction that is in flight now may
         # prepare after its participant was listed.
-        members_before = engine.known_members
+        members_before = engine.cluster.known_members
         started_ms = smallest_clock_ms(members_before, now_ms())
         scans = await self._observe(report, kind is SweepKind.ELECTED, is_housekeeping_due)
         if not dry_run:
@@ -403,8 +408,8 @@ class RecoveryLoop:
             if transaction not in prepared_ids and _is_parked(record, quarantined)
         }
         # Read the members again, so that one that has just joined is not presumed dead.
-        alive = await read_members() if seen or records else engine.known_members
-        engine.member_count = max(len(alive), 1)
+        alive = await read_members() if seen or records else engine.cluster.known_members
+        engine.cluster.recount_members()
         alive = drop_disconnected(alive)
         cases = self._tracker.select_cases(
             now=clock(),
@@ -432,8 +437,9 @@ class RecoveryLoop:
             }
             if is_housekeeping_due:
                 self._housekeeping_at = clock()
-                await self._run_housekeeping(members_before, readable, records, started_ms)
-        report.promotions = self._promotions
+                if await self._housekeeper.run(members_before, readable, records, started_ms):
+                    self._housekeeping_at = float("-inf")  # the next sweep continues
+        report.promotions = self._housekeeper.promotions
         if cases or is_housekeeping_due:  # housekeeping reports the commits that a server has lost
             report.incidents = list(await engine.log.incidents())
         report.orphaned = report.in_doubt - find_owned(seen, records, alive)
@@ -520,10 +526,10 @@ class RecoveryLoop:
         """List the participants' branches, and read the incidents if they may matter."""
         engine = self._engine
         last = self.latest if is_elected else None
-        names = engine.swept if is_elected else None
-        if engine.has_worked and is_housekeeping_due:  # see `_follow_own_work`
+        names = engine.cluster.swept if is_elected else None
+        if self._has_own_work and is_housekeeping_due:  # see `_follow_own_work`
             names = None
-            engine.has_worked = bool(engine.drivers)
+            self._mark_work_followed()
         prepared, failures = await scan_participants(engine, names, self._failed_scans)
         self._failed_scans = failures.keys()
         if engine.stats.sagas.workers:
@@ -708,12 +714,8 @@ class RecoveryLoop:
 
     # Lost markers.
 
-    def _marker_writers(self) -> dict[str, MarkerWriter]:
-        participants = self._engine.participants.items()
-        return {name: writer for name, writer in participants if isinstance(writer, MarkerWriter)}
-
     def _sweeps_marker_writer(self) -> bool:
-        return not self._marker_writers().keys().isdisjoint(self._engine.swept)
+        return not find_marker_writers(self._engine).keys().isdisjoint(self._engine.cluster.swept)
 
     async def _watch_markers(self) -> None:
         unreachable = {} if self.latest is None else dict(self.latest.unreachable)
@@ -721,91 +723,14 @@ class RecoveryLoop:
 
     async def _check_markers(self, report: SweepResult, dry_run: bool) -> None:
         """Repair lost markers, and add an incident for each affected branch to log and report."""
-        log = self._engine.log
-        kind = BranchOutcomeKind.HEURISTIC_HAZARD
-        for name, writer in self._marker_writers().items():
+        for name, writer in find_marker_writers(self._engine).items():
             if name in report.unreachable:
                 continue
             try:
-                await self._engine.flush_completions()
-                for xid, text in (await writer._repair_lost_markers(log, dry_run=dry_run)).items():
-                    incident = Incident(str(xid), name, kind, text, now_ms())
-                    others = [other for other in report.incidents if other.gid != incident.gid]
-                    report.incidents = [*others, incident]
-                    if not dry_run:
-                        await self._report_lost_marker(xid, incident)
+                await repair_markers(self._engine, name, writer, report.incidents, dry_run=dry_run)
             except Exception as error:
                 report.unreachable[name] = reason = f"cannot check for lost markers: {error}"
                 self._logger.warn(name, reason, participant=name)
-
-    async def _report_lost_marker(self, xid: Xid, incident: Incident) -> None:
-        """Store the incident, replacing one about the same marker whose advice is outdated."""
-        log = self._engine.log
-        text = incident.evidence
-        stored = next((old.evidence for old in await log.incidents() if old.gid == str(xid)), "")
-        if stored != text:
-            log_args = logger, logging.ERROR, incident.participant, xid
-            log_branch(*log_args, "lost-marker", "%s: %s", evidence=text)
-            if text.partition(". ")[0] in stored:
-                await log.acknowledge(incident.gid)
-            await log.report(incident)
-
-    # Housekeeping.
-
-    async def _run_housekeeping(
-        self,
-        alive: Mapping[MemberId, Heartbeat],
-        prepared: dict[str, list[Branch]],
-        records: dict[TransactionId, DecisionRecord],
-        started_ms: int,
-    ) -> None:
-        engine = self._engine
-        log = engine.log
-        await engine.refresh_clock()
-        started_ms = min(started_ms, engine.clock.expiry_ms())
-        await engine.retention.refresh()
-        retention_ms = started_ms - engine.retention.get_cutoff_ms("retention", started_ms)
-        # A participant that was not listed keeps its old watermark, which holds the horizon back.
-        for name, branches in prepared.items():
-            watermark = low_watermark(
-                started_ms=started_ms,
-                retention_ms=retention_ms,
-                alive=alive,
-                seen=branches,
-                records=records,
-            )
-            await log.swept(engine.locator.get_key(name), watermark, started_ms)
-        # Before purging, because lost commits are identified by their finished records.
-        self._promotions = await detect_restores(engine, prepared)
-        newest = max([engine.newest_id, *records, *(beat.newest_id for beat in alive.values())])
-        candidate = horizon_candidate(
-            retention_ms=retention_ms,
-            absence_limit_ms=int(engine.settings.absence_limit * 1000),
-            now_ms=started_ms,
-            alive=await engine.members.alive(promptly=True),
-            newest_seen=newest,
-            resources=await read_resources_in_use(log, alive),
-        )
-        previous = engine.horizon
-        engine.horizon = await log.raise_horizon(candidate)
-        if engine.horizon != previous:
-            message = "the horizon has risen to {horizon}"
-            emit(logger, logging.DEBUG, "horizon", message, horizon=engine.horizon)
-        expired = engine.retention.list_expired("key_retention", started_ms)
-        purged = 0
-        for _ in range(MAX_PURGE_PAGES):  # in pages, since each one blocks other log users
-            count = await log.forget(PAGE_SIZE)
-            purged += count
-            for since_ms, before_ms in expired:
-                keys = await log.forget_keys(PAGE_SIZE, since_ms=since_ms, before_ms=before_ms)
-                count = max(count, keys)
-            if count < PAGE_SIZE:
-                break
-        else:
-            self._housekeeping_at = float("-inf")  # more remains, so the next sweep continues
-        if purged:
-            message = "{count:d} finished records were forgotten"
-            emit(logger, logging.DEBUG, "forgotten", message, count=purged)
 
 
 class SweepResult(msgspec.Struct):
@@ -848,14 +773,6 @@ class FailedAttempts(msgspec.Struct):
 
     count: int = 0
     why: str = ""
-
-
-@runtime_checkable
-class MarkerWriter(Protocol):
-    """A participant whose resource can finish a branch and yet lose the marker that ends it."""
-
-    async def _repair_lost_markers(self, log: Log, *, dry_run: bool) -> Mapping[Xid, str]:
-        """Write the lost markers whose outcome is certain. Returns evidence for all, by branch."""
 
 
 @runtime_checkable

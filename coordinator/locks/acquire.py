@@ -228,7 +228,7 @@ class LockAcquisition:
         if engine.is_heartbeat_failing:
             # The log has just responded, so the next heartbeat will probably succeed.
             return MAX_POLL_SECONDS
-        if not self._waiter.has_waited or engine.member_count == 1:
+        if not self._waiter.has_waited or engine.cluster.member_count == 1:
             return 0.0
         previous = None if current is None else current.member
         return self._waiters.turns.plan_pause(self._name, previous, engine.loop.time())

@@ -352,7 +352,7 @@ async def begin_transaction(
     ensure_no_snapshot("a transaction was started")
     # A nested transaction is part of work that a drained process must still finish.
     if outer is None:
-        engine.drain_state.ensure_not_drained(options.description)
+        engine.cluster.drain_state.ensure_not_drained(options.description)
     if locks := current_locks():
         locks = [lock for lock in locks if lock.is_for(engine) and lock.held]
     if options.key:

@@ -150,7 +150,9 @@ async def _collect(
             await asyncio.sleep(0)  # let the daemon serve other requests
     snapshot.views.sort(key=attrgetter("transaction"))
     snapshot.changed = changed
-    snapshot.services = len(snapshot.members.keys() - {engine.member}) + engine.runs_recovery
+    snapshot.services = (
+        len(snapshot.members.keys() - {engine.member}) + engine.cluster.runs_recovery
+    )
     return snapshot
 
 

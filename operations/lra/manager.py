@@ -114,7 +114,7 @@ class LRAManager:
 
     async def begin(self, base: str, client: str, parent: str, limit_ms: int) -> LongRunningAction:
         """Start an LRA with an id under the URL `base`, nested in `parent` if that is given."""
-        self._engine.drain_state.ensure_not_drained("an action")
+        self._engine.cluster.drain_state.ensure_not_drained("an action")
         run = RunId(self._engine.generate_id())
         await self._engine.retention.record("saga_retention")
         began = LRAStarted(f"{base}/{run}", client, due_ms=self.due_ms(limit_ms))
@@ -263,7 +263,9 @@ class LRAManager:
         self, state: LRAJournalState, outcome: LRAOutcome, *, settled: bool = False, cause: str = ""
     ) -> LRAJournalState:
         """Record the outcome if it is new, and drive the LRA unless another member does."""
-        alive = await self._engine.live_member_ids() if state.lra.has_pending_callbacks else {}
+        alive = (
+            await self._engine.cluster.live_member_ids() if state.lra.has_pending_callbacks else {}
+        )
 
         def decide(lra: LongRunningAction) -> list[LRAEvent]:
             requested = rules.end(lra, outcome, settled=settled, cause=cause)
@@ -310,7 +312,7 @@ class LRAManager:
                     return driver.state
                 if not driver.is_done:  # otherwise it ended before it saw the latest request
                     return state
-            await self._recover_if_needed(state, await self._engine.live_member_ids())
+            await self._recover_if_needed(state, await self._engine.cluster.live_member_ids())
             if state.run not in self.drivers:
                 await asyncio.sleep(POLL_SECONDS)
                 state = await self.actions.read(state) or state
@@ -338,7 +340,7 @@ class LRAManager:
         scan_seconds = self._engine.loop.time() - self._scan_started_at - self._liveness_wait
         delay = next_poll_delay(scan_seconds, self._engine.settings.sweep_interval)
         member_failure = wait_for_member_failure(
-            self._engine.live_member_ids, self._alive, delay * random.uniform(0.5, 1)
+            self._engine.cluster.live_member_ids, self._alive, delay * random.uniform(0.5, 1)
         )
         waiting = [
             asyncio.ensure_future(member_failure),
@@ -381,7 +383,7 @@ class LRAManager:
             self._cache = states
             clock = asyncio.get_running_loop().time
             began = clock()
-            alive = await self._engine.live_member_ids()
+            alive = await self._engine.cluster.live_member_ids()
             self._liveness_wait += clock() - began
             self._alive = set(alive)
             for state in list(states.values()):

@@ -63,7 +63,7 @@ async def purge_sagas(
     await engine.refresh_clock()
     now_ms = engine.clock.expiry_ms()
     # A heartbeat is always a little old, so only a larger difference means another clock.
-    alive = await engine.read_members(promptly=True)
+    alive = await engine.cluster.read_members(promptly=True)
     now_ms = min(now_ms, smallest_clock_ms(alive, now_ms) + TOLERANCE_MS)
     retention = engine.retention
     await retention.refresh()

@@ -314,7 +314,7 @@ class StepExecutor:
         driver.stalled_calls += (operation,)
         displaced = 0
         with suppress(TransactionError, ValueError):  # the driver reports a failing log
-            alive = await host.engine.read_members(promptly=True)
+            alive = await host.engine.cluster.read_members(promptly=True)
             *earlier, last = list_claimants(await read_entries(host.journal, run), alive)
             if last != host.engine.member:
                 return ""

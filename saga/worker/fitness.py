@@ -55,7 +55,9 @@ class WorkerFitness:
 
     def is_fitter_than(self, peer: MemberId) -> bool:
         """Return whether a peer leaves new sagas to this worker."""
-        return self._unreachable.keys() < set(self._engine.known_members[peer].unreachable or ())
+        return self._unreachable.keys() < set(
+            self._engine.cluster.known_members[peer].unreachable or ()
+        )
 
     def is_left_to_peer(self, saga_run: SagaRun) -> bool:
         """Return whether the saga was recently released, and a peer is better placed to run it."""
@@ -69,7 +71,7 @@ class WorkerFitness:
 
     def find_released_steps(self, entries: Sequence[JournalEntry]) -> set[StepId]:
         """Return the steps that were failing when an unfit peer released this journal's saga."""
-        members = self._engine.known_members
+        members = self._engine.cluster.known_members
         if not any(beat.unreachable for beat in members.values()):
             return set()
         events = (event for entry in entries for event in entry.events)
@@ -105,7 +107,7 @@ class WorkerFitness:
 
     def _iter_unreachable_by_peer(self) -> Iterator[set[str]]:
         for peer in self._host.queue.list_workers():
-            if (names := self._engine.known_members[peer].unreachable) is not None:
+            if (names := self._engine.cluster.known_members[peer].unreachable) is not None:
                 yield set(names)
 
     async def release_blocked(self) -> None:
@@ -115,7 +117,7 @@ class WorkerFitness:
         if self._unreachable and (
             blocked := [*filter(self._find_needs, self._host.drivers.values())]
         ):
-            await self._engine.read_members(promptly=True)
+            await self._engine.cluster.read_members(promptly=True)
             await run_in_batches(self._release, blocked)
 
     def _find_needs(self, driver: SagaDriver) -> Set[str]:

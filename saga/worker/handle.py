@@ -143,7 +143,7 @@ class RunHandle:
         has_seen_peers = False
         while True:
             engine = self._engine()
-            members = engine.engine.known_members
+            members = engine.engine.cluster.known_members
             has_seen_peers |= any(member != engine.engine.member for member in members)
             is_local = self._run in engine.drivers
             done = await engine.wait_for_outcome(

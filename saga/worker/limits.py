@@ -175,7 +175,7 @@ class StepLimiter:
 
     async def has_ended(self, member: MemberId) -> bool:
         """Return whether a member has certainly ended, by the rule for holders of locks."""
-        if member == self.engine.member or member in await self.engine.live_member_ids():
+        if member == self.engine.member or member in await self.engine.cluster.live_member_ids():
             return False
         now = self.engine.loop.time()
         self._ended = {name: seen for name, seen in self._ended.items() if seen[0] > now}
@@ -441,7 +441,9 @@ class LimitQueue:
         likely = usable - self._running + self._used_starts
         count = int(min(len(self._waiters), likely, ceil(WINDOW_MS / interval_ms)))
         # A time beyond all possible reservations comes from a wrong clock or a former rate.
-        ahead_ms = 2 * (self._engine.member_count + 1) * (interval_ms + WINDOW_MS) + MAX_SKEW_MS
+        ahead_ms = (
+            2 * (self._engine.cluster.member_count + 1) * (interval_ms + WINDOW_MS) + MAX_SKEW_MS
+        )
         first_ms = min(max(next_ms, now_ms), now_ms + ahead_ms)
         starts = [first_ms + index * interval_ms for index in range(count)]
         return starts, first_ms + count * interval_ms if count else next_ms

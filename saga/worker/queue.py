@@ -293,7 +293,7 @@ class WorkQueue:
 
     async def _poll(self) -> bool:
         """Claim and start a batch, and return whether it was as large as allowed."""
-        drains = self._engine.drain_state.current_order.drains
+        drains = self._engine.cluster.drain_state.current_order.drains
         room = 0 if drains else self.count_room()
         self._is_full = room <= 0
         if self._is_full:
@@ -349,7 +349,7 @@ class WorkQueue:
             ready = [*filter(self._is_ready, page)]
             now = engine.loop.time()
             if ready and now - self._members_read_at > interval:
-                await engine.read_members(promptly=True)
+                await engine.cluster.read_members(promptly=True)
                 self._members_read_at = now
                 peers = self._list_peers()
             is_alone = engine.duties.leads(self._call.removeprefix(CALL))
@@ -460,7 +460,7 @@ class WorkQueue:
         duty = self._call.removeprefix(CALL)
         return [
             member
-            for member, beat in self._engine.known_members.items()
+            for member, beat in self._engine.cluster.known_members.items()
             if duty in beat.offers and member != self._engine.member and not beat.obeys.drains
         ]
 

@@ -160,7 +160,7 @@ class SagaScanner:
         self._watched.begin_scan()
         self._reconcile_if_due()
         async for page in self._listing.iter_pages(self._host.clock.now_ms() - OVERDUE_MS):
-            alive = self._engine.known_members
+            alive = self._engine.cluster.known_members
             if any(saga_run.start.run not in self._host.drivers for saga_run in page):
                 # After the read, so that a new member is not presumed dead.
                 alive = await self._list_members()
@@ -187,7 +187,7 @@ class SagaScanner:
         clock = asyncio.get_running_loop().time
         started_at = clock()
         try:
-            alive = await self._engine.read_members(promptly=True)
+            alive = await self._engine.cluster.read_members(promptly=True)
         finally:
             self._liveness_wait += clock() - started_at
         gone = [member for member in self._disconnected if member not in alive]
@@ -223,7 +223,7 @@ class SagaScanner:
         if record is not None and record.handover is not None:
             with suppress(ValueError):  # an unreadable journal is reported below
                 await self._release_if_owned(saga_run, record.handover)
-        if self._engine.drain_state.current_order.drains:
+        if self._engine.cluster.drain_state.current_order.drains:
             return  # a draining process takes nothing over
         block = self._watched.get_block(run)
         if block is not None and block.entries == saga_run.entries and not block.is_temporary:
@@ -408,7 +408,7 @@ class SagaScanner:
 
     def _reconcile_if_due(self) -> None:
         """Find the sagas that releases before 0.4.0 started or woke, in the background."""
-        members = self._engine.known_members.values()
+        members = self._engine.cluster.known_members.values()
         is_mixed = not all(member.keeps_marks for member in members)
         self._saw_old_release |= is_mixed
         if not self._saw_old_release and self._listing.is_behind_live_service(members):

@@ -118,7 +118,7 @@ class Scheduler:
             if not schedules or self._task is None or self._task.done():
                 return math.inf
             self._is_elected = self._host.is_elected(f"schedules-{options:x}")
-            if self._engine.drain_state.current_order.drains:
+            if self._engine.cluster.drain_state.current_order.drains:
                 return math.inf
             was_paused = now_ms - self._ticked_ms > MISSED_AFTER_MS
             if self._is_elected or was_paused or self._engine.is_heartbeat_failing:
@@ -221,8 +221,8 @@ class Scheduler:
         is_newer = stored.schedule != schedule and since_ms > stored.authored_ms
         if not (is_newer or stored.removed) and (
             stored.author == engine.member
-            or stored.author in engine.known_members
-            or stored.author in await engine.read_members(promptly=True)
+            or stored.author in engine.cluster.known_members
+            or stored.author in await engine.cluster.read_members(promptly=True)
         ):
             return stored
         times = [(each.cron, each.timezone) for each in (schedule, stored.schedule)]

@@ -275,9 +275,16 @@ class SagaCensus:
         statuses = monitor.statuses
         at_ms = host.clock.now_ms()
         threshold = FailureThreshold.from_settings(host.engine.settings)
-        monitor.workers.update(host.engine.known_members, at_ms, host.engine.settings.overdue_after)
+        monitor.workers.update(
+            host.engine.cluster.known_members, at_ms, host.engine.settings.overdue_after
+        )
         stuck = find_stuck(statuses, threshold, monitor.workers, at_ms)
         census = take_census(
-            statuses, stuck, at_ms, self._functions, unloaded, alive=host.engine.known_members
+            statuses,
+            stuck,
+            at_ms,
+            self._functions,
+            unloaded,
+            alive=host.engine.cluster.known_members,
         )
         self._stats.censuses[monitor] = census

@@ -20,8 +20,8 @@ from types import CoroutineType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from syncpoint.coordinator.barrier import Barrier, BarrierEffect
-from syncpoint.coordinator.engine.drain import exempt_from_drain
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
+from syncpoint.coordinator.members.drain import exempt_from_drain
 from syncpoint.coordinator.model import CarriedEntry, RunId
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.scheduling import DeadlineTimer, get_deadline_timer

@@ -118,7 +118,7 @@ class StepKeys:
         key = self._make_repeatable(default, started.step)
         if key == default or not self._needs_key(started):
             return started
-        if any(map(_is_older_worker, self._engine.known_members.values())):
+        if any(map(_is_older_worker, self._engine.cluster.known_members.values())):
             return started
         return replace(started, key=key)
 

@@ -48,7 +48,7 @@ print(*asyncio.run(open_log(sys.argv[1])[1].alive()))
 
 
 async def are_quiet(engine) -> bool:
-    members = await engine.read_members()
+    members = await engine.cluster.read_members()
     return all(beat.write_interval > KEEPALIVE_SECONDS for beat in members.values())
 
 

@@ -43,7 +43,7 @@ def test_billing_of_killed_version_is_finished(direction, log_url, fifth, presen
 @pytest.mark.parametrize("log_url", ["postgresql", long("paxos")], indirect=True)
 async def test_members_see_each_other_in_quiet_mode(log_url, fifth, tmp_path):
     async def count_quiet_members() -> int:
-        beats = (await engine.read_members()).values()
+        beats = (await engine.cluster.read_members()).values()
         return sum(beat.write_interval > KEEPALIVE_SECONDS for beat in beats)
 
     async def see_each_other() -> bool:
@@ -51,7 +51,7 @@ async def test_members_see_each_other_in_quiet_mode(log_url, fifth, tmp_path):
         return engine.member in seen and await count_quiet_members() == 2
 
     async def is_alone() -> bool:
-        return list(await engine.read_members()) == [engine.member]
+        return list(await engine.cluster.read_members()) == [engine.member]
 
     async with Coordinator(log_url, cluster="shop") as coordinator:
         engine = coordinator.engine()

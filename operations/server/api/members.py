@@ -69,7 +69,7 @@ async def show_member(coordinator: Coordinator, poll: PollResult, text: str) -> 
     """Return a member's current state, with its in-flight transactions from the latest poll."""
     engine = coordinator.engine()
     member = MemberId(text)
-    heartbeat = (await engine.read_members()).get(member)
+    heartbeat = (await engine.cluster.read_members()).get(member)
     if heartbeat is None:
         next_step = (
             "check the list of members: a member that has exited is removed, and others recover "
@@ -146,7 +146,7 @@ async def send_drain_order(
     reason = validate_reason(request.reason)
     member = MemberId(text)
     engine = coordinator.engine()
-    alive = await engine.read_members()
+    alive = await engine.cluster.read_members()
     heartbeat = alive.get(member)
     if heartbeat is None:
         raise HTTPProblem(404, f"member {member} is not alive", "check the list of members")
@@ -157,12 +157,12 @@ async def send_drain_order(
         said = _describe_dry_run(member, heartbeat, others, drains)
         return ActionResult(dry_run=True, said=said, version=version)
     order = DrainOrder(heartbeat.obeys.number + 1, drains, by, reason, now_ms())
-    engine.drain_state.issued_orders[member] = order
+    engine.cluster.drain_state.issued_orders[member] = order
     try:
         async with asyncio.timeout(CONFIRM_TIMEOUT):
             while heartbeat.obeys.number < order.number:
                 await asyncio.sleep(POLL_INTERVAL)
-                heartbeat = (await engine.read_members()).get(member)
+                heartbeat = (await engine.cluster.read_members()).get(member)
                 if heartbeat is None:
                     raise HTTPProblem(
                         409,

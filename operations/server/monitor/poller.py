@@ -149,7 +149,9 @@ class ClusterPoller:
     async def _sample_members_if_late(self) -> None:
         """Keep the charts current while a backlog makes polls slow or rare."""
         if not (self._has_sampled or self.latest.problem):
-            self._record_sample(await self._coordinator.engine().read_members(), *self._gauges)
+            self._record_sample(
+                await self._coordinator.engine().cluster.read_members(), *self._gauges
+            )
         self._has_sampled = False
 
     def _record_sample(
@@ -201,7 +203,7 @@ class ClusterPoller:
     async def _sample_counters(self) -> None:
         started = time.monotonic()
         try:
-            members = await self._coordinator.engine().read_members()
+            members = await self._coordinator.engine().cluster.read_members()
             stuck = len((await self._survey_sagas(members)).stuck)
             sweep = self._coordinator.latest_round
             in_doubt = len(sweep.orphaned.union(*sweep._overdue.values())) if sweep else 0

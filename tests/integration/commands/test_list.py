@@ -146,7 +146,7 @@ async def test_list_shows_long_running_transaction_before_prepare(
     assert isinstance(accounts, PostgreSQL)
     async with coordinator, coordinator.transaction(timeout=120) as transaction:
         await accounts.connection()
-        await until(lambda: coordinator.engine()._build_heartbeat().in_flight)
+        await until(lambda: coordinator.engine().cluster.build_heartbeat().in_flight)
         (view,) = await until(lambda: list_in_thread(config, capsys))
         assert view["transaction"] == transaction.id
         assert (view["state"], view["phase"]) == ("in-flight", "active")

@@ -38,9 +38,11 @@ async def test_locks_command_lists_holder_and_frees_lock(
         with pytest.raises(LockLost):
             async with coordinator.lock("stock/17") as lock:
                 waiting = asyncio.create_task(_hold(coordinator))
-                await until(lambda: "stock/17" in coordinator.engine()._build_heartbeat().awaits)
+                await until(
+                    lambda: "stock/17" in coordinator.engine().cluster.build_heartbeat().awaits
+                )
                 await coordinator.engine().members.send_heartbeat(
-                    coordinator.engine()._build_heartbeat()
+                    coordinator.engine().cluster.build_heartbeat()
                 )
                 (row,) = json.loads(
                     await run_command(capsys, 0, "locks", "list", "--json", *config_option)
@@ -50,7 +52,7 @@ async def test_locks_command_lists_holder_and_frees_lock(
                 assert "stock/17" in await run_command(capsys, 0, "locks", "list", *config_option)
                 async with coordinator.transaction() as transaction:
                     await coordinator.engine().members.send_heartbeat(
-                        coordinator.engine()._build_heartbeat()
+                        coordinator.engine().cluster.build_heartbeat()
                     )
                     output = await run_command(capsys, 0, "show", transaction.id, *config_option)
                     assert "under locks   stock/17" in output

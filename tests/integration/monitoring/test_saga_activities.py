@@ -77,7 +77,7 @@ async def full_worker(server, journals):
 
     async def is_settled():
         rows = (await get(server, "/sagas"))["sagas"]
-        members = await server.coordinator.engine().read_members()
+        members = await server.coordinator.engine().cluster.read_members()
         is_full = members[coordinator.engine().member].saga_slots_used == 2
         return is_full and all(row["doing"] for row in rows)
 

@@ -86,12 +86,12 @@ async def test_proxy_restart_does_not_repeat_a_running_step(postgres_server, mon
             running = asyncio.ensure_future(order())
             member = owner.engine().member
             watcher = other.engine()
-            await until(lambda: calls and member in watcher.known_members)
+            await until(lambda: calls and member in watcher.cluster.known_members)
             with socket.socket() as refusing:
                 refusing.bind(("127.0.0.1", 0))
                 proxy.lead_to(refusing.getsockname()[1])
-                await until(lambda: member not in drop_disconnected(watcher.known_members))
-                assert member in watcher.known_members
+                await until(lambda: member not in drop_disconnected(watcher.cluster.known_members))
+                assert member in watcher.cluster.known_members
             proxy.lead_to(urlsplit(url).port)
             may_finish.set()
             await running

@@ -73,8 +73,8 @@ async def transfer(bank: DurableBank, level: str = LEVELS[0], key: str | None = 
 async def outlast_heartbeats(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the running transaction count as a long one, and wait until heartbeats have seen it."""
     monkeypatch.setattr(engine, "PUBLISH_AFTER_SECONDS", 0.0)
-    count = coordinator.engine()._heartbeat_count
-    await until(lambda: coordinator.engine()._heartbeat_count > count + 1)
+    count = coordinator.engine().cluster._heartbeat_count
+    await until(lambda: coordinator.engine().cluster._heartbeat_count > count + 1)
 
 
 def assert_final(raised: pytest.ExceptionInfo[TransactionAborted], fix: str) -> None:

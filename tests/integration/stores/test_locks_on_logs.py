@@ -84,7 +84,7 @@ async def test_fencing_token_prevents_lost_update(
         engine = coordinator.engine()
 
         async def is_alone() -> bool:
-            return len(await engine.read_members()) <= 1
+            return len(await engine.cluster.read_members()) <= 1
 
         if kind != "sqlite":
             await until(is_alone)

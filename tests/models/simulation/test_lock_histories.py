@@ -116,6 +116,7 @@ class Process:
         self.awaited_locks: dict[object, object] = {}
         self.releasing: set[object] = set()
         self.members = self
+        self.cluster = self
         self.retention = self
         self.skew_ms = world.random.choice((-3, 0, 0, 3)) * HOUR_MS
 

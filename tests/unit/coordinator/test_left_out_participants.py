@@ -89,10 +89,10 @@ async def test_left_out_participant_is_reported_until_it_rejoins() -> None:
     with pytest.raises(TransactionAborted, match="wrong password"):
         async with coordinator.transaction() as transaction:
             await transaction.enlist(ledger)  # as a third party's adapter does
-    assert coordinator.engine()._build_heartbeat().unreachable == ("ledger",)
+    assert coordinator.engine().cluster.build_heartbeat().unreachable == ("ledger",)
     ledger.fault = None
     await until(lambda: not coordinator.unreachable)
-    assert coordinator.engine()._build_heartbeat().unreachable == ()
+    assert coordinator.engine().cluster.build_heartbeat().unreachable == ()
     await coordinator.close()
 
 
@@ -140,10 +140,10 @@ async def test_member_reports_a_problem_until_the_participant_rejoins() -> None:
     coordinator = create_coordinator(ledger)
     await coordinator.open(tolerate_unreachable=True)
     await asyncio.sleep(30)
-    assert coordinator.engine()._build_heartbeat().problems == ("ledger cannot be reached",)
+    assert coordinator.engine().cluster.build_heartbeat().problems == ("ledger cannot be reached",)
     ledger.fault = None
     await asyncio.sleep(30)
-    assert coordinator.engine()._build_heartbeat().problems == ()
+    assert coordinator.engine().cluster.build_heartbeat().problems == ()
     await coordinator.close()
 
 

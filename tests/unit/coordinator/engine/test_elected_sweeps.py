@@ -54,7 +54,7 @@ async def test_member_lists_only_the_resource_that_it_is_elected_for() -> None:
     async with member:
         elect(member, stores[0].identity)
         await until(lambda: a.listings > 10)
-        assert (b.listings, member.engine().swept) == (0, ("a",))
+        assert (b.listings, member.engine().cluster.swept) == (0, ("a",))
 
 
 async def test_unelected_member_lists_participants_only_after_a_transaction(monkeypatch) -> None:
@@ -79,7 +79,7 @@ async def test_closing_member_gives_up_its_sweeps_before_it_waits_for_transactio
         await until(lambda: a.listings)
 
         async def drain() -> None:
-            heartbeats.append(engine._build_heartbeat())
+            heartbeats.append(engine.cluster.build_heartbeat())
 
         engine._drain = drain
     assert [(heartbeat.offers, heartbeat.sweeps) for heartbeat in heartbeats] == [((), ())]
@@ -135,7 +135,7 @@ async def test_idle_sweeper_raises_the_horizon_to_the_ids_of_others(monkeypatch)
         bounds.append(newest_seen)
         return sweeper.engine().horizon
 
-    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.horizon_candidate", record_bound)
+    monkeypatch.setattr("syncpoint.coordinator.engine.housekeeping.horizon_candidate", record_bound)
     async with sweeper, worker:
         elect(sweeper, "sweep")
         elect(worker)

@@ -18,7 +18,6 @@ from syncpoint.coordinator.log.base import (
 )
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.state import LogState
-from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -155,10 +154,10 @@ async def test_failed_sweep_is_logged(
         assert "cannot be driven: a bug" in records.one("complaint").reason
         assert records.one("complaint").transaction == xid.transaction
         records.all.clear()
-        engine.members = None  # type: ignore[assignment]
+        engine.cluster._members = None  # type: ignore[assignment]
         sweep = asyncio.create_task(recovery.run())
         await until(lambda: any(record.what == "sweep-failed" for record in records.all))
-        engine.members = MemoryMembership({})
+        engine.cluster._members = engine.members
         engine.log = UnresponsiveLog()
         await until(lambda: any(record.what == "complaint" for record in records.all))
         sweep.cancel()

@@ -304,7 +304,7 @@ async def test_sweep_uses_slowest_live_clock() -> None:
 
 async def test_round_purges_more_than_one_page(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a log with more than a page of transactions per round grows indefinitely."""
-    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.PAGE_SIZE", 3)
+    monkeypatch.setattr("syncpoint.coordinator.engine.housekeeping.PAGE_SIZE", 3)
     a = ScriptedParticipant("a")
     hour_ago = now_ms() - 3_600_000
     log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), hour_ago)))
@@ -387,8 +387,8 @@ async def test_clock_set_back_rejects_new_transactions(monkeypatch: pytest.Monke
         engine = bench.engine
         ahead_ms = int(time.time() * 1000) + int(engine.settings.retention * 1000)
         with monkeypatch.context() as patched:
-            patched.setattr("syncpoint.coordinator.engine.engine.now_ms", lambda: ahead_ms)
-            engine._build_heartbeat()
+            patched.setattr("syncpoint.coordinator.members.cluster.now_ms", lambda: ahead_ms)
+            engine.cluster.build_heartbeat()
         with pytest.raises(LogUnavailable, match="has said"):
             engine.generate_id()
         assert not engine.drivers

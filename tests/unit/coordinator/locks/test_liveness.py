@@ -70,7 +70,7 @@ async def test_failure_detection_timeout_is_validated_and_published():
         Settings(failure_detection_timeout=0.5).validate()
     settings = Settings(failure_detection_timeout=7)
     async with Coordinator("memory:", cluster="a", settings=settings) as coordinator:
-        (heartbeat,) = (await coordinator.engine().read_members()).values()
+        (heartbeat,) = (await coordinator.engine().cluster.read_members()).values()
     assert heartbeat.failure_detection_timeout == 7
 
 
@@ -127,7 +127,7 @@ async def test_release_is_retried_without_blocking_the_caller(pair, monkeypatch)
 
 async def test_waiter_outlasts_the_last_failed_heartbeat_of_an_outage(pair):
     one, _ = pair
-    one.engine()._heartbeat_error = LogUnavailable("the log was down")
+    one.engine().cluster.heartbeat_error = LogUnavailable("the log was down")
     async with one.lock("a", wait=10) as lock:
         assert lock.token
 

@@ -25,7 +25,7 @@ HOLD_SECONDS = 0.02
 async def pair():
     url = f"memory:waiters{time.monotonic_ns()}"
     async with Coordinator(url, cluster="a") as one, Coordinator(url, cluster="a") as other:
-        await until(lambda: one.engine().member_count == 2)
+        await until(lambda: one.engine().cluster.member_count == 2)
         yield one, other
 
 

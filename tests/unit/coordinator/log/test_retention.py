@@ -11,7 +11,7 @@ import pytest
 from syncpoint import AlreadyDecided, Coordinator, LogFull, LogUnavailable, Sagas, Settings
 from syncpoint._operations.lra.manager import LRAManager, parse_run_id
 from syncpoint._operations.lra.model import LRAOutcome
-from syncpoint.coordinator.engine import recovery
+from syncpoint.coordinator.engine import housekeeping, recovery
 from syncpoint.coordinator.log.base import KEY_SPACE
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.retention import (
@@ -211,7 +211,7 @@ async def test_key_purge_continues_when_no_record_has_expired(cluster, monkeypat
         for key in keys:
             await commit(writer, key)
     await cluster.purge_after(HOUR)
-    monkeypatch.setattr(recovery, "PAGE_SIZE", 3)
+    monkeypatch.setattr(housekeeping, "PAGE_SIZE", 3)
     state = await cluster.purge_after(DAY)
     assert not any(has_key(state, key) for key in keys)
 

@@ -127,8 +127,8 @@ class Process:
 
     def pose_as_release(self, release: str) -> None:
         engine = self.coordinator.engine()
-        build = engine._build_heartbeat
-        engine._build_heartbeat = lambda: replace(build(), release=release)
+        build = engine.cluster.build_heartbeat
+        engine.cluster.build_heartbeat = lambda: replace(build(), release=release)
 
     async def transfer(self) -> None:
         async with self.coordinator.transaction():
@@ -165,7 +165,7 @@ class Cluster:
     async def impair(self) -> None:
         """Make the oldest seven unfit. Silent and old ones cannot log in, and do not say so."""
         await asyncio.sleep(5)
-        assert not self.processes[7].coordinator.engine().swept
+        assert not self.processes[7].coordinator.engine().cluster.swept
         is_silent = self.fault in ("silent", "old")
         for process in self.processes[:7]:
             process.fault = "login" if is_silent else self.fault
@@ -392,7 +392,7 @@ async def test_slow_workers_ask_for_turns_although_sweepers_are_healthy(cluster)
         await sweeper.coordinator.open()
     *elected, healthy = [await cluster.add() for _ in range(3)]
     await asyncio.sleep(10)
-    assert not any(worker.coordinator.engine().swept for worker in elected)
+    assert not any(worker.coordinator.engine().cluster.swept for worker in elected)
     for worker in elected:
         worker.fault = "slow-log"
     await asyncio.sleep(1)
@@ -472,7 +472,7 @@ async def test_heartbeat_reports_problem_only_while_it_lasts(cluster, fault, pro
         for _ in range(seconds):
             await client.job.enqueue(0)
             await asyncio.sleep(1)
-        members = await client.coordinator.engine().read_members()
+        members = await client.coordinator.engine().cluster.read_members()
         return members[unfit.coordinator.engine().member].problems
 
     assert await read_problems(fault, 3) == ()

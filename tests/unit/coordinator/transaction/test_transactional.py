@@ -407,7 +407,7 @@ async def test_published_event_is_rejected_only_in_one_phase() -> None:
         with pytest.raises(TransactionError):
             driver.post(Published())
         driver.started_at -= 5
-        await bench.engine.members.send_heartbeat(bench.engine._build_heartbeat())
+        await bench.engine.members.send_heartbeat(bench.engine.cluster.build_heartbeat())
         alive = await bench.engine.members.alive()
         assert not alive[bench.engine.member].in_flight
         release.set()

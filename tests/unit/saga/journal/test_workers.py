@@ -89,7 +89,7 @@ async def test_worker_publishes_its_functions_and_the_runs_that_it_cannot_contin
         await engine.log.start_saga(damaged)
         await asyncio.sleep(60)
         workers = WorkerDirectory()
-        workers.update(await engine.read_members(), NOW_MS, 300)
+        workers.update(await engine.cluster.read_members(), NOW_MS, 300)
     status = replace(DUE, function=damaged.definition, service="")
     assert not workers.is_unowned(status, NOW_MS)
     assert workers.is_unowned(replace(status, run=damaged.run), NOW_MS)

@@ -256,8 +256,10 @@ async def test_release_is_not_a_crash(workers) -> None:
 async def test_saga_is_not_released_to_an_older_release(workers, monkeypatch) -> None:
     unfit, old = workers
     engine = old.coordinator.engine()
-    build = engine._build_heartbeat
-    monkeypatch.setattr(engine, "_build_heartbeat", lambda: replace(build(), unreachable=None))
+    build = engine.cluster.build_heartbeat
+    monkeypatch.setattr(
+        engine.cluster, "build_heartbeat", lambda: replace(build(), unreachable=None)
+    )
     unfit.ledger.fault = "refused"
     await unfit.order.start()
     await asyncio.sleep(50)
@@ -268,7 +270,7 @@ async def test_worker_reports_its_problem_until_it_recovers(workers) -> None:
     unfit, healthy = workers
 
     async def list_problems() -> list[str]:
-        members = await healthy.coordinator.engine().read_members()
+        members = await healthy.coordinator.engine().cluster.read_members()
         return [problem for beat in members.values() for problem in beat.problems]
 
     unfit.ledger.fault = "password"

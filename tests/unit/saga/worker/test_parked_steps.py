@@ -102,7 +102,7 @@ class Payments:
         assert result.event is not None, result.message
 
     async def list_stuck(self):
-        members = self.coordinator.engine().known_members
+        members = self.coordinator.engine().cluster.known_members
         return (await survey_sagas(self.coordinator, SagaMonitor(), members)).groups
 
 

@@ -246,6 +246,6 @@ async def test_only_silent_callers_delay_a_takeover(ends, delay, is_held, monkey
     last = Worker(lambda: asyncio.sleep(0), log=log, pivot=True)
     async with last.coordinator:
         await asyncio.sleep(10)
-        [heartbeat] = (await last.coordinator.engine().read_members()).values()
+        [heartbeat] = (await last.coordinator.engine().cluster.read_members()).values()
     assert last.calls == (not is_held)
     assert (GRACE_PROBLEM in heartbeat.problems) == is_held

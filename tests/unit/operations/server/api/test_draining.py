@@ -12,9 +12,9 @@ import pytest
 from syncpoint import __version__
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.api import members
-from syncpoint.coordinator.engine.drain import DrainState
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
+from syncpoint.coordinator.members.drain import DrainState
 from syncpoint.coordinator.metrics import Metrics
 from syncpoint.coordinator.model import MemberId
 from tests.support.operations.dashboard import DashboardHarness
@@ -63,7 +63,7 @@ async def test_running_saga_continues_while_new_ones_are_rejected() -> None:
         handle = await shop.place_order.start(Order("ada"))
         await until(lambda: shop.did)
         engine = shop.coordinator.engine()
-        engine.drain_state.issued_orders[engine.member] = DRAIN
+        engine.cluster.drain_state.issued_orders[engine.member] = DRAIN
         await until(lambda: shop.coordinator.is_drained)
         with pytest.raises(TransactionAborted, match=r"ann has drained .*a new release") as raised:
             await shop.place_order.start(Order("bob"))
@@ -134,7 +134,7 @@ async def test_daemon_and_unknown_member_cannot_be_drained(place: DashboardHarne
     assert response.status_code == 404
     assert (await place.post(f"/members/{engine.member}/resume", body)).status_code == 409
     engine.is_daemon = True
-    await engine.members.send_heartbeat(engine._build_heartbeat())
+    await engine.members.send_heartbeat(engine.cluster.build_heartbeat())
     response = await place.post(f"/members/{engine.member}/drain", body)
     assert response.status_code == 409 and "stop its process" in response.json()["next_step"]
     assert (await place.get(f"/members/{engine.member}")).json()["options"] == []

@@ -8,12 +8,12 @@ from contextvars import ContextVar
 from ..errors import (
     TransactionAborted,
 )
-from ..members.base import (
-    DrainOrder,
-    Heartbeat,
-)
 from ..model import (
     MemberId,
+)
+from .base import (
+    DrainOrder,
+    Heartbeat,
 )
 
 _drain_exempt: ContextVar[bool] = ContextVar("syncpoint_drain_exempt", default=False)

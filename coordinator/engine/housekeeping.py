@@ -1,0 +1,94 @@
+"""Raise the log's horizon after a sweep, and purge the finished records below it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+
+from ..log.base import PAGE_SIZE, DecisionRecord, Incident
+from ..members.base import Heartbeat
+from ..model import Branch, MemberId, TransactionId
+from ..runtime.log_setup import emit
+from .engine import TransactionEngine
+from .recovery_rules import horizon_candidate, low_watermark
+from .registration import read_resources_in_use
+from .restore_detection import detect_restores
+
+logger = logging.getLogger("syncpoint.recovery")
+
+MAX_PURGE_PAGES = 20
+"""The pages purged per housekeeping run. If more remain, the next sweep continues."""
+
+
+class Housekeeper:
+    """Records how far each participant is swept, and purges what no participant can need."""
+
+    def __init__(self, engine: TransactionEngine) -> None:
+        self._engine = engine
+        self.promotions: list[Incident] = []
+        """The unacknowledged promotions, as of the last run."""
+
+    async def run(
+        self,
+        alive: Mapping[MemberId, Heartbeat],
+        prepared: dict[str, list[Branch]],
+        records: dict[TransactionId, DecisionRecord],
+        started_ms: int,
+    ) -> bool:
+        """Act on what a sweep has seen, and return whether more remains to be purged.
+
+        `alive` and `started_ms` must be from before the sweep listed the `prepared` branches.
+        """
+        engine = self._engine
+        log = engine.log
+        await engine.refresh_clock()
+        started_ms = min(started_ms, engine.clock.expiry_ms())
+        await engine.retention.refresh()
+        retention_ms = started_ms - engine.retention.get_cutoff_ms("retention", started_ms)
+        # A participant that was not listed keeps its old watermark, which holds the horizon back.
+        for name, branches in prepared.items():
+            watermark = low_watermark(
+                started_ms=started_ms,
+                retention_ms=retention_ms,
+                alive=alive,
+                seen=branches,
+                records=records,
+            )
+            await log.swept(engine.locator.get_key(name), watermark, started_ms)
+        # Before purging, because lost commits are identified by their finished records.
+        self.promotions = await detect_restores(engine, prepared)
+        newest = max([engine.newest_id, *records, *(beat.newest_id for beat in alive.values())])
+        candidate = horizon_candidate(
+            retention_ms=retention_ms,
+            absence_limit_ms=int(engine.settings.absence_limit * 1000),
+            now_ms=started_ms,
+            alive=await engine.members.alive(promptly=True),
+            newest_seen=newest,
+            resources=await read_resources_in_use(log, alive),
+        )
+        previous = engine.horizon
+        await engine.raise_horizon(candidate)
+        if engine.horizon != previous:
+            message = "the horizon has risen to {horizon}"
+            emit(logger, logging.DEBUG, "horizon", message, horizon=engine.horizon)
+        return await self._purge(started_ms)
+
+    async def _purge(self, started_ms: int) -> bool:
+        log = self._engine.log
+        expired = self._engine.retention.list_expired("key_retention", started_ms)
+        purged = 0
+        has_backlog = False
+        for _ in range(MAX_PURGE_PAGES):  # in pages, since each one blocks other log users
+            count = await log.forget(PAGE_SIZE)
+            purged += count
+            for since_ms, before_ms in expired:
+                keys = await log.forget_keys(PAGE_SIZE, since_ms=since_ms, before_ms=before_ms)
+                count = max(count, keys)
+            if count < PAGE_SIZE:
+                break
+        else:
+            has_backlog = True
+        if purged:
+            message = "{count:d} finished records were forgotten"
+            emit(logger, logging.DEBUG, "forgotten", message, count=purged)
+        return has_backlog
