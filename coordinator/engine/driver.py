@@ -72,6 +72,7 @@ from ..log.base import (
     ProposalResult,
     Recorded,
 )
+from ..members.cluster import ClusterView
 from ..model import (
     ABORT,
     ABORTED_FIRST,
@@ -139,6 +140,7 @@ class DriverContext(Protocol):
     """The services that a driver needs from the engine that owns it."""
 
     log: Log
+    cluster: ClusterView
     stats: CoordinatorStats
     fast_path: Mapping[str, FastPathParticipant]
     logging_resources: Mapping[str, LoggingLastResource]
@@ -472,6 +474,10 @@ class TransactionDriver:
                 action.may_delegate
                 and isinstance(participant, OptionalLastResource)
                 and (vote := await participant._vote_as_last_resource(branch.xid, location))
+                and (
+                    vote.kind is not VoteKind.PREPARED
+                    or await self.context.cluster.can_recover_delegation(branch.participant)
+                )
             ):
                 return Voted(branch.id, vote, as_last_resource=True)
             if location is None:

@@ -23,6 +23,7 @@ MEMBERSHIP_REFRESH_SECONDS = 5.0
 """How long the list of members is cached when no change is signaled."""
 LOG_ACCESS_ERRORS = LogUnavailable, ConfigurationError
 """The errors raised when the log does not respond or no longer accepts this process."""
+_RELEASES_WITHOUT_DELEGATION = ("", "0.4.0", "0.5.0")
 
 
 class ClusterView:
@@ -99,6 +100,13 @@ class ClusterView:
         ):
             await self.read_members(promptly=True)
         return self.known_members.keys()
+
+    async def can_recover_delegation(self, participant: str) -> bool:
+        """Return False if a member that sweeps the participant cannot ask it as a last resource."""
+        return not any(
+            participant in heartbeat.sweeps and heartbeat.release in _RELEASES_WITHOUT_DELEGATION
+            for heartbeat in (await self.read_members(promptly=True)).values()
+        )
 
     async def send_heartbeat(self) -> None:
         """Send a heartbeat. An outage is handled here, since a backoff would prolong it."""

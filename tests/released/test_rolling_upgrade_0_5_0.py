@@ -8,17 +8,22 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.members.keys import KEEPALIVE_SECONDS
+from syncpoint.postgres import PostgreSQL
 from tests.released.processes import Process
 from tests.released.scenario_0_5_0 import Billing
+from tests.support.coordinator.slow_transactions import slow_transactions
 from tests.support.marks import long, long_except
+from tests.support.participants.postgres.bank import TAKE
 from tests.support.waiting import until
 
 MEMBER = """
 import asyncio, json, sys
 from syncpoint import Coordinator
+from syncpoint.postgres import PostgreSQL
 
 async def main():
-    async with Coordinator(sys.argv[1], cluster="shop") as coordinator:
+    participants = [PostgreSQL("accounts", url) for url in sys.argv[2:]]
+    async with Coordinator(sys.argv[1], cluster="shop", participants=participants) as coordinator:
         while await asyncio.to_thread(sys.stdin.readline):
             alive = await coordinator.engine().members.alive()
             print(json.dumps({"result": list(alive)}), flush=True)
@@ -58,3 +63,27 @@ async def test_members_see_each_other_in_quiet_mode(log_url, fifth, tmp_path):
         with Process(fifth, "-c", MEMBER, log_url, cwd=tmp_path, variables={}) as old:
             await until(see_each_other)
         await until(is_alone)
+
+
+async def test_slow_commit_is_not_delegated_beside_older_sweeper(database, fifth, tmp_path):
+    async def is_delegated() -> bool:
+        with slow_transactions():
+            async with coordinator.transaction() as transaction:
+                connection = await accounts.connection()
+                await connection.execute(TAKE)
+                await connection.execute("SELECT pg_notify('jobs', '') WHERE false")
+        record = (await engine.log.read(transaction.id_in_logs)).record
+        return record.decision.last_resource is not None
+
+    async def has_older_sweeper() -> bool:
+        beats = (await engine.cluster.read_members()).values()
+        return any(beat.sweeps and beat.release == "0.5.0" for beat in beats)
+
+    log_url = f"sqlite:///{tmp_path}/log.db"
+    accounts = PostgreSQL("accounts", database)
+    async with Coordinator(log_url, cluster="shop", participants=[accounts]) as coordinator:
+        engine = coordinator.engine()
+        assert await is_delegated()
+        with Process(fifth, "-c", MEMBER, log_url, database, cwd=tmp_path, variables={}):
+            await until(has_older_sweeper)
+            assert not await is_delegated()

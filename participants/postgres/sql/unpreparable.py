@@ -23,6 +23,8 @@ NEEDS_SEARCH = b"""SELECT pg_my_temp_schema() <> 0 OR EXISTS (SELECT FROM pg_for
     OR EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal)"""
 """Much cheaper than `SEARCH`, which matters when overload makes every transaction slow."""
 
+# An AFTER ROW trigger (tgtype & 67 = 1) on a plain table fires only if a row was inserted (4),
+# deleted (8) or updated (16). The counts can include the session's recent transactions.
 # A locked relation without a row in pg_class was dropped by this transaction.
 SEARCH = b"""SELECT * FROM (
 WITH RECURSIVE held AS (
@@ -31,6 +33,11 @@ WITH RECURSIVE held AS (
     SELECT lower(prosrc) FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
      WHERE tgrelid = ANY (ARRAY(SELECT relation FROM held WHERE mode = 'RowExclusiveLock'))
        AND NOT tgisinternal AND tgenabled <> 'D'
+       AND (tgtype & 67 <> 1 OR NOT current_setting('track_counts')::bool
+            OR (SELECT relkind FROM pg_class WHERE pg_class.oid = tgrelid) <> 'r'
+            OR tgtype & 4 > 0 AND pg_stat_get_xact_tuples_inserted(tgrelid) > 0
+            OR tgtype & 8 > 0 AND pg_stat_get_xact_tuples_deleted(tgrelid) > 0
+            OR tgtype & 16 > 0 AND pg_stat_get_xact_tuples_updated(tgrelid) > 0)
     UNION
     SELECT lower(prosrc) FROM triggered JOIN pg_proc ON proname = ANY (ARRAY(
         SELECT (regexp_matches(source, '([[:alnum:]_]+)[[:space:]]*[(]', 'g'))[1]::name))

@@ -134,6 +134,8 @@ CREATE ROLE clerk; REVOKE SELECT ON pg_proc FROM PUBLIC
 PREPARABLE = [
     "SELECT * FROM job",
     "SELECT * FROM import",
+    "UPDATE mail SET n = 2",
+    "INSERT INTO mail SELECT 1 WHERE false",
     "INSERT INTO audited (notify) VALUES ('; NOTIFY jobs')",
     "CREATE TABLE draft (n int); DROP TABLE draft",
     "SET LOCAL ROLE clerk",

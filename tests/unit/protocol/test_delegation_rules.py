@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from syncpoint.coordinator.events import (
     Commit,
     CommitOnePhase,
@@ -26,7 +28,8 @@ POSSIBLE_EVENTS = [
 ]
 
 
-def test_open_last_resource_commits_only_on_its_delegation() -> None:
+def count_checked_commits() -> int:
+    """Try every order of events, and fail if the branch commits without its delegation."""
     start = TransactionStateMachine(ID)
     steps(start, Enlisted(A, one_phase=True), Published(by_heartbeat=True), CommitRequested())
     start.step(Voted(A.id, PREPARED, as_last_resource=True))
@@ -43,9 +46,23 @@ def test_open_last_resource_commits_only_on_its_delegation() -> None:
             assert Commit not in kinds, step
             if CommitOnePhase in kinds:
                 commits += 1
-                assert event == DELEGATION and not has_ended, step
+                assert event == DELEGATION and not has_ended, f"{step.actions} on {event}"
             ends = has_ended or bool(kinds & {CommitOnePhase, Rollback})
             if (state := (_fingerprint(step.after), ends)) not in visited:
                 visited.add(state)
                 frontier.append((step.after, ends))
-    assert commits
+    return commits
+
+
+def test_open_last_resource_commits_only_on_its_delegation() -> None:
+    assert count_checked_commits()
+
+
+def test_search_finds_commit_that_ignores_a_recorded_abort(monkeypatch) -> None:
+    def ignore_answer(machine, event, step=TransactionStateMachine.step):
+        is_answered = isinstance(event, Decided) and event.answer is not None
+        return step(machine, DELEGATION if is_answered else event)
+
+    monkeypatch.setattr(TransactionStateMachine, "step", ignore_answer)
+    with pytest.raises(AssertionError, match="CommitOnePhase"):
+        count_checked_commits()
