@@ -664,7 +664,10 @@ ASYNC_REJECTIONS = {method: as_coroutine_function(call) for method, call in REJE
 
 def _start_cancel_request(managed: BaseManagedConnection[Any]) -> PGcancelConn | None:
     """Start a cancel request; return None if no statement is running or the request fails."""
-    if managed.pgconn.transaction_status != TransactionStatus.ACTIVE:
+    status = managed.pgconn.transaction_status
+    # libpq sends a query before it changes the status, and another thread may be in between.
+    may_be_sending = managed._waiting and status == TransactionStatus.INTRANS
+    if status != TransactionStatus.ACTIVE and not may_be_sending:
         return None
     try:
         request = managed.pgconn.cancel_conn()

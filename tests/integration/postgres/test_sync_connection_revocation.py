@@ -75,6 +75,31 @@ def test_running_statement_votes_no_and_spares_next_transaction(bank: Bank) -> N
     assert bank.balances() == (97, 103)
 
 
+def test_statement_is_cancelled_before_libpq_marks_it_active(bank: Bank) -> None:
+    resume = threading.Event()
+
+    def send_and_stall(socket: int) -> Iterator[None]:
+        """Act like a thread that loses the processor right after libpq has sent its query."""
+        text = SLOW.encode() + b"\0"
+        os.write(socket, b"Q" + (len(text) + 4).to_bytes(4) + text)
+        resume.wait()
+        yield from ()
+
+    with ThreadPoolExecutor(1) as threads:
+        try:
+            with (
+                pytest.raises(TransactionAborted, match="still running"),
+                bank.coordinator.blocking.transaction(timeout=300),
+            ):
+                transfer(bank)
+                connection = bank.accounts.blocking.connection()
+                in_thread(threads, connection.wait, send_and_stall(connection.fileno()))
+                until_blocking(lambda: is_sleeping(bank.direct[0]))
+        finally:
+            resume.set()
+    until_blocking(lambda: not is_sleeping(bank.direct[0]))
+
+
 @pytest.mark.parametrize("kind", ["copy", "stream", "pipeline"])
 def test_unfinished_operation_votes_no(bank: Bank, kind: str) -> None:
     entered, leave = threading.Event(), threading.Event()
