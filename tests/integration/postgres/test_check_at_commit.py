@@ -53,13 +53,15 @@ async def bank(client, database, second_database, name):
 
 
 @pytest.fixture
-def checks(bank, monkeypatch):
+def checks(bank, name, monkeypatch):
     """The separate queries for the privileges on the log."""
     found = []
     for kind in (DriverSession, ServerConnection):
 
         def record(session, statement, *args, send=kind.execute, **options):
-            if b"has_table_privilege" in statement and not statement.endswith(b"COMMIT"):
+            # A new connection of the pool checks other privileges, at any time.
+            is_check = b"has_table_privilege" in statement and name.encode() in statement
+            if is_check and not statement.endswith(b"COMMIT"):
                 found.append(statement)
             return send(session, statement, *args, **options)
 

@@ -32,7 +32,7 @@ from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.proxy import Proxy
-from tests.support.servers.postgres import new_database, query
+from tests.support.servers.postgres import new_database, query, reload_configuration
 
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
@@ -181,9 +181,7 @@ async def test_check_reports_exhausted_slots(misconfigured_server: EmbeddedServe
 async def test_synchronous_standbys(misconfigured_server: EmbeddedServer) -> None:
     url = misconfigured_server.url()
     query(url, "ALTER SYSTEM SET synchronous_standby_names = 'second'")
-    query(url, "SELECT pg_reload_conf()")
-    while query(url, "SHOW synchronous_standby_names") != [("second",)]:
-        pass
+    reload_configuration(url)
     assert (await run_check(url, pool_size=3))["standbys"] == Finding(
         "standbys", OK, "synchronous_standby_names is 'second'"
     )

@@ -26,7 +26,7 @@ from tests.support.participants.postgres.faulty_transfer import (
     Step,
 )
 from tests.support.proxy import Fault, Proxy
-from tests.support.servers.postgres import new_database, query
+from tests.support.servers.postgres import new_database, query, reload_configuration
 
 ELSEWHERE = """
 CREATE EXTENSION postgres_fdw;
@@ -85,7 +85,7 @@ class Databases:
         query(self.far, WRITING)
         # Autovacuum consumes xids, which these tests depend on.
         query(self.near, "ALTER SYSTEM SET autovacuum = off")
-        query(self.near, "SELECT pg_reload_conf()")
+        reload_configuration(self.near)
 
     def notes(self) -> list[object]:
         """Return the notes in the foreign database."""
@@ -99,7 +99,7 @@ def shared_databases(
     places = Databases(postgres_servers)
     yield places
     query(places.near, "ALTER SYSTEM RESET autovacuum")
-    query(places.near, "SELECT pg_reload_conf()")
+    reload_configuration(places.near)
 
 
 @pytest.fixture

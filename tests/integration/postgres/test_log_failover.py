@@ -28,7 +28,7 @@ from tests.support.marks import long
 from tests.support.participants.postgres.branches import missing_standby
 from tests.support.participants.postgres.durable_bank import DurableBank
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import new_log, new_server, query
+from tests.support.servers.postgres import new_log, new_server, query, reload_configuration
 from tests.support.servers.replicas import NO_FSYNC, STANDBY, BaseBackup, Standby
 from tests.support.servers.signals import suspend_process
 from tests.support.waiting import until
@@ -229,7 +229,7 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
     heartbeat = KVTransaction(then=(Put(b"log/member/one", b""),))
     with Standby(primary) as standby:
         query(primary.url(), f"ALTER SYSTEM SET synchronous_standby_names = '{STANDBY}'")
-        query(primary.url(), "SELECT pg_reload_conf()")
+        reload_configuration(primary.url())
         try:
             synchronous = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
             await until(lambda: query(primary.url(), synchronous))
@@ -255,7 +255,7 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
         finally:
             standby.stop()
             query(primary.start().url(), "ALTER SYSTEM RESET synchronous_standby_names")
-            query(primary.url(), "SELECT pg_reload_conf()")
+            reload_configuration(primary.url())
 
 
 async def test_crash_that_loses_unflushed_revisions_is_not_a_restore(primary):

@@ -20,7 +20,13 @@ from tests.support.participants.postgres.branches import (
 from tests.support.participants.postgres.confirmations import confirming
 from tests.support.participants.postgres.durable_bank import DurableBank
 from tests.support.participants.postgres.private_server import PrivateServer
-from tests.support.servers.postgres import DATABASE, clean_database, gids, query
+from tests.support.servers.postgres import (
+    DATABASE,
+    clean_database,
+    gids,
+    query,
+    reload_configuration,
+)
 from tests.support.servers.replicas import STANDBY, Standby, once_at_failpoint
 from tests.support.waiting import until
 
@@ -57,7 +63,7 @@ async def pair(tmp_path: Path, database: str) -> AsyncIterator[Pair]:
 @asynccontextmanager
 async def synchronous(pair: Pair) -> AsyncIterator[Pair]:
     query(pair.on_primary, f"ALTER SYSTEM SET synchronous_standby_names = '{STANDBY}'")
-    query(pair.on_primary, "SELECT pg_reload_conf()")
+    reload_configuration(pair.on_primary)
     state = f"SELECT sync_state FROM pg_stat_replication WHERE application_name = '{STANDBY}'"
     await until(lambda: query(pair.on_primary, state) == [("sync",)])
     yield pair

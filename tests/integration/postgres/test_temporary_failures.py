@@ -27,7 +27,7 @@ from tests.support.participants.postgres.bank import TAKE, Bank
 from tests.support.participants.postgres.drivers import KINDS, Client
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import DATABASE, clean_database, query
+from tests.support.servers.postgres import DATABASE, clean_database, query, reload_configuration
 from tests.support.servers.replicas import Standby
 from tests.support.waiting import PATIENCE, until, until_blocking
 
@@ -53,18 +53,17 @@ def url(server):
 
 @contextmanager
 def read_only(url, scope="SYSTEM"):
-    def alter(change, expected):
+    def alter(change):
         admin.execute(f"ALTER {scope} {change}")
         if scope == "SYSTEM":
-            admin.execute("SELECT pg_reload_conf()")
-            until_blocking(lambda: admin.execute(f"SHOW {SETTING}").fetchone() == (expected,))
+            reload_configuration(url)
 
     with psycopg.connect(url, autocommit=True) as admin:
-        alter(f"SET {SETTING} = on", "on")
+        alter(f"SET {SETTING} = on")
         try:
             yield
         finally:
-            alter(f"RESET {SETTING}", "off")
+            alter(f"RESET {SETTING}")
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from tests.support.participants.postgres.branches import (
 from tests.support.participants.postgres.clients import open_client
 from tests.support.participants.postgres.confirmations import confirming
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import DATABASE, query
+from tests.support.servers.postgres import DATABASE, query, reload_configuration
 from tests.support.waiting import until
 
 
@@ -94,7 +94,7 @@ async def test_commit_prepared_notices_configuration_reload(database, setting, p
         branch, _ = await vote_after(participant, UPDATE)
         async with missing_standby(database):
             query(database, f"ALTER SYSTEM SET {setting}")
-            query(database, "SELECT pg_reload_conf()")
+            reload_configuration(database)
             await until(lambda: query(database, f"SHOW {name}") == [(value,)])
             if path == "fast":
                 commit = asyncio.get_running_loop().create_future()
@@ -110,7 +110,7 @@ async def test_commit_prepared_notices_configuration_reload(database, setting, p
         assert await commit == FINISHED
     finally:
         query(database, f"ALTER SYSTEM RESET {name}")
-        query(database, "SELECT pg_reload_conf()")
+        reload_configuration(database)
         await participant.close()
         await until(lambda: query(database, f"SHOW {name}") != [(value,)])
 

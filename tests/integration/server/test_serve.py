@@ -17,7 +17,7 @@ from syncpoint._demo.kill import kill_at
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service
 from tests.support.coordinator.orphans import leave_prepared
 from tests.support.servers.daemon import Daemon, daemon
-from tests.support.servers.postgres import query
+from tests.support.servers.postgres import query, reload_configuration
 from tests.support.waiting import PATIENCE, until_blocking
 
 PAGE = render()
@@ -30,8 +30,7 @@ def missing_standby(stage: DatabaseEnvironment) -> Iterator[Callable[[], None]]:
 
     def wait_for(standby: str) -> None:
         query(url, f"ALTER SYSTEM SET synchronous_standby_names = '{standby}'")
-        query(url, "SELECT pg_reload_conf()")
-        until_blocking(lambda: query(url, "SHOW synchronous_standby_names") == [(standby,)])
+        reload_configuration(url)
 
     wait_for("nobody")
     try:

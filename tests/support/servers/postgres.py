@@ -23,6 +23,7 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.postgres_versions import server_for_version
+from tests.support.waiting import until_blocking
 
 DATABASE = "trial"
 DEFERRED_VIOLATION = "INSERT INTO entry (note) VALUES ('twice'), ('twice')"
@@ -116,6 +117,21 @@ def query(url: str, statement: str) -> list[tuple[object, ...]]:
     with _connected(url) as connection:
         cursor = connection.execute(statement.encode())
         return cursor.fetchall() if cursor.description else []
+
+
+def reload_configuration(url: str) -> None:
+    """Reload the server's settings, and return once every session has been signalled.
+
+    The postmaster signals one session after another, and accepts no connection in between.
+    """
+    ((requested_at, _),) = query(url, "SELECT now(), pg_reload_conf()")
+
+    def is_loaded() -> bool:
+        with psycopg.connect(url) as new:
+            found = new.execute("SELECT pg_conf_load_time() >= %s", (requested_at,))
+            return found.fetchone() == (True,)
+
+    until_blocking(is_loaded)
 
 
 def cache_connections(url: str) -> None:

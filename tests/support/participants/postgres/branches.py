@@ -14,7 +14,7 @@ from msgspec.structs import force_setattr
 from syncpoint.coordinator.model import Branch, BranchOutcome, Vote
 from syncpoint.participants.conformance import TrialTransaction, trial
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
-from tests.support.servers.postgres import query
+from tests.support.servers.postgres import query, reload_configuration
 from tests.support.waiting import until
 
 UPDATE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
@@ -72,13 +72,13 @@ def set_deadline(participant: PostgreSQL, branch: Branch, seconds: float) -> flo
 async def missing_standby(url: str) -> AsyncIterator[None]:
     """While the block runs, every commit in the server waits for a standby that does not exist."""
     query(url, "ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
-    query(url, "SELECT pg_reload_conf()")
+    reload_configuration(url)
     try:
         await _until_commits_wait(url)
         yield
     finally:
         query(url, "ALTER SYSTEM RESET synchronous_standby_names")
-        query(url, "SELECT pg_reload_conf()")
+        reload_configuration(url)
 
 
 async def _until_commits_wait(url: str) -> None:
