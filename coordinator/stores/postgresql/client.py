@@ -38,6 +38,7 @@ from ..base import (
     StoreLimits,
     check_not_forked,
 )
+from ..batching import ReadBatcher
 from ..operations import (
     Compare,
     Delete,
@@ -75,6 +76,7 @@ from .sql import (
     INCARNATION,
     LIST_CONNECTIONS,
     LOCK_TIMEOUT_MS,
+    MAX_PREPARED_RANGES,
     RECORD_FUNCTION,
     SET_TRANSACTION,
     STEP_ROW,
@@ -90,6 +92,8 @@ from .sql import (
 from .url import TEST_SCHEMA_PREFIX, PostgresURL
 
 MAX_SESSIONS = 4
+MAX_BATCHED_ROWS = 1000
+"""A read with a higher limit gets its own request, so that it delays no other."""
 
 FindRestore = Callable[[StoreSession, ServerState, float], Awaitable[str]]
 """Returns evidence that the session's server was restored, or an empty string; takes a timeout."""
@@ -141,6 +145,7 @@ class PostgresStore(RetryingStore):
         self._inspected: WeakSet[StoreSession] = WeakSet()
         self._session_slots = asyncio.Semaphore(MAX_SESSIONS)
         self._freezing = asyncio.Lock()
+        self._reads = ReadBatcher(self.perform, MAX_PREPARED_RANGES)
         self._is_open = False
         self._process = 0
 
@@ -167,6 +172,13 @@ class PostgresStore(RetryingStore):
     def _should_retry(self) -> bool:
         return self._is_open
 
+    async def get(self, get: Get, *, seconds: float | None = None) -> GetResult:
+        """Read in one request with concurrent calls, unless the read may be slow."""
+        is_small = 0 < get.limit <= MAX_BATCHED_ROWS or not get.end
+        if is_small and seconds is None and not (get.count_only or get.referring):
+            return await self._reads.get(get)
+        return await super().get(get, seconds=seconds)
+
     async def select(self, query: str) -> Rows:
         """Run a read-only query with the retries of a request. Its rows may be unreplicated."""
 
@@ -192,7 +204,8 @@ class PostgresStore(RetryingStore):
         """Run a query once and without the guard, which only data of the log needs."""
 
         async def execute(session: StoreSession, seconds: float) -> Rows:
-            (rows,) = await session.query(query, seconds)
+            bind = session.new_binder()
+            (rows,) = await session.query(bind.statement(query), seconds, bind)
             return rows
 
         return await self._run_in_session(execute, ATTEMPT_SECONDS)
@@ -294,9 +307,11 @@ class PostgresStore(RetryingStore):
     ) -> KVTransactionResult:
         """Run a heartbeat, or another transaction without conditions, as one statement."""
         puts = {step.key: step for step in txn.then if isinstance(step, Put)}
-        statement = self.statements.put_and_read(list(puts.values()), access, self.continuity.guard)
+        bind = session.new_binder()
+        guard = self.continuity.guard
+        statement = self.statements.put_and_read(list(puts.values()), access, guard, bind)
         prologue = "" if session.has_standard_defaults else SET_TRANSACTION
-        (rows,) = await session.query(prologue + statement, seconds)
+        (rows,) = await session.query(prologue + statement, seconds, bind)
         for number, _, _, revision, _ in rows:
             if number == STEP_ROW:
                 return build_snapshot(access, rows).perform(txn, revision)

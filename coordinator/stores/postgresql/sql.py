@@ -22,8 +22,10 @@ from .ddl import READ_WRITE, Grant, TableGroup
 
 # Values, as literals or as parameters of prepared statements.
 
-MAX_PREPARED = 64
+MAX_PREPARED = 128
 """A session with this many prepared statements sends literals."""
+MAX_PREPARED_RANGES = 4
+"""Reads of more ranges have too many forms to prepare them all."""
 
 _GENERIC_PLANS = (
     "SET LOCAL plan_cache_mode = force_generic_plan; "
@@ -32,6 +34,8 @@ _GENERIC_PLANS = (
 """A plan made for a nearly empty table must still use the index when the table has grown. Reading
 a sequence is always a sequential scan, whose inflated cost would start the JIT compiler.
 """
+_INDEX_ORDER = "SET LOCAL enable_bitmapscan = off; "
+"""Leaves a range one plan, whatever its bounds: read the index in order, and stop at the limit."""
 _ELEMENT_PREFIX = "\\" * 4 + "x"
 """The bytea prefix, escaped for an array literal inside a string literal."""
 _ELEMENT_SEPARATOR = f",{_ELEMENT_PREFIX}"
@@ -217,6 +221,13 @@ INSPECT_BACKEND = (
     "AND NOT current_setting('default_transaction_read_only')::boolean"
 )
 LIST_CONNECTIONS = f"SELECT {INCARNATION}, pid FROM pg_catalog.pg_stat_activity"
+SNAPSHOT_AGE = (
+    "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, greatest(0, "
+    "(SELECT max(age(backend_xmin)) FROM pg_catalog.pg_stat_activity "
+    "WHERE datname = current_database() OR datname IS NULL), "
+    "(SELECT max(age(xmin)) FROM pg_catalog.pg_replication_slots))"
+)
+"""Selects the next xid, and the age in xids of the oldest snapshot, including those of standbys."""
 
 IDLE_IN_TRANSACTION_SECONDS = 1
 """A transaction that is idle this long is rolled back, which frees its locks. Its client has
@@ -279,24 +290,25 @@ class StoreSQL:
         check = bind.statement(f"SELECT {guard(bind)}")
         return f"{self._begin}{bind.settings}{check}{self._select(access, bind)}"
 
-    def put_and_read(self, puts: Sequence[Put], access: AccessSet, guard: Guard) -> str:
+    def put_and_read(
+        self, puts: Sequence[Put], access: AccessSet, guard: Guard, bind: Binder
+    ) -> str:
         """Return one statement that writes unconditionally and not durably, and reads `access`.
 
         The keys that `access` writes and `puts` lacks are deleted.
 
         Its row `STEP_ROW` has the revision. If the guard fails, that row is missing and nothing is
-        written. It needs no advisory lock, because it compares nothing. It is not prepared, because
-        the settings that keep a cached plan on the index would be further statements.
+        written. It needs no advisory lock, because it compares nothing.
         """
         step = (
             f"SELECT {self._revision if access.written else 0} AS revision, "
             "set_config('synchronous_commit', 'off', true), "
-            f"set_config('lock_timeout', '{LOCK_TIMEOUT_MS}ms', true) WHERE {guard(LITERALS)}"
+            f"set_config('lock_timeout', '{LOCK_TIMEOUT_MS}ms', true) WHERE {guard(bind)}"
         )
-        keys = LITERALS.bytea_array(put.key for put in puts)
-        values = LITERALS.bytea_array(put.value for put in puts)
         write = ""
         if puts:  # ON CONFLICT alone would also write a WAL record for its row lock
+            keys = bind.bytea_array(put.key for put in puts)
+            values = bind.bytea_array(put.value for put in puts)
             write += (
                 f", new (key, value) AS (SELECT * FROM unnest({keys}, {values})), "
                 f"updated AS (UPDATE {self._table} AS stored SET (value, modified) = "
@@ -308,12 +320,13 @@ class StoreSQL:
         if deletions := sorted(access.written.difference(map(_KEY, puts))):
             write += (
                 f", gone AS (DELETE FROM {self._table} WHERE EXISTS (SELECT FROM step) "
-                f"AND key = ANY ({LITERALS.bytea_array(deletions)}))"
+                f"AND key = ANY ({bind.bytea_array(deletions)}))"
             )
-        return (
+        settings = bind.settings + _range_settings(access, bind)
+        return settings + bind.statement(
             f"WITH step AS MATERIALIZED ({step}){write} "
             f"SELECT {STEP_ROW}, NULL, NULL, revision, 0 FROM step "
-            f"UNION ALL {select_keys(self._table, access)}"
+            f"UNION ALL {select_keys(self._table, access, bind)}"
         )
 
     def begin_write(
@@ -499,9 +512,10 @@ class StoreSQL:
         )
 
     def _select(self, access: AccessSet, bind: Binder) -> str:
-        if access.locked_ranges or access.range_reads:  # the best plan depends on the bounds
+        if access.locked_ranges or len(access.range_reads) > MAX_PREPARED_RANGES:
             bind = LITERALS
-        return bind.statement(select_keys(self._table, access, bind))
+        query = select_keys(self._table, access, bind)
+        return _range_settings(access, bind) + bind.statement(query)
 
     def _insert_pairs(self, pairs: Iterable[KeyValue], bind: Binder) -> str:
         keys, values, created, modified = zip(*map(_PAIR_COLUMNS, pairs), strict=True)
@@ -549,6 +563,10 @@ _PUT_COLUMNS = attrgetter("key", "value", "extra_key", "extra_value")
 _OR_UPDATE = "ON CONFLICT (key) DO UPDATE SET value = excluded.value, modified = excluded.modified"
 
 
+def _range_settings(access: AccessSet, bind: Binder) -> str:
+    return _INDEX_ORDER if access.range_reads and bind.settings else ""
+
+
 def _hashed_in(columns: str, query: str) -> str:
     """Return an IN condition that the planner cannot turn into a join, such as a nested loop."""
     return f"({columns} IN ({query})) IS TRUE"
@@ -589,44 +607,45 @@ def select_keys(table: str, access: AccessSet, bind: Binder = LITERALS) -> str:
         f"WHERE key >= {LITERALS.bytea(start)} AND key < {LITERALS.bytea(end)}"
         for start, end in sorted(access.locked_ranges)
     ]
-    parts += [_select_range(table, number, get) for number, get in enumerate(access.range_reads)]
+    parts += [
+        _select_range(table, number, get, bind) for number, get in enumerate(access.range_reads)
+    ]
     return " UNION ALL ".join(f"(SELECT {part})" for part in parts)
 
 
-def _select_range(table: str, number: int, get: Get) -> str:
-    within = (
-        f"FROM {table} WHERE key >= {LITERALS.bytea(get.key)} AND key < {LITERALS.bytea(get.end)}"
-    )
+def _select_range(table: str, number: int, get: Get, bind: Binder) -> str:
+    within = f"FROM {table} WHERE key >= {bind.bytea(get.key)} AND key < {bind.bytea(get.end)}"
     if get.values:
         # With "= ANY", the planner would expect few matches, and sort the range to return a page.
-        within += f" AND array_position({LITERALS.bytea_array(get.values)}, value) IS NOT NULL"
+        within += f" AND array_position({bind.bytea_array(get.values)}, value) IS NOT NULL"
     if get.count_only:
         return f"{number}, NULL, NULL, count(*), 0 {within}"
     value = "''" if get.keys_only else "encode(value, 'hex')"
     # The extra row shows whether there are more.
-    limit = f" LIMIT {get.limit + 1}" if get.limit else ""
+    limit = f" LIMIT {bind.bigint(get.limit + 1)}" if get.limit else ""
     columns = f"{number}, encode(key, 'hex'), {value}, created, modified"
     page = f"{within} ORDER BY key{limit}"
     if get.referring is None or not get.limit:
         return f"{columns} {page}"
     target = (
-        f"{LITERALS.bytea(get.referring.prefix)} "
+        f"{bind.bytea(get.referring.prefix)} "
         f"|| substr(page.key, {get.referring.key_offset + 1}) "
         f"|| substr(page.value, {get.referring.value_offset + 1})"
     )
+    size = bind.bigint(get.limit)
     # The number of rows no longer identifies the extra row, so it is returned without a key.
     # With EXISTS, the planner could hash the whole table.
     return (
-        f"{number}, CASE WHEN n <= {get.limit} THEN encode(key, 'hex') END, {value}, created, "
+        f"{number}, CASE WHEN n <= {size} THEN encode(key, 'hex') END, {value}, created, "
         f"modified FROM (SELECT *, row_number() OVER (ORDER BY key) AS n {page}) AS page "
-        f"WHERE n >= {get.limit} OR value = '' OR (SELECT true FROM {table} WHERE key = {target})"
+        f"WHERE n >= {size} OR value = '' OR (SELECT true FROM {table} WHERE key = {target})"
     )
 
 
 def select_readers(schema: str, get: Get) -> str:
     """Select the backends whose latest request read this range within the last second.
 
-    All releases send the bounds as hexadecimal literals. The brackets keep the pattern from
+    Earlier releases send the bounds as hexadecimal literals. The brackets keep the pattern from
     matching itself. PostgreSQL hides the requests of roles whose privileges this one lacks.
 
     It precedes heartbeats, so it avoids the planning of the view `pg_stat_activity`, and applies

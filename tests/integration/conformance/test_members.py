@@ -223,7 +223,7 @@ async def test_waits_of_dead_member_are_deleted_and_those_of_live_one_restored(
 
 
 @pytest.mark.parametrize("make", ["postgresql"], indirect=True)
-async def test_heartbeat_is_one_statement_on_postgresql(
+async def test_heartbeat_is_one_query_on_postgresql(
     make: Callable[[], KVMembership], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, messages, query = make(), [], StoreSession.query
@@ -232,11 +232,11 @@ async def test_heartbeat_is_one_statement_on_postgresql(
         messages.append(message)
         return await query(self, message, *arguments)
 
-    await one.join(ONE, FIRST)
     monkeypatch.setattr(StoreSession, "query", record)
-    await one.send_heartbeat(SECOND)
-    writes = [message for message in messages if "INSERT" in message]
-    assert writes and not any(";" in message for message in writes)
+    await one.join(ONE, FIRST)
+    write = next(message for message in messages if "put AS (INSERT" in message)
+    commands = [statement.split()[0] for statement in write.removesuffix("; ").split("; ")]
+    assert [command for command in commands if command != "SET"] == ["PREPARE", "EXECUTE"]
 
 
 async def test_wait_files_of_dead_member_are_deleted_without_a_rescan(directory: Path) -> None:

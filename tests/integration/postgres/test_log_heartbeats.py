@@ -16,10 +16,11 @@ from syncpoint.coordinator.members import detector, keys
 from syncpoint.coordinator.members.base import Heartbeat, drop_disconnected
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
+from syncpoint.coordinator.stores.postgresql.sql import SET_TRANSACTION
 from tests.support.marks import long
 from tests.support.proxy import Proxy
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import new_database, new_log, query
+from tests.support.servers.postgres import new_database, new_log
 from tests.support.waiting import until
 
 MEMBER = MemberId("a" * 16)
@@ -31,12 +32,16 @@ async def test_reads_do_not_visit_the_versions_that_a_snapshot_keeps(
 ):
     monkeypatch.setattr(keys, "FLOOR_DELAY_SECONDS", 0.0)
     direct = url = new_database(postgres_server)
-    messages = []
+    blocks = []
     send = StoreSession.query
 
     async def record(self, message, *arguments):
-        messages.append(message)
-        return await send(self, message, *arguments)
+        count = "SELECT pg_stat_get_xact_blocks_fetched('syncpoint.log'::regclass)"
+        prologue = SET_TRANSACTION if message.startswith(SET_TRANSACTION) else ""
+        counted = f"{prologue}{count}; {message}; {count}"
+        ((before,),), *results, ((after,),) = await send(self, counted, *arguments)
+        blocks.append(after - before)
+        return results
 
     async with AsyncExitStack() as stack:
         if route == "pgbouncer":
@@ -51,11 +56,8 @@ async def test_reads_do_not_visit_the_versions_that_a_snapshot_keeps(
         monkeypatch.setattr(StoreSession, "query", record)
         await members.send_heartbeat(Heartbeat(1, 1000))
         assert list(await members.peek()) == [MEMBER]
-        reads = [text.rpartition(";")[2] for text in messages if "INSERT" not in text]
-        assert reads
-        for read in reads:
-            (((plan,),),) = query(direct, f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {read}")
-            assert plan["Plan"]["Shared Hit Blocks"] < 60, "the table has over 100 pages"
+        monkeypatch.setattr(StoreSession, "query", send)
+        assert 0 < max(blocks) < 60, "the table has over 100 pages"
 
 
 async def test_proxy_restart_does_not_repeat_a_running_step(postgres_server, monkeypatch):

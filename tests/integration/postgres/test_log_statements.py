@@ -75,6 +75,10 @@ async def run_every_request(store, key):
     assert after.modified > before.modified
     await store.perform(KVTransaction(GUARDS, (Delete(extra),)))
     assert not (await store.get(Get(extra))).pairs
+    await store.perform(KVTransaction(then=(Put(extra, VALUE),)))
+    page = Get(key, key + b"0", 1, values=(VALUE,))
+    for txn in (KVTransaction(then=(page,)), KVTransaction(GUARDS, (page,))):
+        assert [pair.key for pair in (await store.perform(txn)).results[0].pairs] == [extra]
 
 
 def record_call(store, key, condition="true", *, exclusive=False):
@@ -164,7 +168,12 @@ async def test_plans_made_for_an_empty_table_never_read_all_rows(url):
         (session,), sql, guard = store._idle, store.statements, store.continuity.guard
         bind = session.new_binder()
         write = collect_access_set(KVTransaction(GUARDS, (Put(b"new", b""),)))
+        page = Get(b"a", b"z", 10, values=(b"",))
+        beat = Put(b"key0", b"")
         scripts = (
+            sql.begin_read(collect_access_set(KVTransaction(GUARDS, (page,))), guard, bind),
+            sql.put_and_read([], collect_access_set(KVTransaction(then=(page,))), guard, bind),
+            sql.put_and_read([beat], collect_access_set(KVTransaction(then=(beat,))), guard, bind),
             f"{record_call(store, b'last')}; ",
             sql.put_if_absent(GUARDS, [PutIfAbsent(b"new", VALUE, b"extra", VALUE)], guard, bind),
             sql.delete(GUARDS, {b"extra": VALUE}, guard, bind),
