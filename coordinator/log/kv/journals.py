@@ -439,7 +439,7 @@ async def runnable(
     size = limit if names is None else max(limit, PAGE_SIZE)
     hint = tuple(names or ())
     while start < end and len(runs) < limit:
-        listing = await store.read_range(Get(start, end, size, containing=hint, values=hint))
+        (listing,) = await store.read_indexes(Get(start, end, size, containing=hint, values=hint))
         keys = [pair.key for pair in listing.pairs if names is None or pair.value in names]
         while keys and (room := limit - len(runs)):
             runs += await _read_indexed(store, keys[:room])
@@ -469,7 +469,8 @@ async def _read_indexed(store: LogStore, keys: Sequence[bytes]) -> list[SagaRun]
 
 async def count_waiting(store: LogStore, now_ms: int) -> int:
     later = Get(due_key(b"", now_ms + 1, store.layout), store.layout.due.end, count_only=True)
-    return (await store.read_range(later)).count
+    (result,) = await store.read_indexes(later)
+    return result.count
 
 
 async def reconcile_marks(
@@ -481,7 +482,7 @@ async def reconcile_marks(
     # A mark is outdated only if the next entry exists, which PostgreSQL checks in the same query.
     next_entry = Reference(layout.entries.start, len(active.start), _TIME_BYTES)
     hint = None if is_first_pass else next_entry
-    listing = await store.read_range(Get(start, active.end, limit, referring=hint))
+    (listing,) = await store.read_indexes(Get(start, active.end, limit, referring=hint))
     if hint and listing.more and not is_id(active.name(listing.pairs[-1].key)):
         listing = await store.read_range(Get(start, active.end, limit))  # to find the last run
     going = {id: pair for pair in listing.pairs if is_id(id := active.name(pair.key))}
@@ -512,7 +513,7 @@ async def _delete_obsolete_due_keys(store: LogStore) -> None:
     """Delete the index keys of the runs that an older release has ended."""
     due = store.layout.due
     active = store.layout.active_runs
-    counts = await store.read(Get(*due, count_only=True), Get(*active, count_only=True))
+    counts = await store.read_indexes(Get(*due, count_only=True), Get(*active, count_only=True))
     start = due.start
     more = counts[0].count != counts[1].count
     while more:

@@ -84,7 +84,7 @@ from .copy import KeyCopyProgress, KeyValueExporter, KeyValueImporter, KeyValueP
 from .guard import GuardedStore, RollbackGuard
 from .proposals import JournalQueue, ProposalQueue
 from .search import collect, iter_candidates, scan_starts
-from .store import Keyspace, LogStore, parse_horizon, raise_as_unavailable
+from .store import KeyRange, Keyspace, LogStore, parse_horizon, raise_as_unavailable
 from .tombstones import PurgeBacklog
 
 _T = TypeVar("_T")
@@ -565,6 +565,10 @@ async def raise_horizon(store: LogStore, to: TransactionId) -> TransactionId:
     """
     key = store.layout.horizon
     value = pack_id(to)
+    label, current = await store.read_keys(store.layout.identity, key)
+    is_same_log = label is not None and label.modified == store.same_log.value
+    if is_same_log and parse_horizon(current) >= to:
+        return parse_horizon(current)
     is_lower = Compare(key, CompareTarget.VALUE, CompareOperator.LESS, value)
     with suppress(LogFull):
         await store.write(KVTransaction((is_lower,), (Put(key, value),)))
@@ -579,15 +583,39 @@ async def read_horizon(store: LogStore) -> TransactionId:
 
 async def forget(store: LogStore, limit: int) -> int:
     """Purge finished records, as `LogMaintenance.forget` specifies."""
-    horizon = pack_id(await read_horizon(store))
-    return await records.forget(store, horizon, limit)
+    first, horizon = await _find_purgeable(store, b"", b"\xff", store.layout.records)
+    return await records.forget(store, horizon, limit, first)
 
 
 async def forget_keys(store: LogStore, limit: int, since_ms: int, before_ms: int) -> int:
     """Purge expired keys, as `LogMaintenance.forget_keys` specifies."""
     since = pack_transaction(id_floor(since_ms))
-    before = min(pack_id(await read_horizon(store)), pack_transaction(id_floor(before_ms)))
-    return await claims.forget(store, since, before, limit) if since < before else 0
+    indexes = store.layout.claims_by_age, store.layout.attempts_by_age
+    before = pack_transaction(id_floor(before_ms))
+    first, before = await _find_purgeable(store, since, before, *indexes)
+    return await claims.forget(store, first, before, limit) if first < before else 0
+
+
+async def _find_purgeable(
+    store: LogStore, since: bytes, before: bytes, *indexes: KeyRange
+) -> tuple[bytes, bytes]:
+    """Narrow a range of ids to begin at the first in `indexes`, and to end by the horizon.
+
+    Behind an old snapshot, the next call begins there too, and so skips the purged keys.
+    """
+    if store.gaps is None:
+        return since, min(pack_id(await read_horizon(store)), before)
+    start = store.gaps.purged.get((since, indexes), since)
+    heads = [Get(index.key(start), index.key(before), 1, keys_only=True) for index in indexes]
+    stored, *pages = await store.read(Get(store.layout.horizon), *heads)
+    before = min(pack_id(parse_horizon(stored.first)), before)
+    first = max(before, start)
+    for index, page in zip(indexes, pages, strict=True):
+        if page.first is not None:
+            first = min(first, index.name(page.first.key))
+    if store.gaps.has_old_snapshot:
+        store.gaps.purged[since, indexes] = first
+    return first, before
 
 
 async def _count_records(store: LogStore, horizon: TransactionId) -> int | None:

@@ -16,6 +16,7 @@ from ...errors import ConfigurationError, LogFull, ProtocolError, one_line
 from ...model import TransactionId, Xid
 from ...stores.operations import Delete, Get, GetResult, KeyValue, KVTransaction, Put
 from ..base import (
+    PAGE_SIZE,
     CompletionMark,
     Incident,
     LogMaintenance,
@@ -92,10 +93,9 @@ async def set_metadata(store: LogStore, name: str, value: str) -> None:
 
 async def read_metadata(store: LogStore) -> dict[str, str]:
     key_range = store.layout.metadata
-    (page,) = await store.read(Get(*key_range))
     return {
         key_range.name(pair.key).decode(errors="replace"): pair.value.decode(errors="replace")
-        for pair in page.pairs
+        for pair in await _read_pairs(store, key_range)
     }
 
 
@@ -167,10 +167,17 @@ async def operator_decisions(store: LogStore) -> Sequence[OperatorDecision]:
 
 async def _read_all(store: LogStore, key_range: KeyRange, kind: type[_T]) -> tuple[_T, ...]:
     """Return the decodable values in a key range, in creation order."""
-    (page,) = await store.read(Get(*key_range))
-    ordered = sorted(page.pairs, key=lambda pair: pair.created)
+    ordered = sorted(await _read_pairs(store, key_range), key=lambda pair: pair.created)
     values = (_try_decode(store, pair, kind) for pair in ordered)
     return tuple(value for value in values if value is not None)
+
+
+async def _read_pairs(store: LogStore, key_range: KeyRange) -> Sequence[KeyValue]:
+    """Read a range on one snapshot. It is usually small, and a limit lets it share a request."""
+    page = await store.read_range(Get(*key_range, PAGE_SIZE))
+    if page.more:
+        (page,) = await store.read(Get(*key_range))
+    return page.pairs
 
 
 async def _compare_and_set(

@@ -105,7 +105,7 @@ async def _list_ids(
     ids: list[bytes] = []
     while True:
         get = Get(key_range.key(start), key_range.end, limit - len(ids), keys_only=True)
-        (page,) = await store.read(get)
+        (page,) = await store.read_indexes(get)
         for pair in page.pairs:
             if is_id(key_range.name(pair.key)):
                 ids.append(key_range.name(pair.key))
@@ -239,12 +239,11 @@ def _build_mark_steps(
 # Purging.
 
 
-async def forget(store: LogStore, horizon: bytes, limit: int) -> int:
+async def forget(store: LogStore, horizon: bytes, limit: int, start: bytes = b"") -> int:
     """Delete up to `limit` finished records below the horizon, oldest first."""
     records = store.layout.records
     pending = store.layout.pending
     purged = 0
-    start = b""
     end = horizon
     damaged: list[KVTransaction] = []
     while purged < limit and start < end:

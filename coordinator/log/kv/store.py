@@ -31,7 +31,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...model import Claim, LogId, TransactionId, Verdict
@@ -52,6 +52,9 @@ from .. import rows
 from ..base import DecisionRecord, LogIdentity, RecordUnreadable
 from ..codec import BRANCH_BYTES, TRANSACTION_BYTES, split_branch_ids, unpack_transaction
 from ..rows import AWAITED, RecordRow
+
+if TYPE_CHECKING:
+    from .gaps import IndexGaps
 
 _STATE_BY_ANSWER = {
     None: b"=",
@@ -285,6 +288,8 @@ class LogStore:
         self._identity_pair = identity_pair
         self.same_log = is_unchanged(layout.identity, identity_pair)
         """The condition that the log was not replaced or restored since it was opened."""
+        self.gaps: IndexGaps | None = None
+        """Set if deleted keys can slow the store's reads."""
         self._skipped_keys: set[bytes] = set()
 
     def with_client(self, client: KeyValueStore) -> LogStore:
@@ -296,8 +301,14 @@ class LogStore:
         return await raise_as_unavailable(read_snapshot(self._client, *gets))
 
     async def read_range(self, get: Get) -> GetResult:
-        """Perform one read. Only this kind of request makes use of `Get.containing`."""
+        """Perform one read, which may share a request. Only it makes use of `Get.containing`."""
         return await raise_as_unavailable(self._client.get(get))
+
+    async def read_indexes(self, *gets: Get) -> Sequence[GetResult]:
+        """Read ranges on one snapshot. In a poll, skip their gaps; see `gaps`."""
+        if self.gaps is not None and await self.gaps.should_skip():
+            return await self.gaps.read(gets)
+        return [await self.read_range(*gets)] if len(gets) == 1 else await self.read(*gets)
 
     async def read_keys(self, *keys: bytes) -> list[KeyValue | None]:
         """Read single keys on one snapshot. The result has None for each missing key."""

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from ...config import Settings
+from ...errors import ConfigurationError, LogUnavailable
 from ...model import DecisionWrite, LogLocation, TransactionId
 from ...participant import LogCheck
 from ...runtime.scheduling import stop_tasks
@@ -23,13 +24,14 @@ from ...stores.postgresql.client import (
 )
 from ...stores.postgresql.continuity import RecordKeys, ServerState
 from ...stores.postgresql.session import Rows, StoreSession
-from ...stores.postgresql.sql import INCARNATION
+from ...stores.postgresql.sql import INCARNATION, SNAPSHOT_AGE
 from ...stores.postgresql.url import PostgresURL
 from .. import base
 from ..base import LogFreeze, LogIdentity, Proposal, ProposalResult
 from ..codec import pack_transaction
 from ..journal import RunSearch, SagaRun, ScannedStart
 from ..kv.bootstrap import record_verified_restore, seal_store, unseal_store
+from ..kv.gaps import IndexGaps
 from ..kv.log import KeyValueFreeze, KeyValueLog, read_horizon
 from ..kv.proposals import build_proposal_step, explain_rejection
 from ..kv.search import collect
@@ -53,12 +55,16 @@ class PostgreSQLLog(KeyValueLog):
         super().__init__(location, PREFIX)
         self._timeline = 0
         """The timeline that was last checked for signs of a restore."""
+        self._next_xid = 0
+        """The server's next xid when its snapshots were last checked."""
 
     async def open(self) -> LogIdentity:
         identity = await super().open()
         client = self._client
         assert isinstance(client, PostgresStore)
         client.continuity.on_restore = self._on_restore
+        store = self._require_open()
+        store.gaps = IndexGaps(store, self._detect_old_snapshot)
         try:
             await self._check_timeline()
         except StoreRolledBack as finding:
@@ -69,6 +75,17 @@ class PostgreSQLLog(KeyValueLog):
             await self.close()
             raise
         return identity
+
+    async def _detect_old_snapshot(self) -> bool:
+        """Return whether the server still keeps the rows that were deleted at the previous call."""
+        try:
+            ((next_xid, age),) = await self._select(SNAPSHOT_AGE)
+        except LogUnavailable as error:
+            if isinstance(error.__cause__, ConfigurationError):  # a privilege may be revoked
+                return False
+            raise
+        previous, self._next_xid = self._next_xid, next_xid
+        return bool(next_xid - age < previous)
 
     async def _store_origin(self, backup: str) -> None:
         assert isinstance(self._client, PostgresStore)
