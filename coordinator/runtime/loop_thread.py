@@ -6,6 +6,7 @@ The synchronous API is built on the calls from threads to the loop.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import sys
 import threading
@@ -314,7 +315,8 @@ class _Worker:
 # Finding the code that blocks an event loop.
 
 POLL_INTERVAL = 0.25
-"""Seconds between two checks."""
+"""The least seconds between two checks."""
+MAX_SLEEP_SECONDS = 3600.0
 
 _last_blocked: dict[asyncio.AbstractEventLoop, tuple[float, str]] = {}
 """For each loop, when and where it was last found blocked."""
@@ -323,8 +325,8 @@ _last_blocked: dict[asyncio.AbstractEventLoop, tuple[float, str]] = {}
 class LoopWatchdog:
     """A thread that monitors the running event loop from construction until `stop`.
 
-    It checks a few times per second whether the loop's deadline timer is overdue. Only then does it
-    inspect the stack of the loop's thread.
+    It sleeps until the loop's deadline timer should have fired, and inspects the stack of the
+    loop's thread only if that timer is overdue.
     """
 
     def __init__(self) -> None:
@@ -332,14 +334,35 @@ class LoopWatchdog:
         self._timer = get_deadline_timer(self._loop)
         self._loop_thread_id = threading.get_ident()
         self._stopped = threading.Event()
+        self._is_woken = threading.Event()
+        self._wakes_at = -math.inf
+        self._timer.listeners.append(self._wake_if_sooner)
         threading.Thread(target=self._poll, name="syncpoint watch", daemon=True).start()
 
     def stop(self) -> None:
         """Stop monitoring. Idempotent."""
-        self._stopped.set()
+        if not self._stopped.is_set():
+            self._stopped.set()
+            self._is_woken.set()
+            self._timer.listeners.remove(self._wake_if_sooner)
+
+    def _wake_if_sooner(self) -> None:
+        if self._timer.overdue_at < self._wakes_at:
+            self._is_woken.set()
+
+    def _sleep_until_deadline(self) -> None:
+        # Both before the timer is read, so that a deadline that is set meanwhile ends the sleep.
+        self._is_woken.clear()
+        self._wakes_at = math.inf
+        overdue_at = self._timer.overdue_at
+        self._wakes_at = overdue_at
+        if not self._stopped.is_set():
+            self._is_woken.wait(min(overdue_at - monotonic(), MAX_SLEEP_SECONDS))
+        self._wakes_at = -math.inf
 
     def _poll(self) -> None:
         while not self._stopped.wait(POLL_INTERVAL):
+            self._sleep_until_deadline()
             if self._timer.is_overdue and (location := _find_user_location(self._loop_thread_id)):
                 _last_blocked[self._loop] = monotonic(), location
         _last_blocked.pop(self._loop, None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
@@ -26,6 +27,9 @@ RECANCEL_SECONDS = 1.0
 MIN_JOB_BACKOFF_SECONDS = 0.01
 MAX_JOB_BACKOFF_SECONDS = 0.25
 """Keeps a failing job from spinning, without delaying it noticeably once the fault has ended."""
+TICK_SECONDS = 0.5
+MIN_PAUSE_SHARE = 0.75
+"""The part of a pause that remains when it is shortened to reach a tick."""
 
 
 def now_ms() -> int:
@@ -48,11 +52,18 @@ class DeadlineTimer:
         self._deadlines: dict[object, tuple[float, Callable[[], object]]] = {}
         self._handle: asyncio.TimerHandle | None = None
         self._fires_at = 0.0
+        self.listeners: list[Callable[[], None]] = []
+        """Called whenever the timer is armed."""
+
+    @property
+    def overdue_at(self) -> float:
+        """When the loop counts as late in firing the timer. Safe to read from any thread."""
+        return math.inf if self._handle is None else self._fires_at + OVERDUE_TOLERANCE
 
     @property
     def is_overdue(self) -> bool:
         """True if the loop is late in firing the timer. Safe to read from any thread."""
-        return self._handle is not None and monotonic() > self._fires_at + OVERDUE_TOLERANCE
+        return monotonic() > self.overdue_at
 
     def set(self, key: object, deadline: float, callback: Callable[[], object]) -> None:
         """Call `callback` once at `deadline`, in seconds of the loop's clock."""
@@ -69,6 +80,8 @@ class DeadlineTimer:
             self._handle.cancel()
         self._fires_at = when
         self._handle = self._call_at(when, self._fire, context=Context())
+        for listener in self.listeners:
+            listener()
 
     def _fire(self) -> None:
         self._handle = None
@@ -94,6 +107,39 @@ def get_deadline_timer(loop: asyncio.AbstractEventLoop) -> DeadlineTimer:
                 _timers.pop(known_loop, None)
         timer = _timers[loop] = DeadlineTimer(loop)
     return timer
+
+
+class Ticker:
+    """Ends the pauses of periodic jobs together, so that they cost the process one wake-up.
+
+    A pause that is a multiple of `TICK_SECONDS` ends on a tick, and one of whole seconds on every
+    second tick. For that it may be shortened, but not prolonged. Any other pause is exact.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._clock = loop.time
+        self._origin = loop.time()  # not zero, or all processes of a machine would wake together
+        self._timer = DeadlineTimer(loop)  # the loop's shared one would keep the watchdog awake
+
+    async def sleep(self, seconds: float) -> None:
+        """Pause for up to `seconds`."""
+        await self.wait(asyncio.Event(), seconds)
+
+    async def wait(self, event: asyncio.Event, seconds: float) -> None:
+        """Wait for the event, and set it after up to `seconds`."""
+        self._timer.set(event, self._choose_end(seconds), event.set)
+        try:
+            await event.wait()
+        finally:
+            self._timer.clear(event)
+
+    def _choose_end(self, seconds: float) -> float:
+        now = self._clock()
+        for step in 2 * TICK_SECONDS, TICK_SECONDS:
+            if seconds % step == 0:
+                steps = round(now + seconds - self._origin, 6) // step
+                return max(self._origin + steps * step, now + MIN_PAUSE_SHARE * seconds)
+        return now + seconds
 
 
 SHORT_IDLE_TIMEOUT = 8.0
