@@ -229,9 +229,7 @@ class TransactionEngine:
         await self.refresh_clock()
         self._background = [
             self.loop.create_task(
-                run_background_job(
-                    "heartbeat", self._send_heartbeat, self.settings.heartbeat_interval
-                )
+                run_background_job("heartbeat", self._send_heartbeat, self._wait_for_heartbeat)
             ),
             self.loop.create_task(
                 run_background_job("election", self.cluster.follow_election, 0.0)
@@ -509,6 +507,12 @@ class TransactionEngine:
         task.add_done_callback(partial(log_task_failure, "engine task"))
         if self._closing:
             task.cancel()
+
+    async def _wait_for_heartbeat(self) -> None:
+        # Recovery infers a transaction's age from a count of heartbeats, so none may come early.
+        is_working = self.drivers or self._remote_prepared
+        sleep = asyncio.sleep if is_working else self.duties.ticker.sleep
+        await sleep(self.settings.heartbeat_interval)
 
     async def _send_heartbeat(self) -> None:
         self.limiter.max_slots = self._max_concurrency()

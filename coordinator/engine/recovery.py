@@ -39,7 +39,8 @@ from ..log.base import (
     scan_all_records,
 )
 from ..members.base import Heartbeat, drop_disconnected
-from ..members.duties import LOG_PROBLEM, JobTurns
+from ..members.duties import LOG_PROBLEM
+from ..members.jobs import ElectedJob, Pause, RoundResult
 from ..model import (
     Branch,
     MemberId,
@@ -110,11 +111,8 @@ class RecoveryLoop:
     """
 
     def __init__(self, engine: TransactionEngine, unreachable: Mapping[str, str]) -> None:
-        self._offered: set[str] = set()
         self._shares = RecoveryAssignment(engine.member)
-        self._turns = JobTurns(engine.duties)
-        self._seen_changes = 0
-        self._is_elected = True
+        self._job = ElectedJob(engine.duties, "recovery", self._list_duties)
         self._left_in_turn: Set[TransactionId] = set()
         self._left_to_others: Set[TransactionId] = set()
         self._completing: Set[TransactionId] = set()
@@ -150,19 +148,17 @@ class RecoveryLoop:
         )
         try:
             await run_concurrently(
-                run_background_job(
-                    "recovery",
+                self._job.run(
                     self._run_round,
-                    lambda: duties.wait(self._seen_changes, engine.settings.sweep_interval),
-                    immediately=True,
-                    expected=(Exception,),
+                    lambda: Pause(engine.settings.sweep_interval),
+                    has_own_work=lambda: not self._has_started.is_set(),
+                    stand_by=self._stand_by,
                     report=self._report_failed_round,
+                    is_urgent=True,
                 ),
                 run_background_job("lost-markers", self._watch_markers, wait_for_markers),
             )
         finally:
-            for duty in self._offered:  # closing may take as long as `drain_timeout`
-                duties.withdraw(duty)
             engine.cluster.announce_sweeps(())
 
     async def finish_startup(self) -> None:
@@ -172,40 +168,38 @@ class RecoveryLoop:
             async with asyncio.timeout(STARTUP_WAIT_SECONDS):
                 await self._has_started.wait()
 
-    async def _run_round(self) -> None:
+    async def _run_round(self) -> RoundResult:
         engine = self._engine
-        for name, reason in self.unreachable.items():
-            self._logger.warn(name, reason, participant=name)
-        self._is_elected = self._offer_duties()
-        # Read before the sweep, so that a change during it ends the next wait immediately.
-        self._seen_changes = engine.duties.changes
+        job = self._job
+        self._announce_role()
         if not self._has_started.is_set():
             try:
                 await self._finish_overdue_commits()
             except Exception as error:  # the sweep below retries
+                job.note(RoundResult.FAILED)
                 self._report_failed_round(error, 1)
             finally:
                 self._has_started.set()
-        if self._is_closing:
-            return
-        if not self._is_elected:
-            self.latest = None  # its gauges would go stale
-            self.standby_at = engine.stats.clock()
-        sweeps_all = self._is_elected and len(engine.cluster.swept) == len(engine.participants)
-        is_turn = self._turns.take_round() and not sweeps_all
-        if is_turn or self._is_elected:
-            kind = SweepKind.TURN if is_turn else SweepKind.ELECTED
-            with engine.duties.reporting_delay(is_holder=self._is_elected):
-                report = await self.sweep(seconds=RECOVERY_WAIT_SECONDS, kind=kind)
-            if is_turn:
-                self._continue_turn(report)
-            if self._is_elected:
-                self._report_failures(report)
-        else:
-            await self._follow_own_work()
+        result = RoundResult.IDLE
+        if self._is_closing or not (job.is_holder or job.is_turn):
+            return result
+        sweeps_all = job.is_holder and len(engine.cluster.swept) == len(engine.participants)
+        kind = SweepKind.TURN if job.is_turn and not sweeps_all else SweepKind.ELECTED
+        report = await self.sweep(seconds=RECOVERY_WAIT_SECONDS, kind=kind)
+        if kind is SweepKind.TURN:
+            result |= self._judge_turn(report)
+        if job.is_holder:
+            result |= self._judge_failures(report)
         self._logger.clear_warning("the log")
+        return result
 
-    def _report_failures(self, report: SweepResult) -> None:
+    async def _stand_by(self) -> None:
+        self._announce_role()
+        if not self._is_closing:
+            await self._follow_own_work()
+            self._logger.clear_warning("the log")
+
+    def _judge_failures(self, report: SweepResult) -> RoundResult:
         """Call for help with an unlisted participant, or a transaction that has failed twice.
 
         One call is enough for a transaction, since the others return for as long as it stays.
@@ -215,21 +209,19 @@ class RecoveryLoop:
         self._failed_sweeps = counts
         for name in unlisted:
             self._engine.duties.note_problem(f"{name} cannot be reached")
-        if unlisted or 2 in counts.values():
-            self._engine.duties.report_failure(is_holder=True)
+        return RoundResult.FAILED if unlisted or 2 in counts.values() else RoundResult.IDLE
 
-    def _continue_turn(self, report: SweepResult) -> None:
+    def _judge_turn(self, report: SweepResult) -> RoundResult:
         """Keep sweeping while that finishes work, and return soon for work that stays."""
         left = report.in_doubt - self._engine.drivers.keys() - self._left_to_others
         has_backlog = self._housekeeping_at == float("-inf")
-        if report.committed or report.aborted or has_backlog:
-            self._turns.extend()
-        elif left & self._left_in_turn:
-            self._engine.duties.request_turn()
+        stayed = left & self._left_in_turn
         self._left_in_turn = left
+        if report.committed or report.aborted or has_backlog:
+            return RoundResult.PROGRESS
+        return RoundResult.UNFINISHED if stayed else RoundResult.IDLE
 
     def _report_failed_round(self, error: Exception, _failures: int) -> None:
-        self._engine.duties.report_failure(is_holder=self._is_elected)
         if isinstance(error, LogUnavailable):
             self._engine.duties.note_problem(LOG_PROBLEM)
             self._logger.warn("the log", str(error))
@@ -281,28 +273,33 @@ class RecoveryLoop:
                 driver.abandon()
                 self._engine.on_driver_done(driver)
 
-    def _offer_duties(self) -> bool:
-        """Announce the sweeps, and return whether this member is elected for any sweep."""
+    def _list_duties(self) -> dict[str, str | None]:
+        """Return the duties with their participants. One has none, for a member without any."""
         engine = self._engine
-        duties = engine.duties
         # Members that export metrics have their own election, since the gauges come from sweeps.
         kind = "sweep-and-export" if engine.stats.sagas.is_exported else "sweep"
         if engine.always_sweeps:  # as the only candidate, it also watches for deaths
             kind = f"sweep-by-{engine.member}"
-        offered = {kind}
-        swept = []
-        for name in engine.participants:
-            duty = f"{kind}/{name}/{engine.locator.identities.get(name, '')}"
-            offered.add(duty)
-            duties.offer(duty)
-            if duties.holds(duty):
-                swept.append(name)
-        duties.offer(kind)
-        for duty in self._offered - offered:
-            duties.withdraw(duty)
-        self._offered = offered
-        engine.cluster.announce_sweeps(swept)
-        return bool(swept) or duties.holds(kind)
+        identities = engine.locator.identities
+        sweeps = {f"{kind}/{name}/{identities.get(name, '')}": name for name in engine.participants}
+        return {kind: None, **sweeps}
+
+    def _announce_role(self) -> None:
+        """Publish which participants this member sweeps, and warn of those that did not open."""
+        engine = self._engine
+        for participant, reason in self.unreachable.items():
+            self._logger.warn(participant, reason, participant=participant)
+        engine.cluster.announce_sweeps(
+            name for duty, name in self._list_duties().items() if name and engine.duties.holds(duty)
+        )
+        if not self._job.is_holder:
+            self.latest = None  # its gauges would go stale
+            self.standby_at = engine.stats.clock()
+
+    @property
+    def _is_housekeeping_due(self) -> bool:
+        # Rounds begin on ticks, so without the margin it would always be one round late.
+        return self._engine.loop.time() - self._housekeeping_at >= 0.95 * HOUSEKEEPING_SECONDS
 
     @property
     def _has_own_work(self) -> bool:
@@ -318,9 +315,8 @@ class RecoveryLoop:
         only this process knows which of its commits a restored server must have.
         """
         engine = self._engine
-        now = engine.loop.time()
-        if self._has_own_work and now - self._housekeeping_at >= HOUSEKEEPING_SECONDS:
-            self._housekeeping_at = now
+        if self._has_own_work and self._is_housekeeping_due:
+            self._housekeeping_at = engine.loop.time()
             self._mark_work_followed()
             try:
                 listed, _ = await scan_participants(engine)
@@ -361,7 +357,7 @@ class RecoveryLoop:
             raise
         report.ended = stats.clock()
         stats.sweeps.add(report.ended - started)
-        if kind is SweepKind.REQUESTED or self._is_elected:
+        if kind is SweepKind.REQUESTED or self._job.is_holder:
             self.latest = report
         return report
 
@@ -377,9 +373,7 @@ class RecoveryLoop:
         await engine.flush_completions()  # or our own finished transactions look unfinished
         # Reading the members gets costlier with cluster size, and most sweeps do not need them.
         clock = asyncio.get_running_loop().time
-        is_housekeeping_due = (
-            not dry_run and clock() - self._housekeeping_at >= HOUSEKEEPING_SECONDS
-        )
+        is_housekeeping_due = not dry_run and self._is_housekeeping_due
         read_members = partial(
             engine.cluster.read_members, promptly=kind is not SweepKind.REQUESTED
         )

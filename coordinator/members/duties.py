@@ -7,7 +7,8 @@ computes the same result from them.
 A heartbeat does not prove that its member can do the work, so progress cannot depend on the
 election either. Every member takes *turns*, in which it also does the duties that it does not hold:
 at a slow interval, and sooner after a member has ended, or while a holder fails or is slow. All
-jobs of a member share its turns, so that its connections can close in between.
+jobs of a member share its turns, so that its connections can close in between. `jobs` runs
+them.
 """
 
 from __future__ import annotations
@@ -17,11 +18,12 @@ import math
 import random
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import msgspec
 
 from ..model import MemberId
+from ..runtime.scheduling import Ticker
 from .base import Heartbeat
 
 HOLDERS = 2
@@ -122,6 +124,8 @@ class Duties:
 
     Attributes:
         changes: Increases when this member gains a duty, or holds one and another member has ended.
+        listeners: Called whenever `changes` increases.
+        ticker: Times the pauses of all of this member's periodic jobs.
         unmonitored: The result of `find_unmonitored` when the members were last read.
     """
 
@@ -132,8 +136,9 @@ class Duties:
         self.member_count = 1
         self.unmonitored: Set[str] = frozenset()
         self._ranks: Mapping[str, int] = {}
-        self._changed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
+        self.listeners: list[Callable[[], None]] = []
+        self.ticker = Ticker(self._loop)
         self._turns = 0
         self._turn_at = self._loop.time()
         self._requested_turn_at = math.inf
@@ -172,19 +177,12 @@ class Duties:
         if any(ranks.get(name, 0) < previous.get(name, 0) for name in self.offered):
             self.notify()
 
-    async def wait(self, seen: int, seconds: float | None = None) -> None:
-        """Return once `changes` differs from `seen`, or after `seconds`."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                while self.changes == seen:
-                    await self._changed.wait()
-
     def notify(self) -> None:
-        """Wake the tasks that wait, if this member holds any duty."""
+        """Wake the elected jobs, if this member holds any duty."""
         if any(map(self.holds, self.offered)):
             self.changes += 1
-            self._changed.set()
-            self._changed = asyncio.Event()
+            for listener in self.listeners:
+                listener()
 
     # Turns.
 
@@ -232,16 +230,15 @@ class Duties:
         )
 
     @contextmanager
-    def reporting_delay(self, *, is_holder: bool) -> Iterator[None]:
+    def reporting_delay(self) -> Iterator[None]:
         """As a holder, report a failure every `SLOW_SECONDS` until the block ends."""
         timer: asyncio.TimerHandle
 
         def report() -> None:
             nonlocal timer
-            if is_holder:
-                self.report_failure(is_holder=True)
-                self.note_problem(SLOW_PROBLEM)
-                timer = self._loop.call_later(SLOW_SECONDS, report)
+            self.report_failure(is_holder=True)
+            self.note_problem(SLOW_PROBLEM)
+            timer = self._loop.call_later(SLOW_SECONDS, report)
 
         timer = self._loop.call_later(SLOW_SECONDS, report)
         try:
@@ -271,28 +268,5 @@ class Duties:
         earliest = self._loop.time() + COSTLY_TURN_SECONDS
         await asyncio.sleep(seconds)
         while not is_holder() and self._turn_at < earliest:
-            await asyncio.sleep(TURN_SPACING)
+            await self.ticker.sleep(TURN_SPACING)
             self.poll_turn()
-
-
-class JobTurns:
-    """Tells one periodic job which of its rounds belong to a turn of this member."""
-
-    def __init__(self, duties: Duties) -> None:
-        self._duties = duties
-        self._turn = 0
-        self._rounds_left = 0
-
-    def take_round(self) -> bool:
-        """Count a round, and return whether the job must work in it even without the duty."""
-        if (turn := self._duties.poll_turn()) != self._turn:
-            self._turn = turn
-            self._rounds_left = max(self._rounds_left, TURN_ROUNDS)
-        if not self._rounds_left:
-            return False
-        self._rounds_left -= 1
-        return True
-
-    def extend(self) -> None:
-        """Continue the turn, because the job has found work that the holders had left."""
-        self._rounds_left = EXTRA_ROUNDS

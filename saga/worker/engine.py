@@ -24,6 +24,7 @@ from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.locks.waiters import get_waiters
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.base import SagaWorker
+from syncpoint.coordinator.members.jobs import RoundResult
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import emit, log_event
 from syncpoint.coordinator.runtime.scheduling import (
@@ -99,6 +100,7 @@ class SagaEngine:
         self.executor = StepExecutor(coordinator, sagas, clock, self._saga_id)
         self.clock = clock
         self.drivers: dict[RunId, SagaDriver] = {}
+        self._has_new_driver = asyncio.Event()
         self.watched = WatchList()
         self.scanner = SagaScanner(self, sagas)
         self.takeovers = SagaTakeovers(self, sagas)
@@ -119,7 +121,6 @@ class SagaEngine:
         self._stop_error: BaseException | None = None
         self._definitions: Sequence[RecordedFunction] = ()
         self._code = ""
-        self._duties: dict[str, str] = {}
         self._start_slots = asyncio.Semaphore(START_CONCURRENCY)
         self._start_confirmed_at = 0.0
         self._start_timed_out = False  # since the last confirmation
@@ -130,17 +131,19 @@ class SagaEngine:
             return
         interval = self.engine.settings.sweep_interval
         run_job = partial(run_background_job, expected=(LogUnavailable,))  # scans report an outage
+        periodic = [
+            ("saga-head-starts", self.queue.head_starts.advance_due, ADVANCE_INTERVAL),
+            ("saga-unload", self._unload_idle, UNLOAD_INTERVAL),
+            ("saga-release", self.fitness.release_blocked, UNLOAD_INTERVAL),
+            ("saga-parked", partial(self.takeovers.retry_parked, set()), interval),
+            ("saga-parked-timers", self.takeovers.wake_parked, WAKE_PARKED_INTERVAL),
+        ]
+        sleep = self.engine.duties.ticker.sleep
         jobs = [
             self.scanner.run(),
             self.queue.run(),
-            run_job(
-                "saga-events", self._poll_events, lambda: asyncio.sleep(self._event_poll_delay)
-            ),
-            run_job("saga-head-starts", self.queue.head_starts.advance_due, ADVANCE_INTERVAL),
-            run_job("saga-unload", self._unload_idle, UNLOAD_INTERVAL),
-            run_job("saga-release", self.fitness.release_blocked, UNLOAD_INTERVAL),
-            run_job("saga-parked", partial(self.takeovers.retry_parked, set()), interval),
-            run_job("saga-parked-timers", self.takeovers.wake_parked, WAKE_PARKED_INTERVAL),
+            run_job("saga-events", self._poll_events, self._wait_for_event_poll),
+            *(run_job(name, work, partial(sleep, seconds)) for name, work, seconds in periodic),
             run_job("saga-purge", self._purge, self._wait_for_purge, report=_report_failed_purge),
             SagaCensus(self, self._sagas.functions).run(),
         ]
@@ -151,8 +154,6 @@ class SagaEngine:
         self.is_closing = True
         # First, so that no scan or claim adds a driver while the others drain.
         await stop_tasks(self._background)
-        for duty in self._duties.values():
-            self.engine.duties.withdraw(duty)
         drivers = list(self.drivers.values())
         if drivers:
             draining = [asyncio.create_task(driver.drain()) for driver in drivers]
@@ -205,6 +206,7 @@ class SagaEngine:
             if seconds <= 0:
                 raise unconfirmed_start_error(start, timeout)
             driver = self.drivers[start.run] = SagaDriver(self, start, saga, context, body)
+            self._has_new_driver.set()
             started = driver.begin(start, body.arguments)
 
             def give_up() -> None:
@@ -248,6 +250,7 @@ class SagaEngine:
             return
         context.warn_if_incomplete()
         driver = self.drivers[run] = SagaDriver(self, saga_run.start, saga, context, body)
+        self._has_new_driver.set()
         if (record := self.watched.get(run)) is not None:
             record.inactivity = None
             record.block = None
@@ -316,8 +319,8 @@ class SagaEngine:
 
     def ask_for_help(self) -> None:
         """If elected, ask other processes to look for a saga whose key or code they may have."""
-        if self.engine.duties.holds(self._duties.get("sagas", "")):
-            self.engine.duties.report_failure(is_holder=True)
+        if self.is_elected():
+            self.scanner.job.note(RoundResult.FAILED)
 
     def explain_blocked(self, run: RunId, entries: int) -> str:
         """Return why the saga cannot continue here at this journal length, or an empty string."""
@@ -408,24 +411,18 @@ class SagaEngine:
 
     # Elections, polling and purging.
 
-    def is_elected(self, job: str) -> bool:
-        """Offer to do a job for the processes with the same sagas; return whether elected."""
-        return self.engine.duties.holds(self.duty(job))
+    def is_elected(self) -> bool:
+        """Return whether this process finds work for all that have the same sagas."""
+        return bool(self._background) and self.scanner.job.update_offers()
 
-    def duty(self, job: str) -> str:
-        """Offer to do a job, and return the name of its duty."""
-        duties = self.engine.duties
+    def name_duty(self, job: str) -> str:
+        """Return the duty of doing a job for the processes with the same sagas."""
         sagas = self._sagas
         definitions = [*sagas.functions.values(), *sagas.steps.values()]
         if definitions != self._definitions:
             self._code = self._services.digest_code(definitions)
             self._definitions = definitions
-        duty = f"{job}/{self._code}"
-        if self._duties.setdefault(job, duty) != duty:
-            duties.withdraw(self._duties[job])
-            self._duties[job] = duty
-        duties.offer(duty)
-        return duty
+        return f"{job}/{self._code}"
 
     async def poll_drivers(self, drivers: Iterable[SagaDriver]) -> float:
         """Let the drivers read their new entries. Return the seconds that it took to find them."""
@@ -436,6 +433,12 @@ class SagaEngine:
         drivers = [self.drivers[run] for run in changed if run in self.drivers]
         await asyncio.gather(*(driver.poll_journal() for driver in drivers))
         return seconds
+
+    async def _wait_for_event_poll(self) -> None:
+        if not self.drivers:
+            self._has_new_driver.clear()
+            await self._has_new_driver.wait()
+        await asyncio.sleep(self._event_poll_delay)
 
     async def _poll_events(self) -> None:
         """Poll the journals of sagas that wait for events or retry, so that they react promptly."""
@@ -455,7 +458,7 @@ class SagaEngine:
 
     async def _wait_for_purge(self) -> None:
         seconds = PURGE_INTERVAL * random.uniform(0.5, 1.5)
-        await self.engine.duties.wait_for_costly_round(seconds, partial(self.is_elected, "sagas"))
+        await self.engine.duties.wait_for_costly_round(seconds, self.is_elected)
 
     async def _purge(self) -> None:
         result = await self._purge_sagas(self.journal, build_tombstone)

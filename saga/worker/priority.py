@@ -54,7 +54,7 @@ class HeadStartSearch:
     async def advance_due(self) -> None:
         """If elected, move the sagas forward whose start time or timer came during a backlog."""
         host = self._host
-        if not (host.queue.has_backlog and host.is_elected("sagas")):
+        if not (host.queue.has_backlog and host.is_elected()):
             return
         first_ms = self._advanced_to_ms + 1
         last_ms = host.clock.now_ms() - ADVANCE_LAG_MS

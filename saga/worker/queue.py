@@ -28,14 +28,14 @@ from typing import TYPE_CHECKING
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.members.duties import CALL, HELP_SECONDS, JobTurns
+from syncpoint.coordinator.members.duties import CALL, HELP_SECONDS
+from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
     emit,
     retry_level,
 )
-from syncpoint.coordinator.runtime.scheduling import run_background_job
 from syncpoint.coordinator.values import stored
 
 from ..core.model import (
@@ -105,7 +105,7 @@ class WorkQueue:
         self._host = host
         self._sagas = sagas
         self._engine = host.engine
-        self._wake = asyncio.Event()
+        self._job = ElectedJob(host.engine.duties, "saga-queue", self._list_duties)
         self._starting: set[RunId] = set()
         """Claimed sagas that have no driver yet."""
         self.backlogs = LimitBacklogs()
@@ -124,12 +124,11 @@ class WorkQueue:
         self._members_read_at = -inf
         self._is_full = False
         self._has_more = False
-        self._polled_at = 0.0
+        self._poll_seconds = 0.0
         self._newest_listed_ms = 0
         self._has_passed = False
         """Sagas that were claimed out of order took all the room of the last poll."""
         self._cursor = QueueCursor()
-        self._turns = JobTurns(host.engine.duties)
 
     def count_room(self) -> int:
         """Return how many more sagas may run here, up to a batch. One that waits takes no room."""
@@ -157,7 +156,7 @@ class WorkQueue:
     def on_room(self) -> None:
         """Claim more immediately if the bound has held sagas back."""
         if self._is_full:
-            self._wake.set()
+            self._job.wake()
 
     def on_wait_ended(self, run: RunId) -> None:
         """Load more of a limit's backlog if this saga was from one that is now running low."""
@@ -168,7 +167,7 @@ class WorkQueue:
     def on_work(self) -> None:
         """Look at the queue without waiting for the next poll, even if others are elected."""
         self._worked_at = self._engine.loop.time()
-        self._wake.set()
+        self._job.wake()
 
     def on_enqueued(self, start: SagaStart) -> None:
         """Count a saga that this process has enqueued, and look at the queue."""
@@ -216,7 +215,7 @@ class WorkQueue:
         """Return whether a scan leaves a saga to the queue, which counts the room per batch."""
         is_crowded = len(self._host.drivers) >= self._engine.settings.saga_concurrency
         # If the elected processes have left the saga, a peer may be unable to continue it too.
-        peers = self._list_peers() if self._host.is_elected("sagas") else ()
+        peers = self._list_peers() if self._host.is_elected() else ()
         return is_crowded or rank(run, self._engine.member, peers) > 0
 
     async def put(self, saga_run: SagaRun, due_ms: int) -> None:
@@ -232,64 +231,54 @@ class WorkQueue:
     def on_marked(self, due_ms: int) -> None:
         """Look at the queue from a mark that this process has written."""
         self._cursor.include(due_ms)
-        self._turns.extend()
-        self._wake.set()
+        self._job.note(RoundResult.PROGRESS)
+        self._job.wake()
 
     async def run(self) -> None:
         """Poll the queue until cancelled, less often the longer it has been empty."""
-        try:
-            await run_background_job(
-                "saga-queue",
-                self._poll_if_needed,
-                self._wait_for_poll,
-                immediately=True,
-                expected=(Exception,),
-                report=_report_failed_poll,
-            )
-        finally:
-            self._engine.duties.withdraw(self._call)
+        await self._job.run(
+            self._run_round,
+            self._choose_pause,
+            has_own_work=lambda: self._is_active or self._engine.duties.is_called(self._call),
+            stand_by=self._stand_by,
+            report=_report_failed_poll,
+            is_urgent=True,
+        )
 
     @property
     def _is_active(self) -> bool:
         idle_seconds = self._engine.loop.time() - self._worked_at
         return idle_seconds < CALL_SWEEPS * self._engine.settings.sweep_interval
 
-    async def _poll_if_needed(self) -> None:
-        self._wake.clear()  # before the read, so that a wake-up during it causes another poll
-        self._polled_at = self._engine.loop.time()
-        self._has_more = False
-        duties = self._engine.duties
-        duty = self._host.duty("sagas")
-        if self._call != CALL + duty or not self._is_active:
-            duties.withdraw(self._call)
+    def _list_duties(self) -> list[str]:
+        duty = self._host.name_duty("sagas")
         self._call = CALL + duty
-        if self._is_active and duties.holds(duty):
-            duties.offer(self._call)
-        is_turn = self._turns.take_round()
-        if is_turn or self._is_active or duties.holds(duty) or duties.is_called(self._call):
-            with duties.reporting_delay(is_holder=duties.holds(duty)):
-                self._has_more = await self._poll()
+        return [duty, self._call] if self._is_active and self._engine.duties.holds(duty) else [duty]
 
-    async def _wait_for_poll(self) -> None:
-        duties = self._engine.duties
-        duty = self._call.removeprefix(CALL)
-        now = self._engine.loop.time()
-        interval = self._engine.settings.sweep_interval
-        is_standby = duties.holds(duty) and not (duties.leads(duty) or self._is_active)
-        longest = interval if is_standby else interval / 2
-        delay = min(max((now - self._worked_at) / 8, MIN_POLL_INTERVAL), longest)
-        delay = FULL_POLL_INTERVAL if self._is_full else max(delay, now - self._polled_at)
-        # The pause lets a batch collect, and keeps a stream of wake-ups from spinning.
-        await asyncio.sleep(0 if self._has_more else MIN_POLL_INTERVAL)
-        if not self._has_more:
-            await self._pause(delay - MIN_POLL_INTERVAL)
-
-    async def _pause(self, seconds: float) -> None:
-        timer = self._engine.loop.call_later(seconds, self._wake.set)
+    async def _run_round(self) -> None:
+        started_at = self._engine.loop.time()
+        self._has_more = False
         try:
-            await self._wake.wait()
+            self._has_more = await self._poll()
         finally:
-            timer.cancel()
+            self._poll_seconds = self._engine.loop.time() - started_at
+
+    async def _stand_by(self) -> None:
+        self._has_more = False
+        self._poll_seconds = 0.0
+
+    def _choose_pause(self) -> Pause:
+        if self._has_more:
+            return Pause(0.0)
+        is_first = self._engine.duties.leads(self._call.removeprefix(CALL))
+        idle_seconds = self._engine.loop.time() - self._worked_at
+        interval = self._engine.settings.sweep_interval
+        is_standby = self._job.is_holder and not (is_first or self._is_active)
+        longest = interval if is_standby else interval / 2
+        delay = min(max(idle_seconds / 8, MIN_POLL_INTERVAL), longest)
+        delay = FULL_POLL_INTERVAL if self._is_full else max(delay, self._poll_seconds)
+        # The minimum lets a batch collect, and keeps a stream of wake-ups from spinning.
+        return Pause(delay, MIN_POLL_INTERVAL)
 
     async def _poll(self) -> bool:
         """Claim and start a batch, and return whether it was as large as allowed."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -23,7 +23,7 @@ from syncpoint.coordinator.errors import LogUnavailable, PayloadCodecError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.duties import JobTurns
+from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.model import MemberId, RunId
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
@@ -31,7 +31,6 @@ from syncpoint.coordinator.runtime.log_setup import (
     format_traceback_locations,
     retry_level,
 )
-from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from ..core.model import JournalEntry, OwnerChanged
 from ..core.service import ServiceIdentity
@@ -102,45 +101,39 @@ class SagaScanner:
         self._reconciled_at = -inf
         """When the last pass ended, unless the next one has begun or must not wait."""
         self._reconciled_to: RunId | None = None
-        self.turns = JobTurns(host.engine.duties)
-        self._seen_changes = 0
+        self.job = ElectedJob(host.engine.duties, "saga-scan", lambda: [host.name_duty("sagas")])
+        self._has_seen_sagas = False
         self._scan_seconds = 0.0
         self._saw_old_release = False  # since the last reconciliation began
         self._reported_services: set[str] = set()
 
     async def run(self) -> None:
         """Scan periodically until cancelled."""
-        await run_background_job(
-            "saga-scan",
-            self._scan_if_needed,
-            self._wait_for_scan,
-            immediately=True,
-            expected=(Exception,),
+        await self.job.run(
+            partial(self._measure, self._scan),
+            self._choose_pause,
+            has_own_work=lambda: self._watched.needs_scan(self._host.drivers),
+            stand_by=partial(self._measure, self._stand_by),
             report=self._report_failed_scan,
         )
 
-    async def _scan_if_needed(self) -> None:
+    async def _measure(self, run_round: Callable[[], Awaitable[None]]) -> None:
         started_at = self._engine.loop.time()
-        is_elected = self._host.is_elected("sagas")
-        # Read first, so that an election during the scan ends the wait that follows it.
-        self._seen_changes = self._engine.duties.changes
         self._liveness_wait = 0.0
         try:
-            if (
-                self.turns.take_round()
-                or is_elected
-                or self._watched.needs_scan(self._host.drivers)
-            ):
-                await self._scan()
-            else:
-                self.alive = set()  # any member may have died before the next scan
-                await self._host.poll_drivers(self._host.drivers.values())
+            await run_round()
         finally:
             self._scan_seconds = self._engine.loop.time() - started_at - self._liveness_wait
 
-    async def _wait_for_scan(self) -> None:
+    async def _stand_by(self) -> None:
+        self.alive = set()  # any member may have died before the next scan
+        self._has_seen_sagas = bool(self._host.drivers)
+        await self._host.poll_drivers(self._host.drivers.values())
+
+    def _choose_pause(self) -> Pause:
         delay = next_poll_delay(self._scan_seconds, self._engine.settings.sweep_interval)
-        await self._engine.duties.wait(self._seen_changes, delay * random.uniform(0.5, 1.0))
+        # Jitter reduces contention for takeovers, but costs a wake-up apart from the tick.
+        return Pause(delay * random.uniform(0.5, 1.0) if self._has_seen_sagas else delay)
 
     def _report_failed_scan(self, error: Exception, failures: int) -> None:
         reason = str(error)
@@ -148,7 +141,6 @@ class SagaScanner:
             reason = f"{describe_error_type(error)} at {format_traceback_locations(error)}"
         message = "cannot scan sagas now: {error}"
         emit(logger, retry_level(failures), "not-looked", message, error=reason)
-        self._engine.duties.report_failure(is_holder=self._host.is_elected("sagas"))
 
     async def _scan(self) -> None:
         """Scan runnable sagas: read operators' entries, and take over those without an owner."""
@@ -180,6 +172,7 @@ class SagaScanner:
         for driver in driven:
             if driver.run not in seen and not driver.is_stopped:
                 await driver.poll_journal()  # another process has finished it
+        self._has_seen_sagas = bool(seen)
         self._watched.end_scan(seen, self._host.drivers, self._host.waiters)
 
     async def _list_members(self) -> Mapping[MemberId, Heartbeat]:
@@ -234,7 +227,7 @@ class SagaScanner:
             if saga_run.start.definition == codec.DELIVERY_FUNCTION:
                 if await self._should_take_over(saga_run, alive, member_died=False):
                     await deliver(self._host, run)
-                    self.turns.extend()
+                    self.job.note(RoundResult.PROGRESS)
             elif saga is None:
                 await self._check_unknown_saga(saga_run, alive)
             elif await self._should_take_over(saga_run, alive, member_died=member_died):
@@ -425,14 +418,14 @@ class SagaScanner:
         """Check every unfinished saga's mark. A process that is not elected checks one page."""
         clock = asyncio.get_running_loop().time
         began = clock()
-        after = None if self._host.is_elected("sagas") else self._reconciled_to
+        after = None if self._host.is_elected() else self._reconciled_to
         with suppress(LogUnavailable):  # the next scan retries
             if (due_at := await self._find_next_pass_time()) > began:
                 self._reconcile_at = due_at
                 return
             self._reconciled_at = -inf
             while after := await self._host.journal.reconcile_marks(after, PAGE_SIZE):
-                if not self._host.is_elected("sagas"):
+                if not self._host.is_elected():
                     self._reconciled_to = after
                     return
             self._reconciled_to = None

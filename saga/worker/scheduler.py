@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
 from syncpoint.coordinator.log.base import BelowHorizon, LockNotHeld, Proposal, Recorded
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue, RegisterVersion
-from syncpoint.coordinator.members.duties import JobTurns
+from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.model import Decision, RunId, Verdict, id_floor
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
@@ -36,7 +36,6 @@ from syncpoint.coordinator.runtime.log_setup import (
     retry_level,
 )
 from syncpoint.coordinator.runtime.payloads import Payloads
-from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from ..definition.saga import SagaFunction
 from ..journal import envelopes
@@ -81,10 +80,8 @@ class Scheduler:
         self._registers = RegisterSpace(host.engine.log, SPACE)
         self._schedules: dict[str, LocalSchedule] = {}
         self._seen = host.engine.duties.changes
-        self._seen_at_tick = self._seen
         self._wake_ms = math.inf
-        self._turns = JobTurns(host.engine.duties)
-        self._is_elected = True
+        self._job = ElectedJob(host.engine.duties, "schedules", self._list_duties)
         self._salt = ""
         self._ticked_ms = 0
         self._standby_since_ms = 0
@@ -94,18 +91,28 @@ class Scheduler:
 
     def start(self) -> asyncio.Task[None]:
         """Return a task that starts occurrences until it is cancelled."""
-        job = run_background_job("schedules", self._run_round, self._wait, immediately=True)
+        job = self._job.run(self._run_round, self._choose_pause, has_own_work=self._has_schedules)
         self._task = asyncio.create_task(job)
         return self._task
 
+    def _has_schedules(self) -> bool:
+        return bool(self._schedules)
+
+    def _list_duties(self) -> list[str]:
+        schedules = self._collect(self._host.clock.now_ms())
+        # The digest of the code misses an expression that comes from the environment.
+        options = zlib.crc32(repr([local.saga._schedule for local in schedules]).encode())
+        return [self._host.name_duty(f"schedules-{options:x}")] if schedules else []
+
     async def _run_round(self) -> None:
-        self._seen_at_tick = self._engine.duties.changes
         # A test's clock calls `tick` itself.
         self._wake_ms = await self.tick(starts=self._host.clock.source is not None)
 
-    async def _wait(self) -> None:
+    def _choose_pause(self) -> Pause:
+        if not self._schedules:
+            return Pause(CHECK_INTERVAL)
         seconds = (self._wake_ms - self._host.clock.now_ms()) / 1000
-        await self._engine.duties.wait(self._seen_at_tick, min(max(seconds, 0.001), CHECK_INTERVAL))
+        return Pause(min(max(seconds, 0.001), CHECK_INTERVAL))
 
     async def tick(self, *, starts: bool = True) -> float:
         """Start the occurrences that are due, and return the time of the next tick."""
@@ -113,19 +120,16 @@ class Scheduler:
             now_ms = self._host.clock.now_ms()
             duties = self._engine.duties
             schedules = self._collect(now_ms)
-            # The digest of the code misses an expression that comes from the environment.
-            options = zlib.crc32(repr([local.saga._schedule for local in schedules]).encode())
             if not schedules or self._task is None or self._task.done():
                 return math.inf
-            self._is_elected = self._host.is_elected(f"schedules-{options:x}")
+            is_elected = self._job.update_offers()
             if self._engine.cluster.drain_state.current_order.drains:
                 return math.inf
             was_paused = now_ms - self._ticked_ms > MISSED_AFTER_MS
-            if self._is_elected or was_paused or self._engine.is_heartbeat_failing:
+            if is_elected or was_paused or self._engine.is_heartbeat_failing:
                 self._standby_since_ms = now_ms
             self._ticked_ms = now_ms
-            is_turn = self._turns.take_round() and not self._is_elected
-            if not (self._is_elected or is_turn):
+            if not (is_elected or self._job.is_turn):
                 schedules = [local for local in schedules if local.is_standing_in]
             has_changed = self._seen != duties.changes
             self._seen = duties.changes
@@ -155,7 +159,7 @@ class Scheduler:
         except Exception as error:  # one schedule must not stop the others
             local.failures += 1
             self._standby_since_ms = now_ms
-            self._engine.duties.report_failure(is_holder=self._is_elected)
+            self._job.note(RoundResult.FAILED)
             local.wake_ms = self._host.clock.now_ms() + int(CHECK_INTERVAL * 1000)
             level = retry_level(local.failures)
             message = "cannot run the schedule of {function} now: {error}"
@@ -188,7 +192,7 @@ class Scheduler:
             # An occurrence does not count as missed because this process waited for its turn.
             in_time_ms = max(next_ms, self._standby_since_ms) + MISSED_AFTER_MS - 1
             if await self._claim(name, record, value, min(now_ms, in_time_ms)):
-                local.is_standing_in = not self._is_elected
+                local.is_standing_in = not self._job.is_holder
             return False
         after_ms = max(now_ms, record.cursor_ms)
         upcoming = (each.iter_occurrences(after_ms) for each in (record.schedule, local.schedule))

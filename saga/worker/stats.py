@@ -6,7 +6,6 @@ are exported as metrics.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Collection, Sequence
 from functools import partial
@@ -15,9 +14,8 @@ from typing import TYPE_CHECKING
 from syncpoint.coordinator.engine.stats import SagaStats, StepStats
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.members.duties import JobTurns
+from syncpoint.coordinator.members.jobs import ElectedJob, Pause
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit
-from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from ..core.events import CallCompleted, EntryRecorded, HeartbeatDue, JournalLoaded, SagaInput
 from ..core.failing import FailureKind, FailureThreshold
@@ -188,7 +186,7 @@ class SagaCensus:
         self._functions = functions
         self._stats = host.engine.stats.sagas
         self._clock = host.engine.loop.time
-        self._turns = JobTurns(host.engine.duties)
+        self._job = ElectedJob(host.engine.duties, "saga-census", self._list_duties)
         self._monitor = SagaMonitor()
         self._cursor = QueueCursor()
         self._waiting: list[UnloadedCount] = []
@@ -202,12 +200,10 @@ class SagaCensus:
         self._stats.used_slots[self] = self._host.capacity.count_used
         self._stats.workers[self] = self._host.describe
         try:
-            await run_background_job(
-                "saga-census",
-                self._count_if_needed,
-                self._wait,
-                immediately=True,
-                expected=(Exception,),
+            await self._job.run(
+                self._run_round,
+                self._choose_pause,
+                stand_by=self._stand_by,
                 report=self._report_failure,
             )
         finally:
@@ -215,26 +211,37 @@ class SagaCensus:
             del self._stats.workers[self]
             self._stats.censuses.pop(self._monitor, None)
 
-    async def _wait(self) -> None:
+    @property
+    def _is_wanted(self) -> bool:
+        return self._stats.is_exported and self._stats.log_census is None
+
+    @property
+    def _is_helping(self) -> bool:
+        return self._is_wanted and self._host.engine.duties.is_help_needed
+
+    def _list_duties(self) -> list[str]:
+        return [self._host.name_duty("census")] if self._is_wanted else []
+
+    def _choose_pause(self) -> Pause:
         delay = min((self._clock() - self._started_at) * CENSUS_DELAY_FACTOR, MAX_CENSUS_DELAY)
-        await asyncio.sleep(max(self._host.engine.settings.sweep_interval, delay))
+        return Pause(max(self._host.engine.settings.sweep_interval, delay), delay)
 
     def _report_failure(self, error: Exception, _failures: int) -> None:
-        self._host.engine.duties.report_failure(is_holder=self._host.is_elected("census"))
         if not isinstance(error, LogUnavailable):  # the scan for takeovers reports outages
             message = "cannot count sagas now: {error}"
             kind = describe_error_type(error)
             emit(logger, logging.WARNING, "not-looked", message, error=kind)
 
-    async def _count_if_needed(self) -> None:
-        self._started_at = self._clock()
-        is_turn = self._turns.take_round()
-        is_wanted = self._stats.is_exported and self._stats.log_census is None
-        is_elected = is_wanted and self._host.is_elected("census")
-        is_helping = is_wanted and self._host.engine.duties.is_help_needed
-        if is_elected or (is_helping and is_turn):
+    async def _run_round(self) -> None:
+        if self._job.is_holder or self._is_helping:
+            self._started_at = self._clock()
             await self._count()
-        elif not is_helping:
+        else:
+            await self._stand_by()
+
+    async def _stand_by(self) -> None:
+        self._started_at = self._clock()
+        if not self._is_helping:
             self._stats.censuses.pop(self._monitor, None)
 
     async def _iter_marked(self, *ranges: tuple[int, int]) -> AsyncIterator[Sequence[SagaRun]]:

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.members.jobs import RoundResult
 from syncpoint.coordinator.model import RunId
 
 from ..core.model import JournalEntry, SagaParked, TakeoverNoted, TakeoverStage, WriterToken
@@ -76,8 +77,8 @@ class SagaTakeovers:
         run = saga_run.start.run
         if self._is_blocked(saga_run, entries, state):
             return
-        if may_share and not self._host.is_elected("sagas"):
-            self._host.scanner.turns.extend()  # the elected processes have left work undone
+        if may_share and not self._host.is_elected():
+            self._host.scanner.job.note(RoundResult.PROGRESS)
         if due_ms := self._host.queue.find_due_ms(saga_run, entries):
             self._host.spawn(self._host.queue.put(saga_run, due_ms))
             return
@@ -183,7 +184,7 @@ class SagaTakeovers:
     async def wake_parked(self) -> None:
         """If elected, enqueue the sagas with a parked step whose timer is nearly due."""
         host = self._host
-        if not host.is_elected("sagas"):
+        if not host.is_elected():
             return
         now_ms = host.clock.now_ms()
         last_ms = PARKED_MARKS.start + now_ms + WAKE_PARKED_AHEAD_MS

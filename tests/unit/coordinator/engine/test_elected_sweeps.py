@@ -172,8 +172,7 @@ async def test_workers_with_other_saga_code_stand_in_another_election() -> None:
     duties = []
     for shop in shops:
         async with shop.coordinator:
-            shop.sagas.engine().is_elected("sagas")
-            duties.append(shop.sagas.engine()._duties["sagas"])
+            duties.append(shop.sagas.engine().name_duty("sagas"))
     assert duties[0] == duties[1] != duties[2]
 
 

@@ -28,14 +28,14 @@ async def test_scan_pause_excludes_wait_for_member_liveness(monkeypatch):
                 await asyncio.sleep(LIVENESS_WAIT)
                 return await alive(**options)
 
-            async def record_pause(seen, seconds):
+            async def record_pause(event, seconds):
                 if asyncio.current_task() is observer.sagas.engine()._background[0]:
                     scans.append(seconds)
                 await asyncio.sleep(0.01)
 
             with monkeypatch.context() as patch:
                 patch.setattr(members, "alive", alive_after_heartbeat)
-                patch.setattr(observer.coordinator.engine().duties, "wait", record_pause)
+                patch.setattr(observer.coordinator.engine().duties.ticker, "wait", record_pause)
                 await until(lambda: len(scans) >= 2)
         owner.held["reserve"].set()
     assert scans[1] < LIVENESS_WAIT * polling.POLL_DELAY_FACTOR / 2
