@@ -38,6 +38,7 @@ from ..log.base import (
     UndecodableRecord,
     scan_all_records,
 )
+from ..log.polls import polling
 from ..members.base import Heartbeat, drop_disconnected
 from ..members.duties import LOG_PROBLEM
 from ..members.jobs import ElectedJob, Pause, RoundResult
@@ -393,7 +394,8 @@ class RecoveryLoop:
         }
         seen = [branch for branches in prepared.values() for branch in branches]
         # After the scan, because a listed branch may belong to a record that is already finished.
-        records = await self._read_records(seen, report)
+        with polling(engine.duties.changes if kind is SweepKind.ELECTED else None):
+            records = await self._read_records(seen, report)
         prepared_ids = {branch.xid.transaction for branch in seen}
         parked = {
             transaction

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from syncpoint.coordinator.errors import LogUnavailable, PayloadCodecError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.log.polls import iter_polled, polling
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.model import MemberId, RunId
@@ -151,7 +152,8 @@ class SagaScanner:
         seen: set[RunId] = set()
         self._watched.begin_scan()
         self._reconcile_if_due()
-        async for page in self._listing.iter_pages(self._host.clock.now_ms() - OVERDUE_MS):
+        pages = self._listing.iter_pages(self._host.clock.now_ms() - OVERDUE_MS)
+        async for page in iter_polled(pages, self._get_poll_epoch()):
             alive = self._engine.cluster.known_members
             if any(saga_run.start.run not in self._host.drivers for saga_run in page):
                 # After the read, so that a new member is not presumed dead.
@@ -174,6 +176,10 @@ class SagaScanner:
                 await driver.poll_journal()  # another process has finished it
         self._has_seen_sagas = bool(seen)
         self._watched.end_scan(seen, self._host.drivers, self._host.waiters)
+
+    def _get_poll_epoch(self) -> int | None:
+        """Return None in a turn, which must skip nothing."""
+        return self._engine.duties.changes if self._host.is_elected() else None
 
     async def _list_members(self) -> Mapping[MemberId, Heartbeat]:
         """Return the live members. Waiting for their heartbeats does not count as scan time."""
@@ -419,7 +425,7 @@ class SagaScanner:
         clock = asyncio.get_running_loop().time
         began = clock()
         after = None if self._host.is_elected() else self._reconciled_to
-        with suppress(LogUnavailable):  # the next scan retries
+        with polling(self._get_poll_epoch()), suppress(LogUnavailable):  # the next scan retries
             if (due_at := await self._find_next_pass_time()) > began:
                 self._reconcile_at = due_at
                 return
