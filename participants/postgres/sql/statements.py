@@ -210,6 +210,17 @@ SELECT current_setting('syncpoint.branch', true), pg_current_xact_id_if_assigned
        current_setting('synchronous_commit'), current_user = session_user, 0, 0, false, false
 """
 
+# The part that matters before a one-phase commit, which keeps the role and runs the cursors itself.
+# It costs the server about half as much.
+ONE_PHASE_CHECK = b"""
+SELECT current_setting('syncpoint.branch', true),
+       CASE WHEN current_setting('transaction_isolation') = 'serializable'
+            THEN pg_current_xact_id() ELSE pg_current_xact_id_if_assigned() END,
+       current_setting('synchronous_commit'),
+       pg_snapshot_xmax(pg_current_snapshot()),
+       EXISTS (SELECT FROM pg_foreign_table)
+"""
+
 _RECORD_CONDITIONS = (
     "current_setting('transaction_isolation') = 'read committed'",
     "NOT current_setting('transaction_read_only')::bool",
@@ -390,6 +401,20 @@ class PrecommitState(msgspec.Struct, frozen=True):
             foreign_servers=None if servers is None else int(servers),
             has_foreign_writes=foreign_writes == "t",
             has_cursors=cursors == "t",
+            is_same_server=same in ([], ["t"]),
+        )
+
+    @classmethod
+    def from_one_phase_reply(cls, reply: PostgresReply) -> PrecommitState:
+        """Parse the reply to `ONE_PHASE_CHECK`, which reads neither the role nor the cursors."""
+        marker, xid8, synchronous, xmax, foreign_tables, *same = reply.rows[0]
+        return cls(
+            marker=marker or "",
+            xid8=None if xid8 is None else int(xid8),
+            replicated=synchronous in REPLICATED,
+            login_role=False,
+            snapshot_xmax=int(xmax or 0),
+            foreign_servers=None if foreign_tables == "t" else 0,
             is_same_server=same in ([], ["t"]),
         )
 

@@ -814,7 +814,7 @@ class PostgresBranch:
                 return Verdict.COMMIT, "", False
             # A separate exchange, because only the xid can tell the outcome of a lost COMMIT. The
             # role may stay, since no prepared branch will need an owner.
-            state = await self._run_precommit_check(session, keeps_role=True)
+            state = await self._run_precommit_check(session, keeps_role=True, is_one_phase=True)
         except BaseException as error:
             vote = await self._vote_no_or_raise(error)
             return Verdict.ABORT, vote.reason, vote.retryable
@@ -867,6 +867,7 @@ class PostgresBranch:
         *,
         expects_prepare: bool = False,
         keeps_role: bool = False,
+        is_one_phase: bool = False,
     ) -> PrecommitState:
         """Run the SQL `first`, then make the branch ready to commit, or raise `BranchRejected`."""
         try:
@@ -878,6 +879,7 @@ class PostgresBranch:
                 timeout=self._commit_timeout,
                 first=first,
                 expects_prepare=expects_prepare,
+                is_one_phase=is_one_phase,
             )
         except votes.BranchRejected as rejection:
             raise self._connection.explain(rejection) from None

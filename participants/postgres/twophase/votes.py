@@ -114,6 +114,7 @@ class PrecommitChecker:
         timeout: float,
         first: bytes = b"",
         expects_prepare: bool = False,
+        is_one_phase: bool = False,
     ) -> PrecommitState:
         """Run the SQL `first`, then return the state of the session's open branch.
 
@@ -121,13 +122,18 @@ class PrecommitChecker:
         restores the login role. `timeout` limits deferred work such as triggers, in seconds.
 
         With `expects_prepare`, the state of a branch that has an xid may omit foreign tables and
-        cursors, so it must not be used for a one-phase commit.
+        cursors, so it must not be used for a one-phase commit. With `is_one_phase`, the state may
+        omit the role and cursors, so it must be used for nothing else.
         """
         if first:
             await self._execute(session, first, timeout)
         seconds = max(context.seconds_left, 1.0)
         state = await self._read_state(
-            session, seconds, is_called=is_called, expects_prepare=expects_prepare
+            session,
+            seconds,
+            is_called=is_called,
+            expects_prepare=expects_prepare,
+            is_one_phase=is_one_phase,
         )
         # BEGIN set the marker with SET LOCAL, so any end of that transaction has removed it.
         if state.marker != str(context.xid):
@@ -153,7 +159,13 @@ class PrecommitChecker:
             raise reject_reply(self._name, reply)
 
     async def _read_state(
-        self, session: AnySession, seconds: float, *, is_called: bool, expects_prepare: bool
+        self,
+        session: AnySession,
+        seconds: float,
+        *,
+        is_called: bool,
+        expects_prepare: bool,
+        is_one_phase: bool,
     ) -> PrecommitState:
         """Run the cheapest query that may suffice, and then the next one until one does."""
         if not is_called and not self._has_foreign_tables:
@@ -161,7 +173,8 @@ class PrecommitChecker:
                 state = await self._query_state(session, statements.BRIEF_PRECOMMIT_CHECK, seconds)
                 if state.xid8 is not None:
                     return state
-            state = await self._query_state(session, statements.PRECOMMIT_CHECK, seconds)
+            query = statements.ONE_PHASE_CHECK if is_one_phase else statements.PRECOMMIT_CHECK
+            state = await self._query_state(session, query, seconds)
             if state.foreign_servers is not None:
                 return state
             self._has_foreign_tables = True
@@ -174,6 +187,8 @@ class PrecommitChecker:
         reply = await session.execute(statement, seconds)
         if not reply.succeeded:
             raise reject_failed_check(self._name, reply)
+        if query is statements.ONE_PHASE_CHECK:
+            return PrecommitState.from_one_phase_reply(reply)
         return PrecommitState.from_reply(reply)
 
 

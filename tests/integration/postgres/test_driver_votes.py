@@ -61,8 +61,13 @@ def count(messages, part):
 async def test_known_writer_prepares_after_the_brief_check(bank, client, sent):
     await client.transfer(bank, TAKE)
     assert (count(sent, FULL_CHECK), count(sent, "PREPARE TRANSACTION")) == (0, 1)
-    await client.transfer(bank, TAKE, give=False)  # a one-phase commit needs all of it
-    assert count(sent, FULL_CHECK) == 1 and bank.balances() == (98, 101)
+    assert bank.balances() == (99, 101)
+
+
+async def test_one_phase_commit_checks_foreign_tables_but_no_cursors(bank, client, sent):
+    await client.transfer(bank, TAKE, give=False)
+    assert (count(sent, "pg_foreign_table"), count(sent, FULL_CHECK)) == (1, 0)
+    assert bank.balances() == (99, 100)
 
 
 async def test_apparent_writer_without_an_xid_votes_read_only(bank, client, sent):
