@@ -117,9 +117,8 @@ class Ticker:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._clock = loop.time
+        self._loop = loop
         self._origin = loop.time()  # not zero, or all processes of a machine would wake together
-        self._timer = DeadlineTimer(loop)  # the loop's shared one would keep the watchdog awake
 
     async def sleep(self, seconds: float) -> None:
         """Pause for up to `seconds`."""
@@ -127,14 +126,14 @@ class Ticker:
 
     async def wait(self, event: asyncio.Event, seconds: float) -> None:
         """Wait for the event, and set it after up to `seconds`."""
-        self._timer.set(event, self._choose_end(seconds), event.set)
+        timer = self._loop.call_at(self._choose_end(seconds), event.set)
         try:
             await event.wait()
         finally:
-            self._timer.clear(event)
+            timer.cancel()
 
     def _choose_end(self, seconds: float) -> float:
-        now = self._clock()
+        now = self._loop.time()
         for step in 2 * TICK_SECONDS, TICK_SECONDS:
             if seconds % step == 0:
                 steps = round(now + seconds - self._origin, 6) // step

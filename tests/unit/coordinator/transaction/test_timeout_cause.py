@@ -14,6 +14,7 @@ import pytest
 
 from syncpoint import Coordinator, Outcome, TransactionAborted, TransactionId
 from syncpoint.coordinator.runtime import loop_thread
+from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 from syncpoint.coordinator.transaction import transaction as transactions
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.memory import Memory
@@ -176,3 +177,20 @@ async def test_last_moment_vote_counts(stock: Memory) -> None:
         await slow.put("a", 1)
         await other.put("a", 1)
     assert slow.committed == other.committed == {"a": 1}
+
+
+@pytest.mark.parametrize("has_later_deadline", [False, True])
+async def test_sleeping_watchdog_wakes_for_a_new_deadline(monkeypatch, has_later_deadline) -> None:
+    monkeypatch.setattr(loop_thread, "POLL_INTERVAL", 0.01)
+    loop = asyncio.get_running_loop()
+    timer = get_deadline_timer(loop)
+    if has_later_deadline:
+        timer.set("later", loop.time() + 3600, list)
+    watchdog = loop_thread.LoopWatchdog()
+    try:
+        until_blocking(lambda: watchdog._wakes_at == timer.overdue_at)
+        timer.set("soon", loop.time(), list)
+        advance_clock(1)
+        until_blocking(lambda: loop_thread.get_blocking_location(loop, 0.0))
+    finally:
+        watchdog.stop()
