@@ -77,6 +77,7 @@ class CircuitBreakerContext:
         }
         self.logging_resources: Mapping[str, LoggingLastResource] = {}
         self.log = context.log
+        self.cluster = context.cluster
         self.stats = context.stats
         self.initial_backoff = context.initial_backoff
         self.max_backoff = context.max_backoff

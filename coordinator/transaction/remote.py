@@ -61,6 +61,7 @@ class _CalleeContext:
 
     def __init__(self, engine: TransactionEngine) -> None:
         self.log = cast(Log, self)
+        self.cluster = engine.cluster
         self.stats = engine.stats
         self._engine = engine
         self.fast_path = engine.fast_path

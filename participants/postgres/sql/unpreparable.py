@@ -24,17 +24,25 @@ NEEDS_SEARCH = b"""SELECT pg_my_temp_schema() <> 0 OR EXISTS (SELECT FROM pg_for
 """Much cheaper than `SEARCH`, which matters when overload makes every transaction slow."""
 
 # An AFTER ROW trigger (tgtype & 67 = 1) on a plain table fires only if a row was inserted (4),
-# deleted (8) or updated (16). The counts can include the session's recent transactions.
+# deleted (8) or updated (16). The counts can include the session's recent transactions, and
+# TRUNCATE (32), which takes the exclusive lock, resets them. A partitioned table's row triggers (1)
+# fire as clones on its partitions, which are internal before PostgreSQL 15.
 # A locked relation without a row in pg_class was dropped by this transaction.
 SEARCH = b"""SELECT * FROM (
 WITH RECURSIVE held AS (
     SELECT relation, mode FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
+), locked AS (
+    SELECT ARRAY(SELECT relation FROM held WHERE mode = 'RowExclusiveLock') AS written,
+           ARRAY(SELECT relation FROM held WHERE mode = 'AccessExclusiveLock') AS truncated
 ), triggered(source) AS (
-    SELECT lower(prosrc) FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
-     WHERE tgrelid = ANY (ARRAY(SELECT relation FROM held WHERE mode = 'RowExclusiveLock'))
-       AND NOT tgisinternal AND tgenabled <> 'D'
+    SELECT lower(prosrc) FROM locked JOIN pg_trigger ON tgrelid = ANY (written || truncated)
+      JOIN pg_proc ON pg_proc.oid = tgfoid JOIN pg_class ON pg_class.oid = tgrelid
+     WHERE (NOT tgisinternal OR tgparentid <> 0) AND tgenabled <> 'D'
+       AND (tgtype & 1 = 0 OR relkind <> 'p')
+       AND (tgtype & 28 > 0 AND tgrelid = ANY (written)
+            OR tgtype & 32 > 0 AND tgrelid = ANY (truncated))
        AND (tgtype & 67 <> 1 OR NOT current_setting('track_counts')::bool
-            OR (SELECT relkind FROM pg_class WHERE pg_class.oid = tgrelid) <> 'r'
+            OR relkind <> 'r' OR tgrelid = ANY (truncated)
             OR tgtype & 4 > 0 AND pg_stat_get_xact_tuples_inserted(tgrelid) > 0
             OR tgtype & 8 > 0 AND pg_stat_get_xact_tuples_deleted(tgrelid) > 0
             OR tgtype & 16 > 0 AND pg_stat_get_xact_tuples_updated(tgrelid) > 0)

@@ -279,10 +279,12 @@ class PostgresBranch:
             session = self._connection.end_for_commit()
             if self._libpq.is_unused:
                 return None
-            state = await self._run_precommit_check(session, keeps_role=True)
+            # Only the login role records a decision.
+            may_record = location is not None and session.server_info.holds_log(location)
+            state = await self._run_precommit_check(session, keeps_role=not may_record)
             if state.xid8 is None:
                 return None
-            if location and state.login_role and await self._can_record_decision(session, location):
+            if location and await self._can_record_decision(session, location):
                 return None
             if not await self._has_unpreparable_work(session, state):
                 self._has_declined_delegation = True

@@ -12,7 +12,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 from rich.progress import Progress
 
-from syncpoint import Coordinator, Status, TransactionAborted, TransactionError
+from syncpoint import Coordinator, LogUnavailable, Status, TransactionAborted, TransactionError
 from syncpoint._operations.admin.backup import Backup
 from syncpoint._operations.admin.resolve import ResolveRejected, parse_order, resolve
 from syncpoint._operations.admin.rollback import find_blockers
@@ -27,8 +27,8 @@ from tests.support.participants.postgres.branches import BALANCE
 from tests.support.participants.postgres.durable_bank import QUICK
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.pgbouncer import Pgbouncer
-from tests.support.servers.postgres import clean_database, gids, query
-from tests.support.servers.replicas import Standby
+from tests.support.servers.postgres import clean_database, gids, query, reload_configuration
+from tests.support.servers.replicas import STANDBY, Standby
 from tests.support.waiting import PATIENCE, until
 
 NOTIFY = "NOTIFY jobs"
@@ -123,6 +123,10 @@ CREATE TRIGGER on_job AFTER INSERT ON job EXECUTE FUNCTION on_job();
 CREATE CONSTRAINT TRIGGER on_mail AFTER INSERT ON mail INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION on_mail();
 CREATE TRIGGER audit AFTER INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit();
+CREATE TABLE cache (n int); CREATE TABLE event (n int) PARTITION BY LIST (n);
+CREATE TABLE other_event PARTITION OF event DEFAULT;
+CREATE TRIGGER on_clear AFTER TRUNCATE ON cache EXECUTE FUNCTION on_job();
+CREATE TRIGGER on_event AFTER INSERT ON event FOR EACH ROW EXECUTE FUNCTION on_job();
 CREATE EXTENSION file_fdw; CREATE SERVER files FOREIGN DATA WRAPPER file_fdw;
 CREATE FOREIGN TABLE import (n text) SERVER files OPTIONS (filename 'PG_VERSION');
 CREATE EXTENSION postgres_fdw; CREATE SERVER remote FOREIGN DATA WRAPPER postgres_fdw
@@ -135,6 +139,9 @@ PREPARABLE = [
     "SELECT * FROM job",
     "SELECT * FROM import",
     "UPDATE mail SET n = 2",
+    "UPDATE event SET n = 2",
+    "INSERT INTO cache VALUES (1)",
+    "TRUNCATE job",
     "INSERT INTO mail SELECT 1 WHERE false",
     "INSERT INTO audited (notify) VALUES ('; NOTIFY jobs')",
     "CREATE TABLE draft (n int); DROP TABLE draft",
@@ -147,6 +154,10 @@ UNPREPARABLE = [
     "LISTEN jobs",
     "INSERT INTO job VALUES (1)",
     "INSERT INTO mail VALUES (1)",
+    "INSERT INTO event VALUES (1)",
+    "INSERT INTO other_event VALUES (1)",
+    "INSERT INTO event VALUES (1); TRUNCATE event",
+    "TRUNCATE cache",
     "CREATE TEMPORARY TABLE draft (n int)",
     "CREATE TEMPORARY TABLE draft (n int); DROP TABLE draft",
     "DECLARE held CURSOR WITH HOLD FOR SELECT 1",
@@ -184,6 +195,50 @@ async def test_unrecognized_work_commits_on_retry(queue_database, tmp_path, stat
         assert aborted.value.retryable
         await shop.run(TAKE, statement)
         assert await shop.was_delegated()
+
+
+async def test_other_role_still_commits_with_its_decision(database) -> None:
+    shop = Shop(database, database)
+    async with shop.coordinator:
+        await shop.run(TAKE, NOTIFY, "SET LOCAL ROLE pg_monitor")
+        assert not await shop.was_delegated()
+    assert query(database, BALANCE) == [(99,)]
+
+
+async def test_restricted_role_commits_with_a_synchronous_standby(tmp_path) -> None:
+    with PrivateServer() as primary:
+        database = clean_database(primary)
+        query(database, f"CREATE ROLE teller LOGIN PASSWORD '{primary.password}'")
+        query(database, "GRANT SELECT, UPDATE ON ALL TABLES IN SCHEMA public TO teller")
+        shop = Shop(database.replace("//postgres:", "//teller:"), tmp_path)
+        with Standby(primary):
+            query(database, f"ALTER SYSTEM SET synchronous_standby_names = '{STANDBY}'")
+            reload_configuration(database)
+            is_synchronous = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
+            await until(lambda: query(database, is_synchronous))
+            await shop.crash("one-phase:after")
+            assert await shop.recover() is Status.COMMITTED
+            query(database, "REVOKE EXECUTE ON FUNCTION lo_create FROM PUBLIC")
+            async with shop.coordinator:
+                await shop.run(TAKE, NOTIFY)
+        assert query(database, BALANCE) == [(98,)]
+
+
+async def test_commit_outlasts_a_brief_outage_of_the_log(shop, database, monkeypatch) -> None:
+    async with shop.coordinator:
+        cluster = shop.coordinator.engine().cluster
+        ask = cluster.can_recover_delegation
+        failures = [LogUnavailable("the log is restarting")] * 2
+
+        async def fail_at_first(participant: str) -> bool:
+            if failures:
+                raise failures.pop()
+            return await ask(participant)
+
+        monkeypatch.setattr(cluster, "can_recover_delegation", fail_at_first)
+        await shop.run(TAKE, NOTIFY)
+    assert not failures
+    assert query(database, BALANCE) == [(99,)]
 
 
 async def test_slow_notify_commits_under_lock(shop, database) -> None:
