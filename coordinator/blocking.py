@@ -310,8 +310,23 @@ class BlockingCoordinator:
     def recover(
         self, progress: Callable[[int, int], None] | None = None, *, dry_run: bool = False
     ) -> SweepResult:
-        """Run one recovery sweep now. See `Coordinator.recover`."""
-        return self._call("recover()", lambda: self._coordinator.recover(progress, dry_run=dry_run))
+        """Run one recovery sweep now. See `Coordinator.recover`.
+
+        Raises:
+            ConfigurationError: A participant has been down since the coordinator opened on first
+                use. The sweep has covered the others.
+        """
+
+        async def sweep() -> SweepResult:
+            left_out = self.engine().left_out
+            skipped = [left_out[name] for name in self._coordinator.unreachable]
+            result = await self._coordinator.recover(progress, dry_run=dry_run)
+            # A scheduled job must not succeed without ever having reached a database.
+            if reasons := [each.reason for each in skipped if not each.is_optional]:
+                raise ConfigurationError("; ".join(reasons))
+            return result
+
+        return self._call("recover()", sweep)
 
     def _call(self, method: str, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         ensure_no_running_loop(f"coordinator.blocking.{method}")

@@ -419,6 +419,10 @@ class ParticipantNotOpen(TransactionAborted, ConfigurationError):
     """
 
 
+class SnapshotSourceNotOpen(SnapshotUnavailable, ConfigurationError):
+    """Like `ParticipantNotOpen`, for a snapshot of a coordinator that opened on first use."""
+
+
 class IdempotencyKeyConflict(ConfigurationError):
     """The idempotency key was already used for a different request. Nothing was started.
 

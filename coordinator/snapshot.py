@@ -27,6 +27,7 @@ from .engine.stats import CoordinatorStats
 from .errors import (
     ConfigurationError,
     CoordinatorClosed,
+    SnapshotSourceNotOpen,
     SnapshotUnavailable,
     TransactionError,
 )
@@ -475,7 +476,9 @@ class _Scope:
         assert snapshotter is not None
         for name in self._sources.keys() - engine.participants.keys():
             reason = self._coordinator.unreachable.get(name)
-            raise SnapshotUnavailable(f"participant {name!r} is not open: {reason}")
+            is_required = name in engine.left_out and not engine.left_out[name].is_optional
+            error_class = SnapshotSourceNotOpen if is_required else SnapshotUnavailable
+            raise error_class(f"participant {name!r} is not open: {reason}")
         self._loop = engine.loop
         openers = {n: partial(s._open_reader, blocking=blocking) for n, s in self._sources.items()}
         return await snapshotter.take(openers, self._timeout)

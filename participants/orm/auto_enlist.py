@@ -173,7 +173,14 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
             return ConnectionHandle(lend_snapshot(reader), check_out=engine.raw_connection)
         return type(pool).connect(pool)
     transaction, participant = found
-    database: SQLDatabase = participant._sql_database()
+    try:
+        database: SQLDatabase = participant._sql_database()
+    except ConfigurationError:
+        missing = cast(Any, transaction)._engine.left_out.get(participant.name)
+        if missing is not None and missing.is_optional:
+            with mark_database_outage():  # the function may handle the engine's own error
+                type(pool).connect(pool).close()
+        raise
     scope = _require_api(transaction, participant, dialect)
     with scope.lock(database, "checkout"):
         shared = scope.shared.get(database)

@@ -223,7 +223,7 @@ ERROR_KINDS = {
         *("LogUnavailable", "LogFull", "RecordUnreadable", "SagaUndecided", "KeysLocked"),
         *("ReplicationUnconfirmed", "SessionRefused", "StoreRolledBack", "KafkaUnavailable"),
         *("DatabaseUnavailable", "ServerUnresponsive", "JournalUnreadable", "ReadOnlyServer"),
-        *("SnapshotUnavailable", "ParticipantNotOpen"),
+        *("SnapshotUnavailable", "ParticipantNotOpen", "SnapshotSourceNotOpen"),
     ),
     ErrorKind.CONFIGURATION: (
         *("ConfigurationError", "LogCreationDenied", "ProtocolError", "PositionLost"),

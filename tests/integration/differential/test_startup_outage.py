@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -89,6 +90,28 @@ def list_writers(run: EngineRun, participant: Any) -> list[Callable[[], object]]
     return [enlist if way in (ENLIST, URL_ENLIST, ENLIST_DRIVER) else ask_participant]
 
 
+def check_driver_errors(
+    call: Callable[..., object], writers: list[Callable[[], object]], audit: Database
+) -> None:
+    """Under `tolerate_unreachable`, an engine fails to connect as it does outside a transaction."""
+
+    def handle(write: Callable[[], object], expected: type[Exception]) -> None:
+        with pytest.raises(expected):
+            write()
+
+    for write in writers:
+        audit.reset()
+        with pytest.raises(Exception, match=r"(?i)connect") as plain:
+            write()
+        # asyncpg reports a closed socket and a reset one with different subclasses.
+        expected = OSError if isinstance(plain.value, OSError) else plain.type
+        with pytest.raises(expected):
+            call(write)
+        assert audit.count("audit") == 0
+        call(partial(handle, write, expected))
+        assert audit.count("audit") == 1
+
+
 def check_setup(setup: Setup, main: Database, audit: Database) -> None:
     run = EngineRun({}, setup, main, audit, is_plain=False)
     run.is_async = setup.driver not in BLOCKING
@@ -128,6 +151,9 @@ def check_setup(setup: Setup, main: Database, audit: Database) -> None:
         function = coordinator.transactional(timeout=60)(work_async if run.is_async else work)
         stages = outage.stages(coordinator, wait if run.is_async else asyncio.run)
         writers = list_writers(run, both[0])
+        if run.is_async and setup.way in AUTOMATIC:
+            assert next(stages) == "down"
+            check_driver_errors(lambda body: wait(function(body)), writers, audit)
         check_outage(
             stages,
             lambda body: wait(function(body)),

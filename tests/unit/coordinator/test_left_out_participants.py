@@ -8,14 +8,21 @@ from contextlib import closing
 
 import pytest
 
-from syncpoint import ConfigurationError, Coordinator, Sagas, Settings, TransactionAborted
+from syncpoint import (
+    ConfigurationError,
+    Coordinator,
+    Sagas,
+    Settings,
+    SnapshotUnavailable,
+    TransactionAborted,
+)
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.transaction.context import reset_current, set_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.kafka import Kafka
 from syncpoint.participants.memory import Memory
 from tests.support.virtual_time import virtual_clock
-from tests.support.waiting import until
+from tests.support.waiting import until, until_blocking
 
 
 class Ledger(Memory):
@@ -58,6 +65,33 @@ def test_misconfigured_participant_is_not_reported_as_an_outage() -> None:
         coordinator.blocking.open(tolerate_unreachable=True)
         with pytest.raises(ConfigurationError, match="wrong mode"):
             coordinator.transactional(lambda: ledger.blocking.put("a", 1))()
+
+
+def test_recover_fails_without_a_participant_unless_that_is_tolerated() -> None:
+    ledger = Ledger(ConnectionError("down"))
+    coordinator = create_coordinator(ledger)
+    with closing(coordinator.blocking):
+        for _ in range(2):
+            with pytest.raises(ConfigurationError, match="down"):
+                coordinator.blocking.recover()
+        ledger.fault = None
+        until_blocking(lambda: not coordinator.unreachable)
+        assert coordinator.blocking.recover().clean
+    ledger.fault = ConnectionError("down")
+    with closing(coordinator.blocking):
+        coordinator.blocking.open(tolerate_unreachable=True)
+        assert coordinator.blocking.recover().unreachable == {"ledger": "down"}
+
+
+@pytest.mark.parametrize("is_first_use", [False, True])
+def test_snapshot_on_first_use_is_also_a_configuration_error(is_first_use: bool) -> None:
+    ledger = Ledger(ConnectionError("down"))
+    with closing(create_coordinator(ledger).blocking) as blocking:
+        if not is_first_use:
+            blocking.open(tolerate_unreachable=True)
+        with pytest.raises(SnapshotUnavailable, match="down") as raised, blocking.snapshot(ledger):
+            pass
+    assert isinstance(raised.value, ConfigurationError) is is_first_use
 
 
 def test_first_use_waits_for_a_slow_login() -> None:
