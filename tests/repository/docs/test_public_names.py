@@ -136,3 +136,8 @@ def test_manual_imports_only_from_public_modules() -> None:
     }
     assert paths
     assert paths - exports().keys() - set(MODULES) - OLDER_PATHS - OLDER_FUNCTIONS == set()
+
+
+def test_reference_lists_the_functions_under_older_paths() -> None:
+    index = (API_PAGES / "index.md").read_text("utf-8")
+    assert [path for path in OLDER_FUNCTIONS if f"`{path}(" not in index] == []
