@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 from sqlalchemy import create_engine, insert, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from syncpoint import Coordinator, Sagas, TransactionAborted
@@ -268,3 +269,26 @@ def test_two_binds_abort_in_either_order_of_their_rollbacks(two_binds, first):
 
     with pytest.raises(TransactionAborted, match="another participant"):
         transfer()
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+@pytest.mark.parametrize("model", [Note, Credit])
+def test_sharded_session_aborts_only_for_changes_to_another_shard(two_binds, model):
+    shards = {each.__name__: bind for each, bind in two_binds.sessions.keywords["binds"].items()}
+
+    @two_binds.coordinator.transactional
+    def transfer():
+        with ShardedSession(
+            shards=shards,
+            shard_chooser=lambda mapper, instance, **_: type(instance).__name__,
+            identity_chooser=lambda *_, **__: shards,
+            execute_chooser=lambda _: shards,
+        ) as session:
+            session.add(model(id=2))
+            save(two_binds, 1, 1)
+            session.commit()
+
+    commits = model is Note
+    with nullcontext() if commits else pytest.raises(TransactionAborted, match="another partic"):
+        transfer()
+    assert two_binds.stored == ([1, 2] if commits else [])
