@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.log.polls import polling
 from syncpoint.coordinator.members.duties import CALL, HELP_SECONDS
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
@@ -129,6 +130,8 @@ class WorkQueue:
         self._has_passed = False
         """Sagas that were claimed out of order took all the room of the last poll."""
         self._cursor = QueueCursor()
+        self._listed_all_at = -inf
+        """When a rewind last skipped nothing. The others may; see `coordinator.log.polls`."""
 
     def count_room(self) -> int:
         """Return how many more sagas may run here, up to a batch. One that waits takes no room."""
@@ -398,12 +401,17 @@ class WorkQueue:
         began = clock()
         now_ms = host.clock.now_ms()
         first_ms = PASSED_ON
+        epoch = None
         if host.clock.source:
             is_called = self._call in (self._engine.duties.calls or ())
             is_busy = self._is_active or is_called or self._has_seen_head_start
             first_ms = self._cursor.get_first_ms(
                 began, is_busy=is_busy, has_backlog=self.has_backlog
             )
+            if began >= self._listed_all_at + MAX_REWIND_DELAY:
+                first_ms = PASSED_ON
+            elif self._cursor.is_recent(now_ms) and not self._has_seen_head_start:
+                epoch = self._engine.duties.changes
         until_ms = now_ms + LOAD_AHEAD_MS if host.clock.source else DUE_AT_EVENT - 1
         names = self._sagas.functions.keys()
         pages = (
@@ -412,7 +420,10 @@ class WorkQueue:
             async for page in iter_due_pages(host.journal, *span, names, size)
             if (rest := [*dropwhile(self._is_foreign, page)])
         )
-        page = await anext(pages, None) or ()
+        with polling(epoch):
+            page = await anext(pages, None) or ()
+        if first_ms == PASSED_ON and epoch is None:
+            self._listed_all_at = began
         next_ms = min(page[0].due_ms if page else now_ms, now_ms - LATE_WRITE_MS)
         self._cursor.advance(first_ms, next_ms, clock() - began, clock())
         yield page
@@ -570,6 +581,10 @@ class QueueCursor:
             self._partial_seconds *= 0.9  # so that it is measured again
         else:
             self._partial_seconds = seconds
+
+    def is_recent(self, now_ms: int) -> bool:
+        """Return whether no saga is known to have been due for more than a few seconds."""
+        return self._first_ms > now_ms - LATE_WRITE_MS - 1000 * MAX_REWIND_DELAY
 
     def include(self, due_ms: int) -> None:
         """Make the next poll list a saga that is known to have this due time."""
