@@ -720,12 +720,13 @@ def recover(log: LogId) -> bytes:
 
     The first row shows whether the server is a standby, and its used and total slots. It is part of
     the same statement because on a standby the view is empty whatever the primary has prepared.
-    `starts_with` is used because `_` is a wildcard in LIKE.
+    `starts_with` is used because `_` is a wildcard in LIKE. The count calls the view's function,
+    which is cheaper to plan.
     """
     prefix = _check_quotable(Xid.prefix(log))
     return (
         "SELECT pg_is_in_recovery(), count(*)::text, current_setting('max_prepared_transactions') "
-        "FROM pg_prepared_xacts UNION ALL "
+        "FROM pg_prepared_xact() UNION ALL "
         "SELECT false, gid, NULL FROM pg_prepared_xacts "
         f"WHERE database = current_database() AND starts_with(gid, '{prefix}')"
     ).encode()

@@ -116,15 +116,21 @@ def extend_limit(transaction_timeout: int, *, uses_limit_locks: bool) -> bytes:
     return text.encode()
 
 
-def with_overdue_check(listing: bytes, log: LogId) -> bytes:
-    """Extend `statements.recover` by a row of NULLs, which it returns if a branch is overdue."""
-    # The first condition usually saves reading `pg_locks`.
+def with_age_check(listing: bytes) -> bytes:
+    """Extend `statements.recover` by a row of NULLs, which it returns if a branch may be overdue.
+
+    That usually saves `find_overdue`, which costs more to plan than the whole listing.
+    """
     check = (
         " UNION ALL SELECT NULL, NULL, NULL WHERE EXISTS (SELECT FROM pg_stat_get_activity(NULL) "
-        "WHERE backend_type = 'client backend' AND xact_start < now() - interval '1 s') "
-        f"AND EXISTS (SELECT {_from_overdue(log)})"
+        "WHERE backend_type = 'client backend' AND xact_start < now() - interval '1 s')"
     )
     return AS_LOGIN_ROLE + listing + check.encode()
+
+
+def find_overdue(log: LogId) -> bytes:
+    """Build the query that returns a row for each overdue branch."""
+    return AS_LOGIN_ROLE + f"SELECT activity.pid {_from_overdue(log)}".encode()
 
 
 def terminate_overdue(log: LogId) -> bytes:

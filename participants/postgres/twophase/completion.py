@@ -120,7 +120,7 @@ class BranchCompleter:
         """True once a session was seen in which COMMIT PREPARED needs a separate confirmation."""
         self._needs_login_role = False
         """True if the last branch belonged to the login role, and the sessions have another."""
-        self._has_seen_overdue = False
+        self._suspects_overdue = False
         self.incarnations = IncarnationTracker()
         self.slot_usage: tuple[int, int] | None = None
         """The server's used and total prepared-transaction slots at the last `recover`."""
@@ -405,11 +405,13 @@ class BranchCompleter:
             return await self.list_prepared(connection, log, checks_overdue=True)
 
     async def end_overdue_sessions(self, log: LogId) -> int:
-        """Terminate the sessions of overdue branches, if `recover` has seen any, and count them."""
-        if not self._has_seen_overdue:
+        """Terminate the sessions of overdue branches, if `recover` suspects any, and count them."""
+        if not self._suspects_overdue:
             return 0
-        self._has_seen_overdue = False
-        reply = await self.execute(time_limits.terminate_overdue(log))
+        self._suspects_overdue = False
+        reply = await self.execute(time_limits.find_overdue(log))
+        if reply.succeeded and reply.rows:  # only then is the right to terminate needed
+            reply = await self.execute(time_limits.terminate_overdue(log))
         if reply.sqlstate == INSUFFICIENT_PRIVILEGE:
             raise ConfigurationError(f"{reply}. Fix: grant the role that right")
         if not reply.succeeded:
@@ -423,7 +425,7 @@ class BranchCompleter:
         await self.identify(connection)
         listing = statements.recover(log)
         if checks_overdue and connection.server_info.allows_limit_locks:
-            listing = time_limits.with_overdue_check(listing, log)
+            listing = time_limits.with_age_check(listing)
         reply = await connection.execute(listing)
         if not reply.succeeded:
             raise DatabaseUnavailable(
@@ -436,7 +438,7 @@ class BranchCompleter:
                 f"{self._name} is currently a standby: only its primary knows the prepared branches"
             )
         self.slot_usage = int(used or 0), int(total or 0)
-        self._has_seen_overdue |= (None, None, None) in rows
+        self._suspects_overdue |= (None, None, None) in rows
         xids = (Xid.parse(gid or "") for _, gid, _ in rows)
         return [Branch(xid, self._name) for xid in xids if xid is not None and xid.log == log]
 
