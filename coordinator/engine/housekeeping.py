@@ -18,6 +18,9 @@ logger = logging.getLogger("syncpoint.recovery")
 
 MAX_PURGE_PAGES = 20
 """The pages purged per housekeeping run. If more remain, the next sweep continues."""
+MAX_IDLE_SECONDS = 60.0
+IDLE_RETENTION_SHARE = 0.1
+"""An idle cluster purges after this share of its shortest retention, up to `MAX_IDLE_SECONDS`."""
 
 
 class Housekeeper:
@@ -27,6 +30,9 @@ class Housekeeper:
         self._engine = engine
         self.promotions: list[Incident] = []
         """The unacknowledged promotions, as of the last run."""
+        self._purged_ms = 0
+        self._purged_state: object = None
+        """The newest id and the listed participants at the last purge, if it left no backlog."""
 
     async def run(
         self,
@@ -34,15 +40,23 @@ class Housekeeper:
         prepared: dict[str, list[Branch]],
         records: dict[TransactionId, DecisionRecord],
         started_ms: int,
+        *,
+        is_idle: bool,
     ) -> bool:
         """Act on what a sweep has seen, and return whether more remains to be purged.
 
         `alive` and `started_ms` must be from before the sweep listed the `prepared` branches.
+        If it `is_idle` and no member has begun a transaction, most runs only check for restores.
         """
         engine = self._engine
         log = engine.log
         await engine.refresh_clock()
         started_ms = min(started_ms, engine.clock.expiry_ms())
+        newest = max([engine.newest_id, *records, *(beat.newest_id for beat in alive.values())])
+        state = newest, set(prepared)
+        if is_idle and state == self._purged_state and self._may_postpone_purge(started_ms):
+            self.promotions = await detect_restores(engine, prepared)
+            return False
         await engine.retention.refresh()
         retention_ms = started_ms - engine.retention.get_cutoff_ms("retention", started_ms)
         # A participant that was not listed keeps its old watermark, which holds the horizon back.
@@ -57,7 +71,6 @@ class Housekeeper:
             await log.swept(engine.locator.get_key(name), watermark, started_ms)
         # Before purging, because lost commits are identified by their finished records.
         self.promotions = await detect_restores(engine, prepared)
-        newest = max([engine.newest_id, *records, *(beat.newest_id for beat in alive.values())])
         candidate = horizon_candidate(
             retention_ms=retention_ms,
             absence_limit_ms=int(engine.settings.absence_limit * 1000),
@@ -71,7 +84,18 @@ class Housekeeper:
         if engine.horizon != previous:
             message = "the horizon has risen to {horizon}"
             emit(logger, logging.DEBUG, "horizon", message, horizon=engine.horizon)
-        return await self._purge(started_ms)
+        has_backlog = await self._purge(started_ms)
+        self._purged_ms = started_ms
+        self._purged_state = None if has_backlog else state
+        return has_backlog
+
+    def _may_postpone_purge(self, started_ms: int) -> bool:
+        if self._engine.is_heartbeat_failing:
+            return False  # the log may be full
+        settings = self._engine.settings
+        shortest = min(settings.retention, settings.key_retention, settings.absence_limit)
+        seconds = min(IDLE_RETENTION_SHARE * shortest, MAX_IDLE_SECONDS)
+        return 0 <= started_ms - self._purged_ms < 1000 * seconds
 
     async def _purge(self, started_ms: int) -> bool:
         log = self._engine.log

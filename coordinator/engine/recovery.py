@@ -120,6 +120,8 @@ class RecoveryLoop:
         self._failed_scans: Set[str] = set()
         self._failed_sweeps: Mapping[TransactionId, int] = {}
         """The sweeps since each transaction first failed. An attempt that hangs spans several."""
+        self._was_idle = False
+        """True if the last sweep found neither a branch nor an unfinished record."""
         self._is_closing = False
         self._has_started = asyncio.Event()
         self.unreachable = unreachable
@@ -372,6 +374,8 @@ class RecoveryLoop:
         engine = self._engine
         report = SweepResult(unreachable=dict(self.unreachable))
         await engine.flush_completions()  # or our own finished transactions look unfinished
+        # As the first request of the round, this read is combined with those of the other jobs.
+        is_log_idle = kind is SweepKind.ELECTED and await self._confirm_idle_log()
         # Reading the members gets costlier with cluster size, and most sweeps do not need them.
         clock = asyncio.get_running_loop().time
         is_housekeeping_due = not dry_run and self._is_housekeeping_due
@@ -393,9 +397,11 @@ class RecoveryLoop:
             for name, branches in scans.items()
         }
         seen = [branch for branches in prepared.values() for branch in branches]
+        is_idle = is_log_idle and not seen
         # After the scan, because a listed branch may belong to a record that is already finished.
         with polling(engine.duties.changes if kind is SweepKind.ELECTED else None):
-            records = await self._read_records(seen, report)
+            records = {} if is_idle else await self._read_records(seen, report)
+        self._was_idle = not (seen or records or report.unreadable)
         prepared_ids = {branch.xid.transaction for branch in seen}
         parked = {
             transaction
@@ -433,7 +439,9 @@ class RecoveryLoop:
             }
             if is_housekeeping_due:
                 self._housekeeping_at = clock()
-                if await self._housekeeper.run(members_before, readable, records, started_ms):
+                if await self._housekeeper.run(
+                    members_before, readable, records, started_ms, is_idle=is_idle
+                ):
                     self._housekeeping_at = float("-inf")  # the next sweep continues
         report.promotions = self._housekeeper.promotions
         if cases or is_housekeeping_due:  # housekeeping reports the commits that a server has lost
@@ -538,6 +546,14 @@ class RecoveryLoop:
         if last is None or last.incidents or last.in_doubt or any(prepared.values()):
             report.incidents = list(await engine.log.incidents())
         return prepared
+
+    async def _confirm_idle_log(self) -> bool:
+        """Return whether the last sweep found nothing, and no record is unfinished now."""
+        if not self._was_idle:
+            return False
+        self._was_idle = False  # so that sweeps list the participants while the log fails
+        with polling(self._engine.duties.changes):
+            return not [record async for record in scan_all_records(self._engine.log)]
 
     async def _read_records(
         self, seen: Iterable[Branch], report: SweepResult

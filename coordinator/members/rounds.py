@@ -97,6 +97,8 @@ class MemberRounds(MemberView):
         self._keeps_versions = keeps_versions
         self._is_quiet = keeps_versions
         self._old_reader_until = -math.inf
+        self._is_polled: bool | None = None
+        """Whether this round's read saw a reader of an earlier release, if it checked."""
         self._own_key = OwnKey(prefix, member)
         self._heartbeat = Heartbeat(0, 0)
         self._is_heartbeat_written = True
@@ -170,12 +172,15 @@ class MemberRounds(MemberView):
         is_last = self._next_roster is not None and self._next_roster.watchers == {self.member}
         return self._own_key.plan_delete() + (self._roster_keys.plan_delete() if is_last else [])
 
-    async def request(self, operations: Sequence[KVOperation]) -> KVTransactionResult:
+    async def request(
+        self, operations: Sequence[KVOperation], check_polled: Get | None = None
+    ) -> KVTransactionResult:
         # In a large cluster, hundreds of reconnects would keep a slow store overloaded.
         is_large = self._assignment.member_count > LARGE_CLUSTER
         is_patient = is_large or self._written_state is None
         seconds = MAX_REQUEST_SECONDS if is_patient else self.usual_timeout
-        return await self.store.perform(KVTransaction(then=tuple(operations)), seconds=seconds)
+        txn = KVTransaction(then=tuple(operations), check_polled=check_polled)
+        return await self.store.perform(txn, seconds=seconds)
 
     @asynccontextmanager
     async def _take_turn(self) -> AsyncIterator[None]:
@@ -236,12 +241,19 @@ class MemberRounds(MemberView):
             self._assign(self._assignment)
             raise
 
-    async def _detect_old_reader(self) -> bool:
-        """Return whether an earlier release is waiting for a write by each member."""
+    @property
+    def _checks_for_old_reader(self) -> bool:
         if self._is_large and not self.is_watcher:
             return False  # the check visits every connection
-        if not self.store.list_connections():
-            return False  # a pooler or a missing privilege hides other clients
+        # A pooler or a missing privilege hides other clients.
+        return bool(self.store.list_connections())
+
+    async def _detect_old_reader(self) -> bool:
+        """Return whether an earlier release is waiting for a write by each member."""
+        if self._is_polled is not None:
+            return self._is_polled
+        if not self._checks_for_old_reader:
+            return False
         try:
             return await self.store.is_polled(self.keys.whole)
         except (TransactionError, ConfigurationError):
@@ -277,9 +289,12 @@ class MemberRounds(MemberView):
         return self._describe_state(self._build_heartbeat()) != self._written_state
 
     @property
+    def _is_write_time(self) -> bool:
+        return self._clock() >= self._write_due_at - EARLY_SECONDS
+
+    @property
     def _is_write_due(self) -> bool:
-        is_time = self._clock() >= self._write_due_at - EARLY_SECONDS
-        return is_time or self._has_news or self._is_judging
+        return self._is_write_time or self._has_news or self._is_judging
 
     @property
     def _is_judging(self) -> bool:
@@ -325,7 +340,7 @@ class MemberRounds(MemberView):
             member_reads = (self.keys.fixed,)
         reads = (*member_reads, *self._roster_keys.plan_read())
         connections = self.store.list_connections()
-        results = await self._write(reads) if writes else (await self.request(reads)).results
+        results = await self._write(reads) if writes else await self._read(reads)
         elapsed = self._count_silence(connections)
         self._observe_roster(collect_pairs(results[len(member_reads) :]), elapsed)
         if self._keeps_versions and member_reads:
@@ -337,6 +352,16 @@ class MemberRounds(MemberView):
             self._assign(Assignment(self._assignment.ranks, False, self.roster.member_count))
             if self._is_large and not self._roster_silence:
                 self._next_round_at = self._clock() + LARGE_KEEPALIVE_SECONDS
+
+    async def _read(self, reads: Sequence[Get]) -> Sequence[OperationResult]:
+        """Read. If a write will follow, save `_detect_old_reader` its own request."""
+        self._is_polled = None
+        if self._is_write_time and self._written_state is not None and self._checks_for_old_reader:
+            with suppress(ConfigurationError):  # the privilege for the check may have been revoked
+                result = await self.request(reads, self.keys.whole)
+                self._is_polled = result.is_polled
+                return result.results
+        return (await self.request(reads)).results
 
     def _choose_mode(self, fixed: Sequence[OperationResult]) -> None:
         """Use quiet mode, unless the read of the fixed keys shows an earlier release."""

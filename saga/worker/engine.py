@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -131,7 +131,7 @@ class SagaEngine:
             return
         interval = self.engine.settings.sweep_interval
         run_job = partial(run_background_job, expected=(LogUnavailable,))  # scans report an outage
-        periodic = [
+        periodic: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
             ("saga-head-starts", self.queue.head_starts.advance_due, ADVANCE_INTERVAL),
             ("saga-unload", self._unload_idle, UNLOAD_INTERVAL),
             ("saga-release", self.fitness.release_blocked, UNLOAD_INTERVAL),

@@ -25,6 +25,8 @@ from functools import partial
 from typing import TypeVar
 from weakref import WeakSet
 
+from msgspec.structs import replace
+
 from ...errors import ConfigurationError, LogUnavailable
 from ...model import LogLocation
 from ...runtime.scheduling import IdleTimeout, get_deadline_timer
@@ -311,10 +313,13 @@ class PostgresStore(RetryingStore):
         guard = self.continuity.guard
         statement = self.statements.put_and_read(list(puts.values()), access, guard, bind)
         prologue = "" if session.has_standard_defaults else SET_TRANSACTION
-        (rows,) = await session.query(prologue + statement, seconds, bind)
+        if txn.check_polled is not None:
+            statement += bind.statement(select_readers(self.url.schema, txn.check_polled))
+        rows, *readers = await session.query(prologue + statement, seconds, bind)
         for number, _, _, revision, _ in rows:
             if number == STEP_ROW:
-                return build_snapshot(access, rows).perform(txn, revision)
+                result = build_snapshot(access, rows).perform(txn, revision)
+                return replace(result, is_polled=any(readers)) if readers else result
         raise _GuardFailed
 
     async def _write(

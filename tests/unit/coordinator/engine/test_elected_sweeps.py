@@ -186,3 +186,40 @@ async def test_idle_timeout_is_long_only_after_it_has_caused_a_reconnect() -> No
     timeout.note_expiry(100)
     timeout.note_connect(1000)
     assert timeout.seconds == SHORT_IDLE_TIMEOUT
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_working", "seconds"),
+    [({}, False, 60), ({}, True, 5), ({"retention": 200, "max_timeout": 60}, False, 20)],
+)
+async def test_purges_are_rarer_while_no_transaction_begins(settings, is_working, seconds) -> None:
+    log = f"memory:elected purges {seconds}"
+    member, a, _ = create_member(log, [MemoryStore(), MemoryStore()], **settings)
+    times = set()
+    async with member:
+        for _ in range(70):
+            await asyncio.sleep(1)
+            times.add((await member.engine().log.resources())[0].swept_ms)
+            if is_working:
+                async with member.transaction():
+                    await a.put("key", 1)
+    *_, earlier, later = sorted(times)
+    assert seconds - 1 <= (later - earlier) / 1000 <= seconds + 5
+
+
+async def test_heartbeats_keep_their_full_interval_during_a_transaction(monkeypatch) -> None:
+    member, a, _ = create_member("memory:elected heartbeats", [MemoryStore(), MemoryStore()])
+    times = []
+
+    async def send_slowly(heartbeat) -> None:
+        times.append(asyncio.get_running_loop().time())
+        await asyncio.sleep(0.1)
+
+    async with member:
+        monkeypatch.setattr(member.engine().members, "send_heartbeat", send_slowly)
+        await asyncio.sleep(3)
+        assert times[-1] - times[-2] == pytest.approx(0.5)
+        async with member.transaction():
+            await a.put("key", 1)
+            await asyncio.sleep(3)
+        assert times[-1] - times[-2] == pytest.approx(0.6)
