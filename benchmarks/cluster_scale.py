@@ -5,8 +5,8 @@
 
 Each process has two participants on a second server, and a saga. The scenarios are:
 
-- `load`: statements, connections and WAL, when idle and with light traffic; then recovery after a
-  process is killed between preparing and deciding a transfer.
+- `load`: requests, wake-ups, connections and WAL, when idle and with light traffic; then recovery
+  after a process is killed between preparing and deciding a transfer.
 - `wal`: the idle load from a checkpoint on. `--seconds 300` covers a whole checkpoint interval;
   shorter runs overstate the full-page images.
 - `snapshot`: throughput before and after an idle hour's writes are made under an open snapshot.
@@ -29,11 +29,12 @@ import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from enum import IntEnum
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psycopg
 
@@ -44,6 +45,7 @@ from syncpoint.coordinator.members.keys import (
     IDLE_WRITE_SECONDS,
     WRITES_PER_KEY,
 )
+from syncpoint.coordinator.stores.postgresql.session import ScriptRunner
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 
@@ -52,9 +54,7 @@ MAX_WAIT_SECONDS = 60.0
 BUSY_PROCESSES = 4
 BLOCKED_SECONDS = 0.8
 """Short enough that a watcher keeps its duties."""
-COUNTERS = (
-    "SELECT sum(calls), sum(rows), pg_current_wal_insert_lsn() - '0/0' FROM pg_stat_statements"
-)
+COUNTERS = "SELECT sum(rows), pg_current_wal_insert_lsn() - '0/0' FROM pg_stat_statements"
 SESSIONS = (
     "SELECT pid FROM pg_stat_activity "
     "WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
@@ -91,6 +91,9 @@ class Cluster:
             context.RawArray("i", size) for _ in range(4)
         )
         self.orders = context.RawArray("i", size)
+        self.requests = context.RawArray("i", size)
+        self.polls = context.RawArray("i", size)
+        """The wake-ups in which a process only looked for an order."""
 
     def start(self) -> None:
         gc.freeze()  # or the collector would copy the pages that the children share
@@ -121,8 +124,12 @@ class Cluster:
             process.join()
 
     def _run(self, number: int) -> None:
+        def count_request() -> None:
+            self.requests[number] += 1
+
         logging.disable(logging.WARNING)
-        asyncio.run(self._serve(number))
+        with counting_log_requests(count_request):
+            asyncio.run(self._serve(number))
 
     async def _serve(self, number: int) -> None:
         databases = [PostgreSQL(f"db{n}", url) for n, url in enumerate(self.urls)]
@@ -164,6 +171,7 @@ class Cluster:
                 else:
                     seconds = random.uniform(0.2, 0.6)
                     await asyncio.sleep(seconds)
+                    self.polls[number] += 1
                     self.sweeps[number] = bool(coordinator.engine().cluster.swept)
                     if random.random() < self.rate.value * seconds:
                         await count_transfer()
@@ -215,6 +223,33 @@ def query(url: str, statement: str) -> list[Any]:
         return cursor.fetchall() if cursor.description else []
 
 
+@contextmanager
+def counting_log_requests(count: Callable[[], None]) -> Iterator[None]:
+    """Call `count` for each request of this process to a PostgreSQL log.
+
+    The server counts only statements, and most of a request's statements cost almost nothing.
+    """
+    run = ScriptRunner.run
+
+    def count_and_run(runner: ScriptRunner, script: str, seconds: float) -> Any:
+        count()
+        return run(runner, script, seconds)
+
+    with mock.patch.object(ScriptRunner, "run", count_and_run):
+        yield
+
+
+def read_wakeups(pids: Iterable[int]) -> int:
+    """Return how often the live threads of processes have slept."""
+    wakeups = 0
+    for pid in pids:
+        for status in Path(f"/proc/{pid}/task").glob("*/status"):
+            with suppress(OSError):
+                switches = status.read_text().partition("\nvoluntary_ctxt_switches:")[2]
+                wakeups += int(switches.split()[0])
+    return wakeups
+
+
 def read_cpu_seconds(pids: Iterable[int]) -> float:
     """Return the CPU time of processes, including that of their children that have ended."""
     ticks = 0
@@ -246,22 +281,26 @@ def measure(title: str, cluster: Cluster, seconds: float) -> float:
             backends = [pid for (pid,) in log.execute("SELECT pid FROM pg_stat_activity")]
             cpu = read_cpu_seconds([postmaster, *backends]), read_cpu_seconds(members)
             counters = map(float, log.execute(COUNTERS).fetchall()[0])
-            return [time.monotonic(), *counters, *cpu, sum(cluster.commits)]
+            requests = sum(cluster.requests)
+            wakeups = read_wakeups(members) - sum(cluster.polls)
+            return [time.monotonic(), requests, wakeups, *counters, *cpu, sum(cluster.commits)]
 
         before = sample()
         time.sleep(seconds)
         elapsed, *changes = (b - a for a, b in zip(before, sample(), strict=True))
         sessions = [pid for (pid,) in log.execute(SESSIONS)]
-    statements, rows, wal, log_cpu, member_cpu, commits = (change / elapsed for change in changes)
+    requests, wakeups, rows, wal, log_cpu, member_cpu, commits = (
+        change / elapsed for change in changes
+    )
     megabytes = read_megabytes(members) / len(members)
     print(
         f"{title}: {commits:.1f} transfers/s, {sum(cluster.failures)} failed, "
         f"{sum(cluster.sweeps)} sweepers\n"
-        f"  log: {len(sessions)} connections, {statements:.0f} statements/s, {rows:.0f} rows/s, "
+        f"  log: {len(sessions)} connections, {requests:.0f} requests/s, {rows:.0f} rows/s, "
         f"{log_cpu:.2f} cores, {read_megabytes(sessions):.0f} MB in backends, "
         f"{wal * 3600 / 1e6:.1f} MB of WAL per hour\n"
         f"  participants: {len(query(cluster.urls[0], SESSIONS))} connections\n"
-        f"  processes: {member_cpu:.2f} cores, {megabytes:.1f} MB each",
+        f"  processes: {member_cpu:.2f} cores, {wakeups:.0f} wake-ups/s, {megabytes:.1f} MB each",
         flush=True,
     )
     return commits

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import re
 import sys
 import time
@@ -26,7 +27,7 @@ from urllib.request import urlopen
 
 import psycopg
 
-from benchmarks.cluster_scale import read_cpu_seconds
+from benchmarks.cluster_scale import counting_log_requests, read_cpu_seconds, read_wakeups
 from syncpoint import Coordinator, Sagas
 from syncpoint._operations.server.monitor.poller import ClusterPoller
 from syncpoint.coordinator.log.base import PAGE_SIZE
@@ -54,6 +55,11 @@ class PostgresLog:
         self._connection.execute("CREATE EXTENSION pg_stat_statements")
         stat = Path(f"/proc/{self._connection.info.backend_pid}/stat").read_text()
         self._postmaster = int(stat.rpartition(")")[2].split()[1])
+        self._requests = 0
+        stack.enter_context(counting_log_requests(self._count_request))
+
+    def _count_request(self) -> None:
+        self._requests += 1
 
     def finish_writes(self) -> None:
         """Do the maintenance for the new orders now, since it is not a cost of waiting."""
@@ -62,10 +68,10 @@ class PostgresLog:
 
     def read_counters(self) -> Counters:
         execute = self._connection.execute
-        [(calls, rows)] = execute("SELECT sum(calls), sum(rows) FROM pg_stat_statements(false)")
+        [(rows,)] = execute("SELECT sum(rows) FROM pg_stat_statements(false)")
         backends = execute("SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid()")
         seconds = read_cpu_seconds([self._postmaster, *(pid for (pid,) in backends)])
-        return {"statements": float(calls), "rows": float(rows), "server CPU ms": 1000 * seconds}
+        return {"requests": self._requests, "rows": float(rows), "server CPU ms": 1000 * seconds}
 
 
 class EtcdLog:
@@ -160,9 +166,13 @@ async def wait_until(condition: Callable[[], Awaitable[bool]]) -> None:
 
 async def measure(log: PostgresLog | EtcdLog, work: Awaitable[None], seconds: float) -> Counters:
     """Return the increase of each counter during `work`, divided by `seconds`."""
-    before = await asyncio.to_thread(log.read_counters)
+
+    def read_counters() -> Counters:
+        return log.read_counters() | {"wake-ups": read_wakeups([os.getpid()])}
+
+    before = await asyncio.to_thread(read_counters)
     await work
-    after = await asyncio.to_thread(log.read_counters)
+    after = await asyncio.to_thread(read_counters)
     return {name: (after[name] - before[name]) / seconds for name in before}
 
 

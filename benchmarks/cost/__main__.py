@@ -19,6 +19,10 @@ counts, over all threads and without periodic work:
   tasks       new asyncio tasks
   trips       round trips to the servers, including parallel ones
   statements  completed SQL statements
+
+counts of the stack `idle`, whose three processes each have two databases and a saga:
+  requests    round trips to the decision log
+  wakeups     times that a timer wakes the event loop
 """
 
 from __future__ import annotations
@@ -30,11 +34,13 @@ from collections.abc import Sequence
 
 import psycopg
 
-from benchmarks.cost import counts, timing
-from benchmarks.cost.budget import Budget, describe_environment
+from benchmarks.cost import counts, idle, timing
+from benchmarks.cost.budget import Budget, Counts, compute_medians, describe_environment
 from benchmarks.cost.stacks import STACKS, SYNCPOINT_MODES
 from syncpoint._demo.environment import run_servers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+
+ALL_STACKS = (*STACKS, idle.NAME)
 
 
 def parse_options() -> argparse.Namespace:
@@ -46,23 +52,27 @@ def parse_options() -> argparse.Namespace:
     action = parser.add_mutually_exclusive_group()
     action.add_argument("--record", action="store_true", help="save the counts as the budget")
     action.add_argument("--timed", action="store_true", help="measure milliseconds instead")
-    action.add_argument("--planted", action="store_true", help="add a statement, which must fail")
-    parser.add_argument("--stacks", nargs="+", choices=STACKS, default=list(STACKS))
+    action.add_argument("--planted", action="store_true", help="add work, which must fail")
+    parser.add_argument("--stacks", nargs="+", choices=ALL_STACKS, default=ALL_STACKS)
     parser.add_argument("--no-baselines", action="store_true", help="count only Syncpoint's modes")
     parser.add_argument("--explain", action="store_true", help="list SQL and costly functions")
     parser.add_argument("--rounds", type=int, default=timing.ROUNDS, help="rounds of --timed")
     options = parser.parse_args()
-    if options.record and set(options.stacks) != set(STACKS):
-        parser.error("--record rewrites the whole budget; leave out --stacks")
+    options.is_partial = set(options.stacks) != set(ALL_STACKS)
+    options.has_idle = idle.NAME in options.stacks
+    options.stacks = [stack for stack in options.stacks if stack != idle.NAME]
+    if options.timed and not options.stacks:
+        parser.error("--timed measures transactions; name another stack than idle")
     return options
 
 
 def print_counts(
     servers: Sequence[EmbeddedServer], options: argparse.Namespace, budget: Budget | None
-) -> list[counts.Row]:
-    """Print all rows, and return those of Syncpoint's modes."""
-    print(counts.HEADER)
-    rows = []
+) -> dict[str, list[Counts]]:
+    """Print all rows, and return the samples of those that have a budget."""
+    if options.stacks:
+        print(counts.HEADER)
+    rows = {}
     for stack in options.stacks:
         plain = {}
         for mode in STACKS[stack].modes:
@@ -77,8 +87,24 @@ def print_counts(
                 elif options.explain:
                     print(counts.explain_row(row, plain.get(operation)))
                 if mode in SYNCPOINT_MODES:
-                    rows.append(row)
+                    rows[row.name] = row.samples
+    if options.has_idle:
+        print(idle.HEADER)
+        for name, samples in idle.count_idle_work(servers, is_planted=options.planted).items():
+            print(idle.format_row(name, compute_medians(samples)))
+            rows[name] = samples
     return rows
+
+
+def record_budget(
+    servers: Sequence[EmbeddedServer], options: argparse.Namespace, environment: dict[str, str]
+) -> None:
+    kept = Budget.read() if options.is_partial else Budget(environment, {})
+    if kept.environment != environment:
+        sys.exit("The other rows were recorded with other versions; leave out --stacks.")
+    rows = print_counts(servers, options, None)
+    medians = {name: compute_medians(samples) for name, samples in rows.items()}
+    Budget(environment, {**kept.rows, **medians}).write()
 
 
 def check_budget(
@@ -89,7 +115,7 @@ def check_budget(
         print(f"Checking only round trips, since the budget was not recorded with {differences}.")
     budget = recorded.adapt_to(environment)
     rows = print_counts(servers, options, budget)
-    excesses = [line for row in rows for line in budget.find_excesses(row.name, row.samples)]
+    excesses = [line for name in rows for line in budget.find_excesses(name, rows[name])]
     if excesses:
         advice = "Find the cause with `make cost EXPLAIN=1`, or accept it: `make cost RECORD=1`."
         print(*excesses, sep="\n")
@@ -107,8 +133,7 @@ def main() -> None:
         if options.timed:
             timing.print_timings(servers, options.stacks, options.rounds)
         elif options.record:
-            rows = print_counts(servers, options, None)
-            Budget(environment, {row.name: row.medians for row in rows}).write()
+            record_budget(servers, options, environment)
         else:
             check_budget(servers, options, environment)
 

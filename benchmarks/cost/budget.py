@@ -8,6 +8,7 @@ import tomllib
 from collections.abc import Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
+from statistics import median_high
 from typing import NamedTuple
 
 import psycopg
@@ -23,8 +24,17 @@ LIBRARIES = (
     "psycopg2-binary",
     "sqlalchemy",
 )
-MARGINS = {"work": 1.03, "handoffs": 1, "tasks": 1, "trips": 1, "statements": 1}
+MARGINS = {
+    "work": 1.03,
+    "handoffs": 1,
+    "tasks": 1,
+    "trips": 1,
+    "statements": 1,
+    "requests": 1.1,
+    "wakeups": 1.1,
+}
 """The budgeted counts, and the factor by which each may exceed its recorded value."""
+_ROUND_TRIPS = {"trips", "requests"}
 
 Counts = Mapping[str, int]
 
@@ -41,6 +51,10 @@ def describe_environment(server_major: int) -> dict[str, str]:
     }
 
 
+def compute_medians(samples: Sequence[Counts]) -> Counts:
+    return {name: median_high(sample[name] for sample in samples) for name in samples[0]}
+
+
 class Budget(NamedTuple):
     environment: Mapping[str, str]
     rows: Mapping[str, Counts]
@@ -54,7 +68,7 @@ class Budget(NamedTuple):
         lines += [f"{name} = {json.dumps(value)}" for name, value in self.environment.items()]
         lines += ["", "[rows]"]
         for row, counts in self.rows.items():
-            fields = ", ".join(f"{name} = {counts[name]}" for name in MARGINS)
+            fields = ", ".join(f"{name} = {counts[name]}" for name in MARGINS if name in counts)
             lines.append(f'"{row}" = {{ {fields} }}')
         BUDGET_FILE.write_text("\n".join(lines) + "\n")
 
@@ -62,7 +76,10 @@ class Budget(NamedTuple):
         """Return the part that applies there: with other versions, only the round trips."""
         if environment == self.environment:
             return self
-        rows = {row: {"trips": counts["trips"]} for row, counts in self.rows.items()}
+        rows = {
+            row: {name: counts[name] for name in counts.keys() & _ROUND_TRIPS}
+            for row, counts in self.rows.items()
+        }
         return Budget(environment, rows)
 
     def find_excesses(self, row: str, samples: Sequence[Counts]) -> list[str]:

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from statistics import median_high
 from typing import NamedTuple
 
-from benchmarks.cost.budget import Budget, Counts
+from benchmarks.cost.budget import Budget, Counts, compute_medians
 from benchmarks.cost.counting_proxy import RoundTrip, run_counting_proxy
 from benchmarks.cost.probes import Trace, drain
 from benchmarks.cost.stacks import MODES, SYNCPOINT_MODES, WRITE
@@ -34,7 +33,7 @@ class Row(NamedTuple):
 
     @property
     def medians(self) -> Counts:
-        return {name: median_high(sample[name] for sample in self.samples) for name in _COLUMNS}
+        return compute_medians(self.samples)
 
 
 def count_operations(

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from benchmarks.cost.budget import LIBRARIES, Budget
+from benchmarks.cost.idle import ROWS
 from tests.dependencies import CONSTRAINTS
 from tests.pythons import VERSIONS
 from tests.support.tools import run_tool
@@ -29,6 +30,14 @@ def test_planted_statement_exceeds_budget() -> None:
     is_pinned = "Checking only round trips" not in output
     assert exceeded == ({"work", "trips", "statements"} if is_pinned else {"trips"})
     assert "PREPARE TRANSACTION" in output
+
+
+def test_planted_poll_exceeds_idle_budget() -> None:
+    output = run_cost("--planted", "--stacks", "idle", code=1)
+    is_pinned = "Checking only round trips" not in output
+    for row in ROWS:
+        exceeded = set(re.findall(rf"{row}: (\w+) rose", output))
+        assert exceeded == ({"requests", "wakeups"} if is_pinned else {"requests"})
 
 
 def test_budget_was_recorded_with_pinned_versions() -> None:
