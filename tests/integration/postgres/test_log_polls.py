@@ -17,6 +17,7 @@ from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.sql import create_tables_sql
+from syncpoint.saga.journal import codec
 from syncpoint.saga.worker import queue
 from tests.support.servers.postgres import new_database, new_server, query
 from tests.support.waiting import until
@@ -235,5 +236,7 @@ async def test_queue_finds_a_saga_that_is_due_within_a_gap(log, url, snapshot, m
         template = (await log.find_saga("first")).start
         await pass_rewind_intervals(coordinator.engine().log)
         due_ms = now_ms() - HALF_HOUR_MS
-        await log.start_saga(replace(template, saga="late", run=id_floor(due_ms), due_ms=due_ms))
+        run = RunId(id_floor(due_ms))
+        body = codec.encode_start(codec.decode_start(template.body, run=template.run), run=run)
+        await log.start_saga(replace(template, saga="late", run=run, body=body, due_ms=due_ms))
         await until(has_left_queue)
