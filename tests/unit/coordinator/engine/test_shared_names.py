@@ -12,6 +12,7 @@ from syncpoint._operations.admin.collect import take_snapshot
 from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint._operations.admin.snapshot import BranchViewState
 from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.engine.housekeeping import MAX_IDLE_SECONDS
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.directory import RECENT_MEMBERS, DirectoryEntry, read_entry
@@ -311,7 +312,7 @@ async def test_each_resource_has_its_own_watermark_and_history(service, caplog):
         await stock.close()
         log = payments.engine().log
         before = await log.resources()
-        await asyncio.sleep(12)
+        await asyncio.sleep(MAX_IDLE_SECONDS)
         after = await log.resources()
         assert after[0] == before[0] and after[1].swept_ms > before[1].swept_ms
         assert (await read_keys(payments)).items() <= (await log.read_metadata()).items()
