@@ -223,9 +223,10 @@ INSPECT_BACKEND = (
 LIST_CONNECTIONS = f"SELECT {INCARNATION}, pid FROM pg_catalog.pg_stat_activity"
 SNAPSHOT_AGE = (
     "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, greatest(0, "
-    "(SELECT max(age(backend_xmin)) FROM pg_catalog.pg_stat_activity "
-    "WHERE datname = current_database() OR datname IS NULL), "
-    "(SELECT max(age(xmin)) FROM pg_catalog.pg_replication_slots))"
+    "(SELECT max(age(backend_xmin)) FROM pg_catalog.pg_stat_get_activity(NULL) "
+    "WHERE datid IS NULL "
+    "OR datid = (SELECT datid FROM pg_catalog.pg_stat_get_activity(pg_backend_pid()))), "
+    "(SELECT max(age(xmin)) FROM pg_catalog.pg_get_replication_slots()))"
 )
 """Selects the next xid, and the age in xids of the oldest snapshot, including those of standbys."""
 

@@ -715,21 +715,26 @@ def ends_transaction(statement: bytes) -> bool:
     return statement.endswith((COMMIT, ROLLBACK)) or b"PREPARE TRANSACTION" in statement
 
 
+COUNT_PREPARED = (
+    b"SELECT pg_is_in_recovery(), count(*)::text, current_setting('max_prepared_transactions') "
+    b"FROM pg_prepared_xact()"
+)
+"""The first row of `recover`. The function is much cheaper to plan than its view."""
+
+
 def recover(log: LogId) -> bytes:
     """Build the query for a log's prepared branches in this database.
 
     The first row shows whether the server is a standby, and its used and total slots. It is part of
     the same statement because on a standby the view is empty whatever the primary has prepared.
-    `starts_with` is used because `_` is a wildcard in LIKE. The count calls the view's function,
-    which is cheaper to plan.
+    `starts_with` is used because `_` is a wildcard in LIKE.
     """
     prefix = _check_quotable(Xid.prefix(log))
-    return (
-        "SELECT pg_is_in_recovery(), count(*)::text, current_setting('max_prepared_transactions') "
-        "FROM pg_prepared_xact() UNION ALL "
-        "SELECT false, gid, NULL FROM pg_prepared_xacts "
+    branches = (
+        " UNION ALL SELECT false, gid, NULL FROM pg_prepared_xacts "
         f"WHERE database = current_database() AND starts_with(gid, '{prefix}')"
-    ).encode()
+    )
+    return COUNT_PREPARED + branches.encode()
 
 
 @lru_cache(maxsize=1024)  # needed for a branch's BEGIN, PREPARE, vote and COMMIT PREPARED

@@ -423,10 +423,15 @@ class BranchCompleter:
     ) -> Collection[Branch]:
         """Like `recover`, on the given connection."""
         await self.identify(connection)
-        listing = statements.recover(log)
-        if checks_overdue and connection.server_info.allows_limit_locks:
-            listing = time_limits.with_age_check(listing)
-        reply = await connection.execute(listing)
+        checks_age = checks_overdue and connection.server_info.allows_limit_locks
+        queries = [statements.recover(log)]
+        if self.slot_usage and not self.slot_usage[0]:  # the server is probably still idle
+            queries.insert(0, statements.COUNT_PREPARED)
+        for query in queries:
+            message = time_limits.with_age_check(query) if checks_age else query
+            reply = await connection.execute(message)
+            if not reply.succeeded or reply.rows[0][:2] == ("f", "0"):
+                break
         if not reply.succeeded:
             raise DatabaseUnavailable(
                 f"could not list the prepared branches of {self._name}: {reply}"

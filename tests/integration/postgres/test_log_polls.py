@@ -191,7 +191,7 @@ async def test_polls_skip_nothing_after_the_snapshot_has_ended(log, snapshot):
 
 async def test_polls_work_without_the_right_to_see_snapshots(log, url, snapshot):
     role = f"reader_{snapshot.info.dbname}"
-    query(url, f"CREATE ROLE {role}; REVOKE SELECT ON pg_replication_slots FROM PUBLIC")
+    query(url, f"CREATE ROLE {role}; REVOKE ALL ON FUNCTION pg_get_replication_slots FROM PUBLIC")
     query(url, create_tables_sql("syncpoint", role))
     limited, _ = open_log(f"{url}?options=-crole%3D{role}")
     await limited.open()
