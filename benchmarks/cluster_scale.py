@@ -172,7 +172,7 @@ class Cluster:
                     seconds = random.uniform(0.2, 0.6)
                     await asyncio.sleep(seconds)
                     self.polls[number] += 1
-                    self.sweeps[number] = bool(coordinator.engine().cluster.swept)
+                    self.sweeps[number] = bool(coordinator.engine().swept)
                     if random.random() < self.rate.value * seconds:
                         await count_transfer()
 

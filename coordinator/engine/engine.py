@@ -495,6 +495,11 @@ class TransactionEngine:
     # Background work.
 
     @property
+    def swept(self) -> tuple[str, ...]:
+        """The participants that this member's recovery sweeps list at present."""
+        return self.cluster.swept
+
+    @property
     def is_heartbeat_failing(self) -> bool:
         """True from a failed heartbeat until the next successful one. No transaction can start."""
         return self.cluster.heartbeat_error is not None

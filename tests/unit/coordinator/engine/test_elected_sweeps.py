@@ -54,7 +54,7 @@ async def test_member_lists_only_the_resource_that_it_is_elected_for() -> None:
     async with member:
         elect(member, stores[0].identity)
         await until(lambda: a.listings > 10)
-        assert (b.listings, member.engine().cluster.swept) == (0, ("a",))
+        assert (b.listings, member.engine().swept) == (0, ("a",))
 
 
 async def test_unelected_member_lists_participants_only_after_a_transaction(monkeypatch) -> None:

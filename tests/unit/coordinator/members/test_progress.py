@@ -165,7 +165,7 @@ class Cluster:
     async def impair(self) -> None:
         """Make the oldest seven unfit. Silent and old ones cannot log in, and do not say so."""
         await asyncio.sleep(5)
-        assert not self.processes[7].coordinator.engine().cluster.swept
+        assert not self.processes[7].coordinator.engine().swept
         is_silent = self.fault in ("silent", "old")
         for process in self.processes[:7]:
             process.fault = "login" if is_silent else self.fault
@@ -392,7 +392,7 @@ async def test_slow_workers_ask_for_turns_although_sweepers_are_healthy(cluster)
         await sweeper.coordinator.open()
     *elected, healthy = [await cluster.add() for _ in range(3)]
     await asyncio.sleep(10)
-    assert not any(worker.coordinator.engine().cluster.swept for worker in elected)
+    assert not any(worker.coordinator.engine().swept for worker in elected)
     for worker in elected:
         worker.fault = "slow-log"
     await asyncio.sleep(1)
