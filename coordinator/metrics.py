@@ -197,11 +197,7 @@ def _swept(state: MetricsSnapshot) -> Collection[str]:
     """Return the open participants, except those that only other members sweep."""
     if state.engine is None:
         return ()
-    return (
-        state.engine.cluster.swept
-        if state.engine.cluster.runs_recovery
-        else state.engine.participants
-    )
+    return state.engine.swept if state.engine.cluster.runs_recovery else state.engine.participants
 
 
 def _participants_up(state: MetricsSnapshot) -> MetricValues:

@@ -186,7 +186,7 @@ class RecoveryLoop:
         result = RoundResult.IDLE
         if self._is_closing or not (job.is_holder or job.is_turn):
             return result
-        sweeps_all = job.is_holder and len(engine.cluster.swept) == len(engine.participants)
+        sweeps_all = job.is_holder and len(engine.swept) == len(engine.participants)
         kind = SweepKind.TURN if job.is_turn and not sweeps_all else SweepKind.ELECTED
         report = await self.sweep(seconds=RECOVERY_WAIT_SECONDS, kind=kind)
         if kind is SweepKind.TURN:
@@ -207,7 +207,7 @@ class RecoveryLoop:
 
         One call is enough for a transaction, since the others return for as long as it stays.
         """
-        unlisted = report.unreachable.keys() & self._engine.cluster.swept
+        unlisted = report.unreachable.keys() & self._engine.swept
         counts = {key: self._failed_sweeps.get(key, 0) + 1 for key in report.tries}
         self._failed_sweeps = counts
         for name in unlisted:
@@ -530,7 +530,7 @@ class RecoveryLoop:
         """List the participants' branches, and read the incidents if they may matter."""
         engine = self._engine
         last = self.latest if is_elected else None
-        names = engine.cluster.swept if is_elected else None
+        names = engine.swept if is_elected else None
         if self._has_own_work and is_housekeeping_due:  # see `_follow_own_work`
             names = None
             self._mark_work_followed()
@@ -727,7 +727,7 @@ class RecoveryLoop:
     # Lost markers.
 
     def _sweeps_marker_writer(self) -> bool:
-        return not find_marker_writers(self._engine).keys().isdisjoint(self._engine.cluster.swept)
+        return not find_marker_writers(self._engine).keys().isdisjoint(self._engine.swept)
 
     async def _watch_markers(self) -> None:
         unreachable = {} if self.latest is None else dict(self.latest.unreachable)
