@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import cast
 
+from ..runtime.scheduling import stop_tasks
 from .operations import Get, GetResult, KVTransaction, KVTransactionResult
 
 WAIT_ITERATIONS = 4
 """Jobs that wake together reach their reads within this many iterations of the event loop."""
+MAX_SHARED_SECONDS = 0.5
+"""How long a read waits for a shared request."""
+PAUSE_SECONDS = 30.0
+"""How long reads stay separate afterwards, so that a slow server does not get them all twice."""
 
 
 class ReadBatcher:
     """Combines up to `size` reads that begin together.
 
     A read joins only a request that has not been sent, so it stays linearizable, and never waits
-    for an earlier one. The first caller sends the request. If that caller is cancelled, the others
-    start again.
+    for an earlier one. If a shared request is slow or fails, each read is repeated alone. The cause
+    may be just one of them, since a limit does not bound the deleted or filtered keys in a range.
     """
 
     def __init__(
@@ -25,48 +31,51 @@ class ReadBatcher:
     ) -> None:
         self._perform = perform
         self._size = size
-        self._open: _Batch | None = None
+        self._latest = _Batch()
+        self._paused_until = -inf
 
     async def get(self, get: Get) -> GetResult:
-        """Return the result of a read, or raise the error of its request."""
-        while True:
-            batch = self._open
-            if batch is None or len(batch.gets) >= self._size:
-                batch = self._open = _Batch(get)
-                await self._send(batch)
-            else:
-                batch.gets.append(get)
-                await batch.is_done.wait()
-            if batch.error is not None:
-                raise batch.error
-            if batch.results:
-                return batch.results[get]
-
-    async def _send(self, batch: _Batch) -> None:
+        """Return the result of a read, or raise the error of its own request."""
+        if not self._latest.is_open or len(self._latest.gets) >= self._size:
+            self._latest = _Batch()
+        batch = self._latest
+        batch.gets.append(get)
         try:
-            await self._collect(batch)
-            # A fixed order needs fewer prepared statements.
-            gets = sorted(batch.gets, key=lambda get: (get.keys_only, get.values, get.limit))
-            outcome = await self._perform(KVTransaction(then=tuple(gets)))
-            results = cast("tuple[GetResult, ...]", outcome.results)
-            batch.results = dict(zip(gets, results, strict=True))
-        except Exception as error:
-            batch.error = error
+            results = await self._read_together(batch) or await self._read(get)
+            return results[get]
         finally:
-            batch.is_done.set()
+            batch.gets.remove(get)
+            # Not earlier, because cancelling a request closes its connection.
+            if batch.request is not None and not batch.gets:
+                await stop_tasks([batch.request])
 
-    async def _collect(self, batch: _Batch) -> None:
-        try:
-            for _ in range(WAIT_ITERATIONS):
+    async def _read_together(self, batch: _Batch) -> dict[Get, GetResult] | None:
+        """Return the results of a batch, or None if the caller must read alone."""
+        clock = asyncio.get_running_loop().time
+        for _ in range(WAIT_ITERATIONS):
+            if batch.is_open:
                 await asyncio.sleep(0)
-        finally:
-            if self._open is batch:
-                self._open = None
+        if batch.is_open and len(batch.gets) > 1 and clock() >= self._paused_until:
+            batch.request = asyncio.create_task(self._read(*batch.gets))
+        batch.is_open = False
+        if batch.request is None:
+            return None
+        await asyncio.wait([batch.request], timeout=MAX_SHARED_SECONDS)
+        if batch.request.done() and batch.request.exception() is None:
+            return batch.request.result()
+        self._paused_until = clock() + PAUSE_SECONDS
+        return None
+
+    async def _read(self, *gets: Get) -> dict[Get, GetResult]:
+        # A fixed order needs fewer prepared statements.
+        ordered = sorted(gets, key=lambda get: (get.keys_only, get.values, get.limit))
+        outcome = await self._perform(KVTransaction(then=tuple(ordered)))
+        return dict(zip(ordered, cast("tuple[GetResult, ...]", outcome.results), strict=True))
 
 
 class _Batch:
-    def __init__(self, first: Get) -> None:
-        self.gets = [first]
-        self.results: dict[Get, GetResult] = {}
-        self.error: Exception | None = None
-        self.is_done = asyncio.Event()
+    def __init__(self) -> None:
+        self.gets: list[Get] = []
+        """The reads whose callers have not returned."""
+        self.is_open = True
+        self.request: asyncio.Task[dict[Get, GetResult]] | None = None
