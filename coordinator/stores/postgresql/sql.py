@@ -34,8 +34,11 @@ _GENERIC_PLANS = (
 """A plan made for a nearly empty table must still use the index when the table has grown. Reading
 a sequence is always a sequential scan, whose inflated cost would start the JIT compiler.
 """
-_INDEX_ORDER = "SET LOCAL enable_bitmapscan = off; "
-"""Leaves a range one plan, whatever its bounds: read the index in order, and stop at the limit."""
+_INDEX_ORDER = "SET LOCAL enable_bitmapscan = off; SET LOCAL max_parallel_workers_per_gather = 0; "
+"""Leaves a range one plan, whatever its bounds: read the index in order, and stop at the limit.
+
+A generic plan expects 0.5% of the table in each range, and would start workers for empty ones.
+"""
 _ELEMENT_PREFIX = "\\" * 4 + "x"
 """The bytea prefix, escaped for an array literal inside a string literal."""
 _ELEMENT_SEPARATOR = f",{_ELEMENT_PREFIX}"
