@@ -9,6 +9,7 @@ and `due/` lists it under its old id. That part of `due/` therefore has the gaps
 
 A late writer or a wrong clock can still put a key into a gap. The next rewind finds it, after at
 most `REWIND_SECONDS`, or as soon as a member ends. Writers take no part, so any release may write.
+A poll therefore only finds work, and must never be taken as proof that a key is absent.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from heapq import nlargest
 from itertools import chain, islice, pairwise
+from math import inf
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -26,8 +28,9 @@ from ...stores.operations import Get, GetResult, KeyValue
 from ..polls import poll_epoch
 from .store import KeyRange, LogStore
 
-REWIND_SECONDS = 30.0
-"""Also the interval between checks for an old snapshot."""
+REWIND_SECONDS = 10.0
+"""Half of the 20 seconds in which a healthy member must do the work that others fail at (I6)."""
+SNAPSHOT_CHECK_SECONDS = 30.0
 RECENT_MS = 60_000
 """Gaps end this long ago, since an id is chosen before its transaction runs."""
 LOOKBACK_MS = 24 * 3600 * 1000
@@ -60,27 +63,41 @@ class IndexGaps:
         self._clock = asyncio.get_running_loop().time
         self._checked_at = self._clock()
         self._since_ms = now_ms() - LOOKBACK_MS
-        self._gaps: list[KeyRange] = []
-        self._epoch: int | None = None
-        """The epoch of the last rewind, or None if another is due."""
-        self._updating = asyncio.Lock()
+        layout = store.layout
+        marked = _TimeIndex(layout.due.start, _DUE_TIME_BYTES)
+        unmarked = _TimeIndex(marked.key(0), _ID_TIME_BYTES)
+        self._groups = (
+            _IndexGroup(_TimeIndex(layout.pending.start, _ID_TIME_BYTES)),
+            _IndexGroup(_TimeIndex(layout.active_runs.start, _ID_TIME_BYTES), unmarked),
+            _IndexGroup(marked),
+        )
 
-    async def should_skip(self) -> bool:
-        """Return whether the caller is a poll that may skip the gaps. Rewind first, if due."""
+    async def find_gaps(self, gets: Sequence[Get]) -> list[KeyRange]:
+        """Return the sorted gaps that the reads may skip. Rewind their indexes first, if due."""
         epoch = poll_epoch.get()
         if epoch is None:
-            return False
-        async with self._updating:
-            if self._clock() - self._checked_at >= REWIND_SECONDS:
-                await self._check_snapshots()
-            if self.has_old_snapshot and (self._epoch is None or epoch > self._epoch):
-                await self._rewind()
-                self._epoch = epoch
-        return self.has_old_snapshot
+            return []
+        if self._clock() - self._checked_at >= SNAPSHOT_CHECK_SECONDS:
+            await self._check_snapshots()
+        if not self.has_old_snapshot:
+            return []
+        first_ms = max(self._since_ms, 1)
+        end_ms = max(now_ms() - RECENT_MS, first_ms)
+        gaps = []
+        for group in self._groups:
+            if any(group.overlaps(get, first_ms, end_ms) for get in gets):
+                async with group.rewinding:
+                    now = self._clock()
+                    if epoch > group.epoch or now - group.rewound_at >= REWIND_SECONDS:
+                        await self._rewind(group, first_ms, end_ms)
+                        group.epoch = max(epoch, group.epoch)
+                        group.rewound_at = now
+                gaps += group.gaps
+        return sorted(gaps)
 
-    async def read(self, gets: Sequence[Get]) -> list[GetResult]:
+    async def read(self, gets: Sequence[Get], gaps: Sequence[KeyRange]) -> list[GetResult]:
         """Read ranges on one snapshot, without their gaps."""
-        splits = [split_read(get, self._gaps) for get in gets]
+        splits = [split_read(get, gaps) for get in gets]
         results = iter(await self._store.read(*chain.from_iterable(splits)))
         return [
             join_results(get, islice(results, len(parts)))
@@ -89,34 +106,36 @@ class IndexGaps:
 
     async def _check_snapshots(self) -> None:
         self._checked_at = self._clock()
-        self._epoch = None
         self.has_old_snapshot = await self._detect_old_snapshot()
         if not self.has_old_snapshot:
             self._since_ms = now_ms() - LOOKBACK_MS
             self.purged.clear()
 
-    async def _rewind(self) -> None:
-        layout = self._store.layout
-        pending = _TimeIndex(layout.pending.start, _ID_TIME_BYTES)
-        active = _TimeIndex(layout.active_runs.start, _ID_TIME_BYTES)
-        marked = _TimeIndex(layout.due.start, _DUE_TIME_BYTES)
-        unmarked = _TimeIndex(marked.key(0), _ID_TIME_BYTES)
-        first_ms = max(self._since_ms, 1)
-        end_ms = max(now_ms() - RECENT_MS, first_ms)
-        listed = pending, active, marked
-        gets = [
-            Get(index.key(first_ms), index.key(end_ms), MAX_LISTED, keys_only=True)
-            for index in listed
-        ]
-        periods = {}
-        for index, page in zip(listed, await self._store.read(*gets), strict=True):
-            times = [first_ms - 1, *(index.parse_ms(pair.key) for pair in page.pairs)]
-            periods[index] = choose_gaps(times if page.more else [*times, end_ms], end_ms)
-        periods[unmarked] = periods[active]
-        self._gaps = sorted(
+    async def _rewind(self, group: _IndexGroup, first_ms: int, end_ms: int) -> None:
+        listed = group.indexes[0]
+        get = Get(listed.key(first_ms), listed.key(end_ms), MAX_LISTED, keys_only=True)
+        (page,) = await self._store.read(get)
+        times = [first_ms - 1, *(listed.parse_ms(pair.key) for pair in page.pairs)]
+        group.gaps = [
             KeyRange(index.key(start), index.key(end))
-            for index, gaps in periods.items()
-            for start, end in gaps
+            for start, end in choose_gaps(times if page.more else [*times, end_ms], end_ms)
+            for index in group.indexes
+        ]
+
+
+class _IndexGroup:
+    """Indexes that have the gaps of the first one. A poll waits for no other group's rewind."""
+
+    def __init__(self, *indexes: _TimeIndex) -> None:
+        self.indexes = indexes
+        self.gaps: list[KeyRange] = []
+        self.epoch = 0
+        self.rewound_at = -inf
+        self.rewinding = asyncio.Lock()
+
+    def overlaps(self, get: Get, first_ms: int, end_ms: int) -> bool:
+        return any(
+            get.key < index.key(end_ms) and index.key(first_ms) < get.end for index in self.indexes
         )
 
 

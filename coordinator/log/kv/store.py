@@ -306,8 +306,8 @@ class LogStore:
 
     async def read_indexes(self, *gets: Get) -> Sequence[GetResult]:
         """Read ranges on one snapshot. In a poll, skip their gaps; see `gaps`."""
-        if self.gaps is not None and await self.gaps.should_skip():
-            return await self.gaps.read(gets)
+        if self.gaps is not None and (gaps := await self.gaps.find_gaps(gets)):
+            return await self.gaps.read(gets, gaps)
         return [await self.read_range(*gets)] if len(gets) == 1 else await self.read(*gets)
 
     async def read_keys(self, *keys: bytes) -> list[KeyValue | None]:

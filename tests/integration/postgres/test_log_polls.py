@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from math import inf
 
 import psycopg
 import pytest
@@ -15,8 +14,11 @@ from syncpoint.coordinator.log.kv import gaps
 from syncpoint.coordinator.log.polls import polling
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.stores import batching
+from syncpoint.coordinator.stores.operations import Get, KVTransaction
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
-from syncpoint.coordinator.stores.postgresql.sql import create_tables_sql
+from syncpoint.coordinator.stores.postgresql.sql import PreparingBinder, create_tables_sql
+from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.saga.journal import codec
 from syncpoint.saga.worker import queue
 from tests.support.servers.postgres import new_database, new_server, query
@@ -53,10 +55,10 @@ def url(server):
 
 
 @pytest.fixture
-async def log(url, monkeypatch):
-    monkeypatch.setattr(gaps, "REWIND_SECONDS", inf)
+async def log(url):
     log, _ = open_log(url)
     await log.open()
+    advance_clock(log, 0)
     yield log
     await log.close()
 
@@ -97,10 +99,16 @@ def delete_an_hour_of_keys(url):
         connection.execute("DELETE FROM syncpoint.log WHERE created = 0")
 
 
+def advance_clock(log, seconds):
+    """Advance the clock that times the rewinds, and stop it there."""
+    now = log._store.gaps._clock() + seconds
+    log._store.gaps._clock = lambda: now
+
+
 async def pass_rewind_intervals(log, count=2):
     for _ in range(count):
         await log.set_metadata("uses", "an xid")
-        log._store.gaps._checked_at = -inf
+        advance_clock(log, 60)
         await list_runnable(log, 0)
 
 
@@ -115,7 +123,8 @@ async def start(log, name, age_ms, due_ms=0):
     return run
 
 
-async def test_concurrent_polls_share_a_request_except_for_counts(log, visits):
+async def test_concurrent_polls_share_a_request_except_for_counts(log, visits, monkeypatch):
+    monkeypatch.setattr(batching, "MAX_SHARED_SECONDS", 60.0)
     await start(log, "later", 0, now_ms() + HALF_HOUR_MS)
     await log.set_metadata("name", "value")
     visits.clear()
@@ -173,8 +182,31 @@ async def test_rewind_finds_a_late_write(log, snapshot, cause, is_marked):
     assert await list_runnable(log, 0) == []
     assert await list_runnable(log, None) == ["late"]
     if cause == "interval":
-        await pass_rewind_intervals(log, 1)
+        advance_clock(log, 11)  # the work must be done within 20 seconds
     assert await list_runnable(log, int(cause == "member ended")) == ["late"]
+
+
+async def test_recovery_does_not_wait_for_the_rewind_of_sagas(log, url, snapshot, visits):
+    delete_an_hour_of_keys(url)
+    await pass_rewind_intervals(log)
+    visits.clear()
+    with polling(1):
+        await POLLS["scan"](log)
+    assert DELETED <= sum(visits) < 2 * DELETED
+
+
+async def test_prepared_reads_of_a_large_log_start_no_parallel_workers(log, url):
+    rows = "SELECT sha256(int8send(n)), '', 1, 1 FROM generate_series(1, 20000) AS n"
+    query(url, f"INSERT INTO syncpoint.log {rows}; ANALYZE syncpoint.log")
+    counts = Get(b"a", b"b", count_only=True), Get(b"b", b"c", count_only=True)
+    access = collect_access_set(KVTransaction(then=counts))
+    message = log._client.statements.begin_read(access, lambda _: "true", PreparingBinder({}))
+    prologue, _, read = message.rpartition("EXECUTE")
+    with psycopg.connect(url, autocommit=True) as connection:
+        connection.execute("SET parallel_setup_cost = 10")  # as with a hundred times the rows
+        connection.execute(prologue)
+        plan = str(connection.execute(f"EXPLAIN EXECUTE {read}").fetchall())
+    assert "log_pkey" in plan and "Gather" not in plan
 
 
 async def test_polls_skip_nothing_after_the_snapshot_has_ended(log, snapshot):
