@@ -40,7 +40,6 @@ from ..log.base import (
 )
 from ..log.polls import polling
 from ..members.base import Heartbeat, drop_disconnected
-from ..members.duties import LOG_PROBLEM
 from ..members.jobs import ElectedJob, Pause, RoundResult
 from ..model import (
     Branch,
@@ -52,7 +51,7 @@ from ..model import (
 )
 from ..participant import Participant
 from ..runtime.log_setup import log_branch, log_event, log_transaction
-from ..runtime.scheduling import now_ms, run_background_job, run_concurrently
+from ..runtime.scheduling import now_ms, run_concurrently
 from .circuit_breaker import UnlistedParticipant
 from .driver import TransactionDriver
 from .engine import TransactionEngine
@@ -143,12 +142,9 @@ class RecoveryLoop:
         A failed sweep is logged, and the next one retries.
         """
         engine = self._engine
-        duties = engine.duties
         engine.cluster.announce_sweeps(())
         # A check for lost markers reads every partition, so it has its own job, which waits first.
-        wait_for_markers = partial(
-            duties.wait_for_costly_round, MARKER_CHECK_SECONDS, self._sweeps_marker_writer
-        )
+        markers = ElectedJob(engine.duties, "lost-markers", self._list_marker_duties)
         try:
             await run_concurrently(
                 self._job.run(
@@ -159,7 +155,7 @@ class RecoveryLoop:
                     report=self._report_failed_round,
                     is_urgent=True,
                 ),
-                run_background_job("lost-markers", self._watch_markers, wait_for_markers),
+                markers.run_costly(self._watch_markers, lambda: MARKER_CHECK_SECONDS),
             )
         finally:
             engine.cluster.announce_sweeps(())
@@ -226,7 +222,6 @@ class RecoveryLoop:
 
     def _report_failed_round(self, error: Exception, _failures: int) -> None:
         if isinstance(error, LogUnavailable):
-            self._engine.duties.note_problem(LOG_PROBLEM)
             self._logger.warn("the log", str(error))
         else:
             message = "a round of the sweep failed"
@@ -726,8 +721,9 @@ class RecoveryLoop:
 
     # Lost markers.
 
-    def _sweeps_marker_writer(self) -> bool:
-        return not find_marker_writers(self._engine).keys().isdisjoint(self._engine.swept)
+    def _list_marker_duties(self) -> list[str]:
+        writers = find_marker_writers(self._engine)
+        return [duty for duty, name in self._list_duties().items() if name in writers]
 
     async def _watch_markers(self) -> None:
         unreachable = {} if self.latest is None else dict(self.latest.unreachable)

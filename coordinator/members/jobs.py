@@ -10,10 +10,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import nullcontext
 from enum import Flag, auto
+from functools import partial
 from typing import NamedTuple
 
+from ..errors import LogUnavailable
 from ..runtime.scheduling import run_background_job
-from .duties import CALL, EXTRA_ROUNDS, TURN_ROUNDS, Duties
+from .duties import CALL, EXTRA_ROUNDS, LOG_PROBLEM, TURN_ROUNDS, Duties
 
 
 class RoundResult(Flag):
@@ -39,8 +41,9 @@ class ElectedJob:
     """One periodic job of this member. Without a duty, a turn or work of its own, it rests.
 
     Args:
-        name: Names the job in the log event `job-failed`.
-        list_duties: Returns the duties and calls to offer at present.
+        name: Names the job in the log event `job-failed`, and in this member's problems.
+        list_duties: Returns the duties and calls to offer at present. Jobs that stop together may
+            share a duty.
 
     Attributes:
         is_holder: True if it held any of its duties at the last `update_offers`.
@@ -80,7 +83,8 @@ class ElectedJob:
             choose_pause: Called after each round.
             has_own_work: Returns whether a round is needed even without a duty or a turn.
             stand_by: Runs in place of a round that is not needed.
-            report: Logs an error, given the number of consecutive failures. Default: `job-failed`.
+            report: Logs an error, given the number of consecutive failures. The default logs
+                `job-failed`, except for an outage of the log, which sweeps and scans report.
             is_urgent: A holder calls for help while a round takes over `SLOW_SECONDS`.
         """
         duties = self._duties
@@ -95,7 +99,10 @@ class ElectedJob:
                             self.note(result)
                 elif stand_by is not None:
                     await stand_by()
-            except Exception:
+            except Exception as error:
+                is_outage = isinstance(error, LogUnavailable)
+                problem = LOG_PROBLEM if is_outage else f"the background job {self._name} fails"
+                duties.note_problem(problem)
                 self.note(RoundResult.FAILED)
                 raise
 
@@ -106,13 +113,35 @@ class ElectedJob:
                 run_round_if_needed,
                 lambda: self._wait(choose_pause()),
                 immediately=True,
-                expected=() if report is None else (Exception,),
+                expected=(LogUnavailable,) if report is None else (Exception,),
                 report=report,
             )
         finally:
             duties.listeners.remove(self.wake)
-            self._has_stopped = True
-            self.update_offers()
+            self._stop()
+
+    async def run_costly(
+        self,
+        run_round: Callable[[], Awaitable[None]],
+        choose_seconds: Callable[[], float],
+        *,
+        report_outage: Callable[[Exception, int], None] | None = None,
+    ) -> None:
+        """Like `run`, for work that is not urgent. It waits first, and no pause ends early.
+
+        A failure is only logged, since more turns would not bring such a round forward.
+        """
+        wait = partial(self._duties.wait_for_costly_round, is_holder=self.update_offers)
+        try:
+            await run_background_job(
+                self._name,
+                run_round,
+                lambda: wait(choose_seconds()),
+                expected=(LogUnavailable,),
+                report=report_outage,
+            )
+        finally:
+            self._stop()
 
     def update_offers(self) -> bool:
         """Offer the job's present duties in place of its earlier ones, and return `is_holder`."""
@@ -138,6 +167,10 @@ class ElectedJob:
     def wake(self) -> None:
         """End the present pause, or the next one if a round is running."""
         self._is_woken.set()
+
+    def _stop(self) -> None:
+        self._has_stopped = True
+        self.update_offers()
 
     def _begin_round(self) -> None:
         try:

@@ -30,6 +30,8 @@ MAX_JOB_BACKOFF_SECONDS = 0.25
 TICK_SECONDS = 0.5
 MIN_PAUSE_SHARE = 0.75
 """The part of a pause that remains when it is shortened to reach a tick."""
+EARLY_TIMER_SECONDS = 0.001
+"""A timer may fire early by the resolution of its loop's clock, and still counts as on its tick."""
 
 
 def now_ms() -> int:
@@ -136,7 +138,7 @@ class Ticker:
         now = self._loop.time()
         for step in 2 * TICK_SECONDS, TICK_SECONDS:
             if seconds % step == 0:
-                steps = round(now + seconds - self._origin, 6) // step
+                steps = (now + EARLY_TIMER_SECONDS + seconds - self._origin) // step
                 return max(self._origin + steps * step, now + MIN_PAUSE_SHARE * seconds)
         return now + seconds
 

@@ -24,7 +24,7 @@ from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.locks.waiters import get_waiters
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.base import SagaWorker
-from syncpoint.coordinator.members.jobs import RoundResult
+from syncpoint.coordinator.members.jobs import ElectedJob, RoundResult
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import emit, log_event
 from syncpoint.coordinator.runtime.scheduling import (
@@ -53,12 +53,11 @@ from .executor import StepExecutor, logger
 from .fitness import WorkerFitness
 from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
-from .priority import ADVANCE_INTERVAL
 from .queue import MAX_BATCH, WorkQueue
 from .scanner import SagaScanner
 from .scheduler import Scheduler
 from .stats import SagaCensus
-from .takeovers import WAKE_PARKED_INTERVAL, SagaTakeovers
+from .takeovers import ParkedTimers, SagaTakeovers
 from .thread_pool import SagaThreadPool
 from .watch_list import Block, Handover, WatchList
 
@@ -132,19 +131,23 @@ class SagaEngine:
         interval = self.engine.settings.sweep_interval
         run_job = partial(run_background_job, expected=(LogUnavailable,))  # scans report an outage
         periodic: list[tuple[str, Callable[[], Awaitable[None]], float]] = [
-            ("saga-head-starts", self.queue.head_starts.advance_due, ADVANCE_INTERVAL),
             ("saga-unload", self._unload_idle, UNLOAD_INTERVAL),
             ("saga-release", self.fitness.release_blocked, UNLOAD_INTERVAL),
             ("saga-parked", partial(self.takeovers.retry_parked, set()), interval),
-            ("saga-parked-timers", self.takeovers.wake_parked, WAKE_PARKED_INTERVAL),
         ]
         sleep = self.engine.duties.ticker.sleep
         jobs = [
             self.scanner.run(),
             self.queue.run(),
+            self.queue.head_starts.run(),
+            ParkedTimers(self, self._sagas.functions.keys()).run(),
             run_job("saga-events", self._poll_events, self._wait_for_event_poll),
             *(run_job(name, work, partial(sleep, seconds)) for name, work, seconds in periodic),
-            run_job("saga-purge", self._purge, self._wait_for_purge, report=_report_failed_purge),
+            self.create_job("saga-purge").run_costly(
+                self._purge,
+                lambda: PURGE_INTERVAL * random.uniform(0.5, 1.5),
+                report_outage=_report_failed_purge,
+            ),
             SagaCensus(self, self._sagas.functions).run(),
         ]
         self._background = [*map(asyncio.create_task, jobs), self.scheduler.start()]
@@ -415,6 +418,10 @@ class SagaEngine:
         """Return whether this process finds work for all that have the same sagas."""
         return bool(self._background) and self.scanner.job.update_offers()
 
+    def create_job(self, name: str) -> ElectedJob:
+        """Return a job that is the duty of the processes for which `is_elected` is true."""
+        return ElectedJob(self.engine.duties, name, lambda: [self.name_duty("sagas")])
+
     def name_duty(self, job: str) -> str:
         """Return the duty of doing a job for the processes with the same sagas."""
         sagas = self._sagas
@@ -455,10 +462,6 @@ class SagaEngine:
             or (record.inactivity is not None and record.inactivity.has_warned)
         ]
         return describe_worker(self._services.names, list(self._sagas.functions), rejected)
-
-    async def _wait_for_purge(self) -> None:
-        seconds = PURGE_INTERVAL * random.uniform(0.5, 1.5)
-        await self.engine.duties.wait_for_costly_round(seconds, self.is_elected)
 
     async def _purge(self) -> None:
         result = await self._purge_sagas(self.journal, build_tombstone)

@@ -16,6 +16,7 @@ from itertools import count, takewhile
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.members.jobs import Pause
 
 from ..journal.store import WOKEN_AHEAD, advance_mark, get_ahead_ms, iter_due_pages
 from .polling import run_in_batches
@@ -50,11 +51,17 @@ class HeadStartSearch:
         self._functions = functions
         self._advanced_to_ms = WOKEN_AHEAD
         self._list_at = 0.0
+        self._job = host.create_job("saga-head-starts")
 
-    async def advance_due(self) -> None:
-        """If elected, move the sagas forward whose start time or timer came during a backlog."""
+    async def run(self) -> None:
+        """Until cancelled, move sagas forward whose start time or timer came during a backlog."""
+        await self._job.run(self._advance_due, lambda: Pause(ADVANCE_INTERVAL))
+
+    async def _advance_due(self) -> None:
         host = self._host
-        if not (host.queue.has_backlog and host.is_elected()):
+        # A member's first search reads the whole backlog, which is too much for a routine turn.
+        is_needed = self._job.is_holder or host.engine.duties.is_help_needed
+        if not (host.queue.has_backlog and is_needed):
             return
         first_ms = self._advanced_to_ms + 1
         last_ms = host.clock.now_ms() - ADVANCE_LAG_MS

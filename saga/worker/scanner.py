@@ -24,7 +24,7 @@ from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.log.polls import iter_polled, polling
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
+from syncpoint.coordinator.members.jobs import Pause, RoundResult
 from syncpoint.coordinator.model import MemberId, RunId
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
@@ -102,7 +102,7 @@ class SagaScanner:
         self._reconciled_at = -inf
         """When the last pass ended, unless the next one has begun or must not wait."""
         self._reconciled_to: RunId | None = None
-        self.job = ElectedJob(host.engine.duties, "saga-scan", lambda: [host.name_duty("sagas")])
+        self.job = host.create_job("saga-scan")
         self._has_seen_sagas = False
         self._scan_seconds = 0.0
         self._saw_old_release = False  # since the last reconciliation began

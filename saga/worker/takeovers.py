@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
@@ -16,7 +17,8 @@ from weakref import WeakKeyDictionary
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.members.jobs import RoundResult
+from syncpoint.coordinator.members.duties import TURN_SPACING
+from syncpoint.coordinator.members.jobs import Pause, RoundResult
 from syncpoint.coordinator.model import RunId
 
 from ..core.model import JournalEntry, SagaParked, TakeoverNoted, TakeoverStage, WriterToken
@@ -50,6 +52,34 @@ WAKE_PARKED_AHEAD_MS = 30_000
 
 _suspects: WeakKeyDictionary[object, dict[RunId, _Suspect]] = WeakKeyDictionary()
 """The suspects of each coordinator. Its engines share their trials, since they crash together."""
+
+
+class ParkedTimers:
+    """Enqueues the sagas with a parked step whose timer is nearly due."""
+
+    def __init__(self, host: SagaEngine, functions: Collection[str]) -> None:
+        self._host = host
+        self._functions = functions
+        self._job = host.create_job("saga-parked-timers")
+        self._has_succeeded = False
+
+    async def run(self) -> None:
+        """Look for such sagas until cancelled."""
+        await self._job.run(self._enqueue_due, self._choose_pause)
+
+    def _choose_pause(self) -> Pause:
+        # Other members must notice a turn while its connections are still open.
+        can_rest = self._job.is_holder and self._has_succeeded
+        return Pause(WAKE_PARKED_INTERVAL if can_rest else TURN_SPACING)
+
+    async def _enqueue_due(self) -> None:
+        host = self._host
+        self._has_succeeded = False
+        now_ms = host.clock.now_ms()
+        marks = PARKED_MARKS.start, PARKED_MARKS.start + now_ms + WAKE_PARKED_AHEAD_MS
+        async for page in iter_due_pages(host.journal, *marks, self._functions):
+            await run_in_batches(partial(host.queue.put, due_ms=now_ms), page)
+        self._has_succeeded = True
 
 
 class SagaTakeovers:
@@ -180,17 +210,6 @@ class SagaTakeovers:
             ):
                 await run_in_batches(self._load, page)
             tried.update(names)
-
-    async def wake_parked(self) -> None:
-        """If elected, enqueue the sagas with a parked step whose timer is nearly due."""
-        host = self._host
-        if not host.is_elected():
-            return
-        now_ms = host.clock.now_ms()
-        last_ms = PARKED_MARKS.start + now_ms + WAKE_PARKED_AHEAD_MS
-        names = self._sagas.functions.keys()
-        async for page in iter_due_pages(host.journal, PARKED_MARKS.start, last_ms, names):
-            await run_in_batches(partial(host.queue.put, due_ms=now_ms), page)
 
     async def continue_claimed(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
         """Continue a saga from the queue. One that may crash processes is left to a scan."""

@@ -74,6 +74,13 @@ async def test_pause_is_shortened_to_a_tick_within_limits(member, pause, round_s
     assert member.rounds == times
 
 
+async def test_job_keeps_to_the_tick_if_timers_fire_early(member):
+    await asyncio.sleep(0.9996)
+    member.start(is_holder=True)
+    await asyncio.sleep(2.1)
+    assert member.rounds == [1, 2, 3]
+
+
 async def test_job_rests_until_it_gains_the_duty_and_then_returns_to_the_tick(member):
     member.names.append(CALL + "sweep")
     member.start(is_holder=False)

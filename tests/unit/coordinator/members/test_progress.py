@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -19,10 +20,11 @@ from syncpoint import Coordinator, Sagas, Settings
 from syncpoint._operations.server.health import HealthMonitor
 from syncpoint.coordinator.engine.recovery import RECOVERY_WAIT_SECONDS, STARTUP_WAIT_SECONDS
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.members.duties import Duties
+from syncpoint.coordinator.members.duties import LOG_PROBLEM, Duties
 from syncpoint.coordinator.members.kv import KVMembership
 from syncpoint.coordinator.runtime.scheduling import LONG_IDLE_TIMEOUT, SHORT_IDLE_TIMEOUT
 from syncpoint.participants.memory import Memory, MemoryStore
+from syncpoint.saga.journal.store import PARKED_MARKS
 from syncpoint.testing import crash_at
 from tests.support.coordinator import optimistic_store
 from tests.support.virtual_time import virtual_clock
@@ -122,6 +124,15 @@ class Process:
         async def report(due: datetime) -> None:
             await note(due.timestamp())
 
+        @sagas.step(harmless=True, attempts=1, exhausted="park")
+        async def fail() -> None:
+            raise KeyError
+
+        @sagas.saga
+        async def park(seconds: float) -> None:
+            await asyncio.wait_for(fail(), seconds)
+
+        self.park = park
         self.job = job
         self.listen = listen
 
@@ -264,6 +275,36 @@ async def timer(cluster, healthy):
     return lambda: 1 in healthy.done
 
 
+async def timer_of_parked_saga(cluster, healthy):
+    await cluster.processes[0].park.with_id("parked").start(70)
+    await asyncio.sleep(3)
+    await cluster.impair()
+
+    async def is_enqueued() -> bool:
+        return (await healthy.sagas.engine().journal.find_saga("parked")).due_ms not in PARKED_MARKS
+
+    assert not await is_enqueued()
+    await asyncio.sleep(32)  # until `WAKE_PARKED_AHEAD_MS` before the timer
+    return is_enqueued
+
+
+async def head_start(cluster, healthy):
+    client = await cluster.add(is_client=True)
+    urgent = client.job.with_id("urgent").ahead(timedelta(hours=1))
+    await urgent.at(timedelta(seconds=10)).enqueue(0)
+    for worker in cluster.processes[:8]:
+        worker.sagas.engine().queue.count_room = lambda: 0
+        worker.sagas.engine().capacity.take_passing_room = lambda: 0
+    since_ms = time.time() * 1000
+    await cluster.impair()
+    await asyncio.sleep(5)
+
+    async def is_ahead() -> bool:
+        return 0 < (await healthy.sagas.engine().journal.find_saga("urgent")).due_ms < since_ms
+
+    return is_ahead
+
+
 async def start_listener(cluster) -> Process:
     client = await cluster.add(is_client=True)
     await cluster.processes[0].listen.with_id("listener").start()
@@ -322,6 +363,8 @@ BOUNDS = {
     takeover: {"login": PROMPT, "silent": PROMPT, "key": PROMPT},
     queue: LOG_FAULTS | {"key": PROMPT, "overload": PROMPT},
     timer: LOG_FAULTS | {"key": PROMPT, "overload": PROMPT},
+    timer_of_parked_saga: {"login": PROMPT, "silent": SLOW},
+    head_start: {"login": PROMPT},
     woken_saga: LOG_FAULTS | {"key": PROMPT},
     event_delivery: {"login": PROMPT, "silent": PROMPT, "key": PROMPT},
     schedule: LOG_FAULTS | {"key": PROMPT, "overload": PROMPT},
@@ -479,3 +522,26 @@ async def test_heartbeat_reports_problem_only_while_it_lasts(cluster, fault, pro
     assert problem in await read_problems(fault, PROMPT)
     assert await read_problems("", 2 * PROMPT) == ()
     assert await read_problems(fault, 3) == ()
+
+
+@pytest.mark.parametrize(
+    ("method", "job"),
+    [
+        ("scan", "recovery"),
+        ("runnable_sagas", "saga-scan"),
+        ("runnable_sagas", "saga-queue"),
+        ("runnable_sagas", "saga-parked-timers"),
+    ],
+)
+@pytest.mark.parametrize("error", [KeyError, LogUnavailable])
+async def test_heartbeat_reports_a_job_that_keeps_failing(cluster, method, job, error) -> None:
+    async def fail(*args, **options):
+        raise error("broken")
+
+    engine = (await cluster.add()).coordinator.engine()
+    with patch.object(type(engine.log), method, fail):
+        await asyncio.sleep(2 * PROMPT)
+    problem = f"the background job {job} fails" if error is KeyError else LOG_PROBLEM
+    assert problem in engine.cluster.build_heartbeat().problems
+    await asyncio.sleep(PROMPT)
+    assert not engine.cluster.build_heartbeat().problems
