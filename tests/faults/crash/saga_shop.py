@@ -8,6 +8,7 @@ each with the steps of an order.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import signal
 from collections import Counter
@@ -24,6 +25,7 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.handles import Handle
+from syncpoint.saga.worker import ownership
 
 if TYPE_CHECKING:
     from tests.faults.crash.fault_injection import ControlChannel
@@ -223,7 +225,9 @@ class BoundaryCounter:
 
 async def buy(plan: Plan, wire: ControlChannel) -> None:
     """Place the plan's order, and report the outcome."""
-    # It recovers no other sagas, so that it counts only its own boundaries.
+    # It takes over other sagas only when it starts or a member dies. They do not cause its death,
+    # so it must not count that against them.
+    ownership.SUSPECT_CRASHES = math.inf
     shop = Shop(plan.log, plan.accounts, plan.ledger, look_interval=3600.0)
     async with shop.coordinator:
         points = BoundaryCounter(plan, wire)
