@@ -85,10 +85,11 @@ async def _until_commits_wait(url: str) -> None:
     """Commit repeatedly until a commit waits, because a reload takes effect asynchronously."""
     commit_something = "SELECT pg_logical_emit_message(true, 'syncpoint', 'something')"
     async with await psycopg.AsyncConnection.connect(url, autocommit=True) as session:
+        pid = session.info.backend_pid
 
         async def commit_waits() -> bool:
             commit = asyncio.create_task(session.execute(commit_something))
-            await until(lambda: commit.done() or sessions_waiting_for_standby(url))
+            await until(lambda: commit.done() or pid in sessions_waiting_for_standby(url))
             waits = not commit.done()
             if waits:
                 await session.cancel_safe()

@@ -87,7 +87,7 @@ async def test_idle_worker_rereads_a_backlog_only_at_the_longest_delay(function,
         monkeypatch.setattr(log, "runnable_sagas", list_slowly)
         await asyncio.sleep(MAX_REWIND_DELAY)
         passes.clear()
-        await asyncio.sleep(4 * MAX_REWIND_DELAY)
+        await asyncio.sleep(3.9 * MAX_REWIND_DELAY)  # four whole delays could touch five passes
     assert 3 <= len(passes) <= 4
 
 
