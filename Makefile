@@ -61,6 +61,8 @@ test: setup  ## run `make check` and the main tests; AREA=postgres runs all test
 test-all: test  ## run `make test`, then the tests of other servers, browsers and older releases
 	$(if $(AREA),,@$(MAKE) --no-print-directory test-remainder)
 
+# Its tests start many servers and processes. More workers would only starve those.
+test-remainder: PARALLEL = logical
 test-remainder: $(COLLECTED)-remainder
 	@$(PYTEST) --suite=remainder
 
