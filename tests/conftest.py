@@ -15,6 +15,7 @@ from syncpoint.coordinator import log
 from syncpoint.coordinator.embedded.etcd import PREFER_DEBIAN
 from syncpoint.coordinator.embedded.process import ProcessGroup
 from syncpoint.coordinator.engine import recovery
+from tests.support.coordinator.background_jobs import no_periodic_sweeps, no_slow_transactions
 from tests.support.coordinator.deadlock_detection import deadlock_detection, no_lock_wait_queries
 from tests.support.coordinator.demo_databases import config, made_log, stage
 from tests.support.coordinator.log_records import records
@@ -148,6 +149,8 @@ __all__ = [
     "mysql_server",
     "new_brokers",
     "no_lock_wait_queries",
+    "no_periodic_sweeps",
+    "no_slow_transactions",
     "paxos",
     "paxos_servers",
     "postgres_server",

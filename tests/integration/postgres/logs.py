@@ -26,14 +26,15 @@ async def open_log_with_harness(url):
 async def cancel_replication_wait(url, application, task):
     """Cancel the next wait of `application` for a standby. `task` must not finish first."""
     waiters = (
-        "SELECT pid FROM pg_stat_activity "
+        "SELECT pid, query_start FROM pg_stat_activity "
         f"WHERE wait_event = 'SyncRep' AND application_name = '{application}'"
     )
     await until(lambda: task.done() or query(url, waiters))
     assert not task.done(), f"{application} returned without waiting for the standby"
-    for (pid,) in query(url, waiters):
+    for pid, started in query(url, waiters):
         query(url, f"SELECT pg_cancel_backend({pid})")
-        await until(lambda pid=pid: (pid,) not in query(url, waiters))
+        # By the next poll, the same session may be waiting in its next request.
+        await until(lambda wait=(pid, started): wait not in query(url, waiters))
 
 
 def replace_server(server, replacement):

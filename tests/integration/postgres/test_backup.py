@@ -66,6 +66,7 @@ async def test_restored_branch_is_committed_while_record_exists(restored: Restor
     assert bank.balances() == (70, 130) and bank.in_doubt() == []
 
 
+@pytest.mark.usefixtures("no_periodic_sweeps")
 async def test_restored_branch_below_horizon_is_quarantined(
     restored: Restored,
 ) -> None:

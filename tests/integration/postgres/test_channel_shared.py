@@ -44,6 +44,7 @@ def _transfer_blocking(bank: Bank) -> None:
         bank.ledger.blocking.connection().execute(GIVE)
 
 
+@pytest.mark.usefixtures("no_periodic_sweeps")
 async def test_threads_and_loop_share_one_connection(database: str, second_database: str) -> None:
     bank = Bank((database, second_database), pool_size=1)
     async with bank.coordinator:
@@ -112,6 +113,7 @@ async def test_random_cancellation_leaks_nothing(database: str, second_database:
     assert bank.balances() == (alice - 1, bob + 1)
 
 
+@pytest.mark.usefixtures("no_periodic_sweeps")
 def test_many_threads_leak_nothing(database: str, second_database: str) -> None:
     with blocking_bank((database, second_database), pool_size=2) as bank:
         with ThreadPoolExecutor(4) as threads:

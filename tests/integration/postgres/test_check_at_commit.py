@@ -69,6 +69,7 @@ def checks(bank, name, monkeypatch):
     return found
 
 
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_check_travels_with_commit_while_branches_record_decisions(bank, client, checks):
     for _ in range(2):
         await client.transfer(bank, TAKE)

@@ -186,6 +186,7 @@ def test_foreign_read_commits(disturbed: FaultyBank, databases: Databases, face:
         ("SELECT count(*) FROM account", Fault.LOSE_ANSWER, COMMITTED, 2),
     ],
 )
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_lost_commit_is_retried_only_without_side_effects(
     databases: Databases, statement: str, fault: Fault, told: str, runs: int
 ) -> None:
@@ -221,6 +222,7 @@ async def test_lost_commit_is_retried_only_without_side_effects(
     assert databases.notes() == (["x"] if "writes" in statement and told == COMMITTED else [])
 
 
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_foreign_write_in_single_branch_commits_or_is_unknown(
     databases: Databases,
 ) -> None:

@@ -460,6 +460,7 @@ async def test_session_lost_after_begin_is_not_replaced(client, database):
     await terminating
 
 
+@pytest.mark.usefixtures("no_periodic_sweeps")
 async def test_unreachable_server_fails_first_statement_retryably(client, proxy):
     async def body(connection):
         proxy.on(b"BEGIN", Fault.LOSE_REQUEST)

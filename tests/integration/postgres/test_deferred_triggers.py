@@ -94,6 +94,7 @@ async def test_nested_trigger_waits_on_enlisted_connection(path, driver, databas
 
 
 @pytest.mark.parametrize("path", ["one phase", "fast", "checked", "decision"])
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_trigger_runs_as_role_of_transaction(path, database, second_database):
     bank = create_bank(path, database, second_database)
     query(second_database, "GRANT ALL ON sale, line, journal TO pg_monitor")

@@ -348,6 +348,7 @@ async def test_recovery_agrees_after_server_crash(server, tmp_path, point, statu
 
 
 @pytest.mark.parametrize("has_crashed", [False, True])
+@pytest.mark.usefixtures("no_periodic_sweeps")
 async def test_unflushed_xid_is_trusted_until_a_crash(tmp_path, has_crashed) -> None:
     with PrivateServer() as server:
         database = clean_database(server)
@@ -371,6 +372,7 @@ async def test_unflushed_xid_is_trusted_until_a_crash(tmp_path, has_crashed) -> 
         (NOTIFY, "one-phase:after", Status.UNDECIDED, 99),
     ],
 )
+@pytest.mark.usefixtures("no_periodic_sweeps")
 async def test_recovery_after_promotion(server, tmp_path, statement, point, status, balance):
     database = clean_database(server.start())
     shop = Shop(database, tmp_path)

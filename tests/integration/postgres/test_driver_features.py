@@ -19,7 +19,11 @@ from tests.support.marks import long
 from tests.support.participants.http.services import open_shop
 from tests.support.participants.kafka.outbox import create_outbox_table
 from tests.support.participants.postgres.bank import TAKE, Bank
-from tests.support.participants.postgres.branches import interrupt_standby_wait, missing_standby
+from tests.support.participants.postgres.branches import (
+    interrupt_standby_wait,
+    missing_standby,
+    sessions_waiting_for_standby,
+)
 from tests.support.participants.postgres.driver_fixtures import (
     assert_aborted_cleanly,
     bank,
@@ -29,7 +33,7 @@ from tests.support.participants.postgres.driver_fixtures import (
 from tests.support.participants.postgres.drivers import Client, Ignored
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import gids, query
-from tests.support.waiting import until_blocking
+from tests.support.waiting import until, until_blocking
 
 __all__ = ["bank", "client"]
 
@@ -149,7 +153,9 @@ async def test_called_service_enlists_a_driver_connection(
 async def test_driver_branch_votes_no_without_a_synchronous_standby(bank, client):
     async with missing_standby(bank.direct[0]):
         transfer = asyncio.create_task(client.transfer(bank, TAKE))
+        pid, *_ = await until(lambda: sessions_waiting_for_standby(bank.direct[0]))
         await interrupt_standby_wait(bank.direct[0])
+        await until(lambda: pid not in sessions_waiting_for_standby(bank.direct[0]))
         await asyncio.to_thread(until_blocking, lambda: not gids(bank.direct[1]))
     with pytest.raises(TransactionAborted, match="no synchronous standby"):
         await transfer

@@ -64,6 +64,7 @@ async def test_known_writer_prepares_after_the_brief_check(bank, client, sent):
     assert bank.balances() == (99, 101)
 
 
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_one_phase_commit_checks_foreign_tables_but_no_cursors(bank, client, sent):
     await client.transfer(bank, TAKE, give=False)
     assert (count(sent, "pg_foreign_table"), count(sent, FULL_CHECK)) == (1, 0)

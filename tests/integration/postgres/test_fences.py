@@ -186,6 +186,7 @@ async def test_transaction_aborts_after_losing_lock(
         await stale.__aexit__(None, None, None)
 
 
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_single_fenced_database_commits_in_one_phase(
     open_shop: Callable[..., Any], database: str
 ) -> None:

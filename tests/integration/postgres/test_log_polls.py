@@ -45,7 +45,9 @@ POLLS = {
 @pytest.fixture(scope="module")
 def server():
     """Not the shared one, where another test's prepared transaction acts as an old snapshot."""
-    with new_server() as server:
+    server = new_server()
+    server.settings.update(autovacuum="off")  # new statistics change plans, and so the visits
+    with server:
         yield server
 
 

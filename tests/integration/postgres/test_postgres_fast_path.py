@@ -217,6 +217,7 @@ async def test_fast_path_supports_sqlalchemy_session(bank: Bank) -> None:
         assert fast_paths == [True] and bank.balances() == (99, 101)
 
 
+@pytest.mark.usefixtures("no_periodic_sweeps")
 async def test_reader_skips_fast_path_while_writer_uses_it(bank: Bank) -> None:
     """The reader uses the regular path, and its transaction ends with the decision."""
     async with bank.coordinator:
@@ -383,6 +384,7 @@ async def test_fast_path_waits_for_standby_despite_user_settings(
     assert_participant_idle(accounts)
 
 
+@pytest.mark.usefixtures("no_periodic_sweeps")
 async def test_no_vote_rolls_back_other_prepared_branch(bank: Bank) -> None:
     async with bank.coordinator:
         for _ in range(3):

@@ -40,6 +40,8 @@ from tests.support.waiting import PATIENCE, until
 
 __all__ = ["no_response_timeouts"]
 
+pytestmark = pytest.mark.usefixtures("no_periodic_sweeps")
+
 PREPARE = b"PREPARE TRANSACTION"
 # A lock that the transaction asks for when it is prepared, as its deferred trigger does.
 SLOW_PREPARE = """

@@ -195,6 +195,7 @@ async def test_logs_lost_prepare_and_commit_responses(
     assert query(direct, "SELECT note FROM entry") == [(CANARY,)]
 
 
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_logs_lost_one_phase_commit_response(
     bank: TransferRunner,
     postgres_servers: tuple[EmbeddedServer, EmbeddedServer],
