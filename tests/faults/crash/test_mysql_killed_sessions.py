@@ -32,6 +32,7 @@ SELECT 1 FROM information_schema.processlist WHERE info LIKE 'XA %' AND state LI
 @pytest.mark.parametrize("api", long_except(APIS, "pooled"))
 @pytest.mark.parametrize("moment", ["before", "during", "after"])
 @pytest.mark.parametrize("statement", ["XA PREPARE", "ONE PHASE"])
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_mysql_session_killed(mysql_database, monkeypatch, api, moment, statement):
     database = mysql_database
     # One statement per message, so that the proxy can stop the session between any two.

@@ -250,6 +250,7 @@ def test_setup_sql_enables_prepared_transactions_after_restart() -> None:
         assert query(url, "SHOW max_prepared_transactions") == [("100",)]
 
 
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_exception_example_tells_outcomes_apart(names: dict[str, Any], database: str) -> None:
     async with names["coordinator"] as coordinator:
         for retryable, expected in [(True, "try again"), (False, "failed")]:

@@ -134,12 +134,15 @@ async def test_rebalance_neither_duplicates_nor_skips_records(
 
     async with running(billing.consumer(topic), handler("second")) as second:
         await until(lambda: by["second"] >= 5)
-        async with running(billing.consumer(topic), handler("first")):
+        first = billing.consumer(topic)
+        async with running(first, handler("first")):
             await publish(broker.bootstrap_servers, topic, notes(60, 120))
+            await until(lambda: first._cursors)  # a slow rebalance leaves it none of those records
+            await publish(broker.bootstrap_servers, topic, notes(120, 160))
             await until(lambda: by["first"] >= 5)
             second.cancel()
-            await until_entered(billing, lambda found: len(set(found)) == 120)
-    assert await billing.entered() == notes(0, 120)
+            await until_entered(billing, lambda found: len(set(found)) == 160)
+    assert await billing.entered() == notes(0, 160)
 
 
 async def test_consumer_that_lost_its_partition_commits_nothing(

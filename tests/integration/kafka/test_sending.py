@@ -11,6 +11,7 @@ from aiokafka import AIOKafkaProducer
 
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.participants.kafka.embedded import Brokers
+from syncpoint.participants.kafka.twophase import transactional_ids
 from tests.support.participants.kafka.sending import (
     RequestRecorder,
     SendingService,
@@ -62,7 +63,11 @@ async def test_record_can_be_awaited_in_body(store: SendingService) -> None:
     assert values(await read_committed(store.servers, store.topic)) == {"one"}
 
 
-async def test_short_transaction_sends_each_request_once(store: SendingService) -> None:
+async def test_short_transaction_sends_each_request_once(
+    store: SendingService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # After the cooldown, the second transaction would reuse the id of the first.
+    monkeypatch.setattr(transactional_ids, "COOLDOWN_SECONDS", PATIENCE)
     async with store.coordinator.transaction(timeout=PATIENCE):
         for partition in range(3):  # a new partition's leader may not be ready yet
             await store.events.send(store.topic, b"warm", partition=partition)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from syncpoint import Coordinator
 from syncpoint.mysql import MySQL
 
 
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_recovery_ignores_one_phase_commit_in_progress(mysql_database, tmp_path):
     stock = MySQL("stock", mysql_database.url)
 

@@ -71,6 +71,7 @@ async def finish(end, branch):
         (b"ONE PHASE", Fault.LOSE_ANSWER, False, True),
     ],
 )
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_lost_message(mysql_database, api, request_, fault, two_phase, commits):
     async with (
         Proxy(mysql_database.server.port) as proxy,
@@ -330,6 +331,7 @@ async def test_purge_runs_at_startup(mysql_database, tmp_path, monkeypatch):
         assert count_markers(mysql_database) == 0
 
 
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_lost_one_phase_commit_is_unknown_after_a_purge(mysql_database):
     async with (
         Proxy(mysql_database.server.port) as proxy,
