@@ -186,6 +186,7 @@ async def test_failure_to_reconnect_is_retried(
 ) -> None:
     connect = aiokafka_compat.connect
     errors = [error] * 5
+    sent = ["before"]
 
     async def fail_at_first(*arguments: Any) -> Any:
         if errors:
@@ -197,8 +198,9 @@ async def test_failure_to_reconnect_is_retried(
         monkeypatch.setattr(aiokafka_compat, "connect", fail_at_first)
         while errors:  # a connection that a sweep was just opening survives the first time
             await KafkaHarness(store.servers, store.topic).disconnect(store.events)
-            await (await store.events.send(store.topic, b"after"))
-    assert values(await read_committed(store.servers, store.topic)) == {"before", "after"}
+            sent.append(f"after {len(sent)}")
+            await (await store.events.send(store.topic, sent[-1].encode()))
+    assert values(await read_committed(store.servers, store.topic)) == set(sent)
 
 
 async def test_init_producer_id_is_retried_if_never_sent(store: SendingService) -> None:
