@@ -33,7 +33,7 @@ from syncpoint._operations.server.monitor.poller import ClusterPoller
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.runtime.scheduling import stop_tasks
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.saga.worker.scanner import MAX_RECONCILE_DELAY
+from syncpoint.saga.worker.discovery.scanner import MAX_RECONCILE_DELAY
 from tests.support.servers.etcd import EmbeddedEtcd
 
 FEW = 10

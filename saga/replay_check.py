@@ -43,9 +43,9 @@ from .replay.context_variables import SagaContext
 from .replay.loop import verify_asyncio
 from .sagas import Sagas
 from .serialization.values import RecordedByNewerCode
+from .worker.concurrency.thread_pool import SagaThreadPool
 from .worker.evictable_function import EvictableFunction
 from .worker.ownership import explain_newer_step
-from .worker.thread_pool import SagaThreadPool
 
 ProblemKind = Literal["parked", "unclaimed", "fails", "unreadable", "moved", "expired"]
 

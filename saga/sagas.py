@@ -75,17 +75,18 @@ from .journal.store import find_run
 from .replay.context_variables import ContextVariables, as_optional
 from .replay.loop import verify_asyncio
 from .serialization.exceptions import DeclaredErrorCodec
-from .worker import evictable_function, locks, outbox, step_context
-from .worker.child_calls import ChildCall, RemoteCall
-from .worker.children import choose_remote_id
+from .worker import event_delivery, evictable_function
+from .worker.child_sagas.child_calls import ChildCall, RemoteCall
+from .worker.child_sagas.children import choose_remote_id
 from .worker.clock import WorkerClock
+from .worker.discovery.scheduler import bind_schedule
 from .worker.driver import SagaDriver
 from .worker.engine import SagaEngine
-from .worker.executor import no_barriers_error
 from .worker.handle import BlockingHandleAdapter, LookupHandle, RemoteHandle, RunHandle
-from .worker.locks import SagaLock
-from .worker.scheduler import bind_schedule
-from .worker.step_context import StepContext, current_step
+from .worker.steps import locks, step_context
+from .worker.steps.executor import no_barriers_error
+from .worker.steps.locks import SagaLock
+from .worker.steps.step_context import StepContext, current_step
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -767,7 +768,7 @@ class Sagas:
             ConfigurationError: The transaction was begun by another service or coordinator.
             LogUnavailable: The event may have been sent. Send it again with the same key.
         """
-        await outbox.send(self, starts.validate_saga_id(saga_id), event, value, key)
+        await event_delivery.send(self, starts.validate_saga_id(saga_id), event, value, key)
 
     async def enqueue(
         self,

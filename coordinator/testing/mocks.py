@@ -19,7 +19,7 @@ from syncpoint.saga.definition.remote import RemoteSaga
 from syncpoint.saga.definition.signature import UserFunction
 from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.replay_check import ReplayReport, check_unfinished
-from syncpoint.saga.worker.step_context import NULL_RESULT, current_coordinator, current_step
+from syncpoint.saga.worker.steps.step_context import NULL_RESULT, current_coordinator, current_step
 
 from ..coordinator import Coordinator
 from ..errors import ConfigurationError

@@ -14,7 +14,7 @@ from syncpoint.saga.definition.options import NETWORK_ATTEMPTS
 from syncpoint.saga.sagas import Sagas
 from syncpoint.saga.serialization.exceptions import ErrorKind, classify_error
 from syncpoint.saga.worker.driver import SagaDriver
-from syncpoint.saga.worker.executor import PERMANENT_ERRORS, RetryObserver
+from syncpoint.saga.worker.steps.executor import PERMANENT_ERRORS, RetryObserver
 
 from ..coordinator import Coordinator
 from ..errors import ConfigurationError

@@ -77,7 +77,7 @@ PASSED_ON = 1
 """The due time of a saga that a scan has passed on. It precedes all new work."""
 
 BACKLOG_MARKS = range(2, 2**32 - 1)
-"""The due times of sagas that wait for a limit, one per key; see `saga/worker/backlog.py`."""
+"""The due times of sagas that wait for a limit, one per key; see the worker's `backlog.py`."""
 
 WOKEN_AHEAD = BACKLOG_MARKS.stop
 """The due time of a saga with a head start that is woken or passed on. It precedes all new work.

@@ -103,14 +103,14 @@ from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
 from ..replay.runner import to_step_failure
 from ..serialization.values import RecordedByNewerCode
-from .admission import Admission
-from .children import ChildSupervisor
+from .child_sagas.children import ChildSupervisor
 from .clock import CancellableTimer
+from .concurrency.admission import Admission
 from .evictable_function import EvictableFunction
-from .executor import StepUnavailable
 from .stats import SagaRecorder
-from .step_context import HeldEntry, MarkerWriter
-from .step_keys import StepKeys
+from .steps.executor import StepUnavailable
+from .steps.step_context import HeldEntry, MarkerWriter
+from .steps.step_keys import StepKeys
 
 if TYPE_CHECKING:
     from .engine import SagaEngine

@@ -45,21 +45,21 @@ from ..journal.store import append_events, choose_idle_mark
 from ..journal.workers import describe_worker
 from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
-from .capacity import SagaCapacity
-from .child_calls import ChildWaits
+from .child_sagas.child_calls import ChildWaits
 from .clock import WorkerClock
+from .concurrency.capacity import SagaCapacity
+from .concurrency.thread_pool import SagaThreadPool
+from .discovery.fitness import WorkerFitness
+from .discovery.queue import MAX_BATCH, WorkQueue
+from .discovery.scanner import SagaScanner
+from .discovery.scheduler import Scheduler
+from .discovery.takeovers import ParkedTimers, SagaTakeovers
+from .discovery.watch_list import Block, Handover, WatchList
 from .driver import PARKED_REASON, SagaDriver
-from .executor import StepExecutor, logger
-from .fitness import WorkerFitness
-from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
-from .queue import MAX_BATCH, WorkQueue
-from .scanner import SagaScanner
-from .scheduler import Scheduler
 from .stats import SagaCensus
-from .takeovers import ParkedTimers, SagaTakeovers
-from .thread_pool import SagaThreadPool
-from .watch_list import Block, Handover, WatchList
+from .steps.executor import StepExecutor, logger
+from .steps.locks import release_ended_saga_locks
 
 if TYPE_CHECKING:
     from ..sagas import Sagas

@@ -35,7 +35,7 @@ from ..definition.saga import SagaFunction
 from ..replay.context_variables import SagaContext
 from ..replay.runner import FunctionRunner
 from ..serialization.tracebacks import CapturedTraceback
-from .thread_pool import SagaThreadPool
+from .concurrency.thread_pool import SagaThreadPool
 
 _suspended: dict[EvictableFunction, tuple[int, asyncio.AbstractEventLoop]] = {}
 """The process id and the event loop that drive each function."""

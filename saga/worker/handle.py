@@ -46,8 +46,8 @@ from ..handles import Handle
 from ..journal.retention import get_purged_outcome, read_start_record
 from ..journal.store import catch_up, intervene, read_entries, resolve_saga_id
 from ..serialization.exceptions import format_declared_error
-from . import outbox
-from .step_context import NULL_RESULT, current_step
+from . import event_delivery
+from .steps.step_context import NULL_RESULT, current_step
 
 if TYPE_CHECKING:
     from ..sagas import Sagas
@@ -215,7 +215,7 @@ class RunHandle:
         return read_timeline(await read_entries(self._engine().journal, self._run))
 
     async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
-        await outbox.send(self._sagas, self._id, event, value, key, exact=True)
+        await event_delivery.send(self._sagas, self._id, event, value, key, exact=True)
 
     async def cancel(self, reason: str) -> None:
         if not isinstance(reason, str) or not reason.strip():

@@ -51,8 +51,8 @@ from ..journal.store import (
     iter_due_pages,
     read_summary,
 )
-from .executor import logger
-from .queue import LATE_WRITE_MS, QueueCursor
+from .discovery.queue import LATE_WRITE_MS, QueueCursor
+from .steps.executor import logger
 
 if TYPE_CHECKING:
     from .engine import SagaEngine

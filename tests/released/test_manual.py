@@ -28,7 +28,7 @@ PARTS = {
         "tests/integration/sagas/test_schedules.py::test_manual_example_sends_invoices_each_night",
         "tests/integration/stores/test_limits_on_logs.py::test_limit_example_of_manual_runs",
         "tests/repository/docs/test_readme.py::test_readme_saga_prints_documented_output",
-        "tests/unit/saga/worker/test_step_information.py::test_guide_example_passes_on_header",
+        "tests/unit/saga/worker/steps/test_step_information.py::test_guide_example_passes_on_header",
     ),
     "frameworks": (
         f"{HOWTO}/test_celery.py",

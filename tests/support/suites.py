@@ -115,18 +115,18 @@ SLOW = (
     "unit/saga/journal/test_workers.py::test_worker_publishes",
     "unit/saga/replay/test_cancellation_differential.py",
     "unit/saga/replay/test_context_variables.py",
-    "unit/saga/worker/test_capacity.py",
-    "unit/saga/worker/test_children.py",
-    "unit/saga/worker/test_combined_backlog.py",
+    "unit/saga/worker/concurrency/test_capacity.py",
+    "unit/saga/worker/child_sagas/test_children.py",
+    "unit/saga/worker/concurrency/test_combined_backlog.py",
     "unit/saga/worker/test_conditions.py",
-    "unit/saga/worker/test_crash_loop.py",
-    "unit/saga/worker/test_fitness.py",
-    "unit/saga/worker/test_foreign_backlog.py",
-    "unit/saga/worker/test_limits.py",
-    "unit/saga/worker/test_lock_backlog.py",
-    "unit/saga/worker/test_scan_warnings.py",
+    "unit/saga/worker/discovery/test_crash_loop.py",
+    "unit/saga/worker/discovery/test_fitness.py",
+    "unit/saga/worker/discovery/test_foreign_backlog.py",
+    "unit/saga/worker/concurrency/test_limits.py",
+    "unit/saga/worker/concurrency/test_lock_backlog.py",
+    "unit/saga/worker/discovery/test_scan_warnings.py",
     "unit/saga/worker/test_start.py::test_burst_of_starts",
-    "unit/saga/worker/test_thread_pool.py",
+    "unit/saga/worker/concurrency/test_thread_pool.py",
 )
 """Large matrices and long scenarios, which `main` leaves to `remainder` except for `SAMPLES`."""
 
@@ -135,10 +135,10 @@ SAMPLES = (
     "unit/coordinator/members/test_progress.py::test_healthy_sweepers_finish_a_crash",
     "unit/coordinator/members/test_progress.py::test_one_healthy_member*takeover-login",
     "unit/operations/server/api/test_endpoints.py",
-    "unit/saga/worker/test_capacity.py::test_retr",
-    "unit/saga/worker/test_children.py::test_timeout_stops_child",
-    "unit/saga/worker/test_crash_loop.py::test_crashing_saga_is_parked",
-    "unit/saga/worker/test_limits.py::test_limit_applies_to_each_key",
+    "unit/saga/worker/concurrency/test_capacity.py::test_retr",
+    "unit/saga/worker/child_sagas/test_children.py::test_timeout_stops_child",
+    "unit/saga/worker/discovery/test_crash_loop.py::test_crashing_saga_is_parked",
+    "unit/saga/worker/concurrency/test_limits.py::test_limit_applies_to_each_key",
 )
 
 _NOT_IN_MAIN = re.compile(

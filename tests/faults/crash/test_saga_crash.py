@@ -13,7 +13,7 @@ from collections.abc import Iterable
 import pytest
 
 from syncpoint.saga.core.model import SagaState
-from syncpoint.saga.worker.step_context import StepContext
+from syncpoint.saga.worker.steps.step_context import StepContext
 from tests.faults.crash.fork_server import ForkedProcess
 from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.matrix import Scenario

@@ -25,7 +25,7 @@ from syncpoint.saga.core.model import (
     StepFailure,
 )
 from syncpoint.saga.journal.store import BACKLOG_MARKS, DUE_AT_EVENT
-from syncpoint.saga.worker.queue import PASSED_ON
+from syncpoint.saga.worker.discovery.queue import PASSED_ON
 from tests.support.operations.server_app import ServerHarness
 from tests.support.saga.journals import JournalFile, started
 from tests.support.waiting import until

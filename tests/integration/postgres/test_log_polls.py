@@ -20,7 +20,7 @@ from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.sql import PreparingBinder, create_tables_sql
 from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.saga.journal import codec
-from syncpoint.saga.worker import queue
+from syncpoint.saga.worker.discovery import queue
 from tests.support.servers.postgres import new_database, new_server, query
 from tests.support.waiting import until
 

@@ -22,9 +22,9 @@ from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.model import OperationKind, StepStarted
 from syncpoint.saga.journal.store import intervene, read_entries
-from syncpoint.saga.worker import step_context
 from syncpoint.saga.worker.driver import SagaDriver
-from syncpoint.saga.worker.transactional import TransactionalOperation
+from syncpoint.saga.worker.steps import step_context
+from syncpoint.saga.worker.steps.transactional import TransactionalOperation
 from tests.support.marks import long
 from tests.support.round_trips import RoundTripCounter, count_calls
 from tests.support.servers.postgres import query

@@ -13,7 +13,7 @@ PROGRAM = """
 import asyncio, logging, sys
 from syncpoint import Coordinator, Settings
 from syncpoint import Sagas
-from syncpoint.saga.worker import scanner
+from syncpoint.saga.worker.discovery import scanner
 
 scanner.FOREIGN_WARNING_DELAY = 0
 log, doing = sys.argv[1:]

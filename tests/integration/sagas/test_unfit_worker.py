@@ -15,7 +15,7 @@ from syncpoint.participants.postgres.resource_manager import COMPLETION_CONNECTI
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core.model import AttemptFailed
 from syncpoint.saga.journal.store import read_entries
-from syncpoint.saga.worker import fitness
+from syncpoint.saga.worker.discovery import fitness
 from tests.support.proxy import Proxy
 from tests.support.servers.postgres import new_database, new_log, query
 from tests.support.waiting import PATIENCE

@@ -17,7 +17,7 @@ import pytest
 from syncpoint import Coordinator, LogUnavailable, Sagas, TransactionError, Unknown
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
-from syncpoint.saga.worker import limits
+from syncpoint.saga.worker.concurrency import limits
 from tests.models.saga_simulation.planting import Bug, planted
 from tests.support.marks import long
 from tests.support.virtual_time import VirtualClockLoop

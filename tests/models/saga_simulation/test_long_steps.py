@@ -14,7 +14,9 @@ from syncpoint import Coordinator, Sagas, Settings, TransactionError, Unknown
 from syncpoint.saga.core.model import AttemptFailed, OwnerChanged
 from syncpoint.saga.core.protocol import SagaStateMachine
 from syncpoint.saga.journal.store import read_entries
-from syncpoint.saga.worker import admission, driver, takeover_rules
+from syncpoint.saga.worker import driver
+from syncpoint.saga.worker.concurrency import admission
+from syncpoint.saga.worker.discovery import takeover_rules
 from tests.models.saga_simulation.planting import Bug, planted
 from tests.support.virtual_time import virtual_clock
 

@@ -19,7 +19,7 @@ from syncpoint.coordinator.log.base import Proposal, Recorded
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.saga.journal import retention
-from syncpoint.saga.worker import scheduler
+from syncpoint.saga.worker.discovery import scheduler
 from tests.models.saga_simulation.planting import Bug, planted
 from tests.support.marks import long
 from tests.support.virtual_time import VirtualClockLoop

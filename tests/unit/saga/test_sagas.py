@@ -18,7 +18,7 @@ from syncpoint.coordinator.model import MemberId
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.store import intervene
-from syncpoint.saga.worker import takeover_rules
+from syncpoint.saga.worker.discovery import takeover_rules
 from syncpoint.testing import QUICK, assert_atomic, crash_at, lose_answer
 from tests.support.saga.ordering import Order, Shop, SoldOut
 from tests.support.uvloop_reruns import on_uvloop

@@ -13,7 +13,7 @@ import pytest
 from syncpoint import Coordinator, Sagas, TransactionAborted, Unknown
 from syncpoint.coordinator.errors import SagaCompensated, TransactionError
 from syncpoint.saga.core.model import SagaState
-from syncpoint.saga.worker import takeover_rules
+from syncpoint.saga.worker.discovery import takeover_rules
 from syncpoint.testing import QUICK, Memory
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until

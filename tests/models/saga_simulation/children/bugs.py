@@ -12,8 +12,9 @@ from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.core.protocol import SagaStateMachine
 from syncpoint.saga.core.state import ChildSagaState
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
-from syncpoint.saga.worker import child_calls, children, handle
-from syncpoint.saga.worker.step_context import StepContext
+from syncpoint.saga.worker import handle
+from syncpoint.saga.worker.child_sagas import child_calls, children
+from syncpoint.saga.worker.steps.step_context import StepContext
 from tests.models.saga_simulation.planting import Bug
 
 _abandon, _apply, _link = SagaStateMachine._abandon, ChildSagaState.apply, sagas.link_to_parent

@@ -166,7 +166,7 @@ class World:
             "random.uniform": draw.uniform,
             "syncpoint.coordinator.coordinator.open_log": self._open_log,
             "syncpoint.saga.worker.engine.PURGE_INTERVAL": 1.0 if "purge" in self.faults else 60.0,
-            "syncpoint.saga.worker.scanner.SagaScanner._scan_order": _compute_scan_order,
+            "syncpoint.saga.worker.discovery.scanner.SagaScanner._scan_order": _compute_scan_order,
         }
         if self.mode != "steps":
             replacements["syncpoint.saga.worker.engine.UNLOAD_AFTER"] = 0.5

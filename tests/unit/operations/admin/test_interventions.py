@@ -31,7 +31,7 @@ from syncpoint.coordinator.model import SagaStart
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.saga.core.model import SagaFinished
 from syncpoint.saga.journal import codec
-from syncpoint.saga.worker import takeover_rules
+from syncpoint.saga.worker.discovery import takeover_rules
 from syncpoint.testing import QUICK
 from tests.models.saga_simulation.faults import Options
 from tests.models.saga_simulation.world import World

@@ -23,7 +23,7 @@ from syncpoint.saga.core.service import (
 )
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import get_service
-from syncpoint.saga.worker import scanner
+from syncpoint.saga.worker.discovery import scanner
 from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until

@@ -29,8 +29,8 @@ from syncpoint.saga.core.model import (
 )
 from syncpoint.saga.core.protocol import SagaStateMachine
 from syncpoint.saga.replay.loop import _DeterministicTask
+from syncpoint.saga.worker.concurrency.thread_pool import SagaThreadPool
 from syncpoint.saga.worker.evictable_function import EvictableFunction
-from syncpoint.saga.worker.thread_pool import SagaThreadPool
 from tests.support.marks import long
 from tests.support.saga.manual_run import START_MS, new_sagas
 from tests.support.virtual_time import VirtualLoop

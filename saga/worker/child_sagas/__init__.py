@@ -1,0 +1,1 @@
+"""Start, await and stop the sagas that another saga calls."""

@@ -1,0 +1,250 @@
+"""Acquire the resources that one call of a step or compensation needs before it begins.
+
+`driver` passes calls through this *admission*, so that they respect retry delays and concurrency
+limits.
+
+A call waits for its backoff, its limit, the worker's capacity, a thread and a transaction slot, in
+that order, and can be cancelled throughout. A call that gets them without a wait just begins. One
+that has to wait tells the state machine, which treats it as not made, and begins only when the
+state machine agrees.
+
+A long wait is recorded, so that operators and later owners know about it. Its end is then durable
+before the call begins.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from math import inf
+from typing import TYPE_CHECKING
+
+from syncpoint.coordinator.engine.limiter import ConcurrencySlot
+from syncpoint.coordinator.model import id_time_ms
+from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
+
+from ...core.events import CallAdmitted, CallStep, CallWaiting
+from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, OperationKind
+from ...definition.options import Limit
+from .limits import LimitQueue
+from .thread_pool import StepThread
+
+if TYPE_CHECKING:
+    from ..driver import SagaDriver
+    from ..engine import SagaEngine
+
+NOTE_AFTER_SECONDS = 1.0
+"""A shorter wait for a limit is not recorded in the journal."""
+LOCAL_NOTE_AFTER_SECONDS = 30.0
+"""The same for a resource of this process, for which every call of a busy worker waits."""
+NOTE_INTERVAL = 240.0
+"""Seconds between the entries that keep a waiting saga from being taken over."""
+RENEWAL_INTERVAL = 120.0
+"""Seconds between the heartbeats of a call in a long backoff."""
+MAX_ATTEMPT_AGE = 30.0
+"""A transactional call that has waited for longer gets a new id, which recovery will not abort."""
+RESERVATION_SECONDS = 1.0
+"""A step that uses no database for this long loses its slot: it may be waiting for another step."""
+
+
+class Admission:
+    """Acquires and holds the resources of one call. Used on the coordinator's event loop.
+
+    Attributes:
+        call: The call, which gets a new transaction id after a long wait.
+        awaited: The name of the limit or setting for which it last waited.
+        queue: The queue of its limit, while it waits there.
+        is_noted: The wait has been passed to the journal.
+        is_admitted: It has all resources, so a stopping worker lets it run.
+        thread: The thread of a synchronous function.
+    """
+
+    def __init__(self, host: SagaEngine, driver: SagaDriver, call: CallStep) -> None:
+        self.call = call
+        self.awaited = ""
+        self.queue: LimitQueue | None = None
+        self.is_noted = False
+        self.is_admitted = False
+        self.thread: StepThread | None = None
+        self._host = host
+        self._driver = driver
+        self._is_reported = False
+        self._is_urgent = False
+        self._backoff: asyncio.Timeout | None = None
+        self._consent: asyncio.Event | None = None
+        self._release_permit: Callable[[], None] | None = None
+        self._slot: ConcurrencySlot | None = None
+
+    async def acquire(
+        self, backoff: float | None, limit: Limit | None, key: str, *, needs_thread: bool
+    ) -> None:
+        """Return when the call may begin. Call `release` afterwards, even if this raises."""
+        if backoff is not None and not self._is_urgent:
+            await self._back_off(backoff)
+        rate = None
+        if limit is not None:
+            queue = self._host.executor.limiter.get_queue(limit, key)
+            await self._acquire_permit(queue, limit.name)
+            if limit.per_second:  # suspended meanwhile, so that no burst builds up behind the call
+                rate = queue
+                rate.count_delayed(1)
+        try:
+            await self._acquire_capacity()
+            if needs_thread:
+                await self._acquire_thread()
+            if self.call.attempt is not None and self._host.engine.participants:
+                await self._acquire_slot(self.call.attempt)
+        finally:
+            if rate is not None:
+                rate.count_delayed(-1)
+        if (release := self._host.fitness.releasing.get(self._driver.run)) is not None:
+            await release.wait()
+        self.is_admitted = True
+        # The state machine regards a waiting call as not made, and may have given it up.
+        if self._is_reported:
+            await self._wait_for_consent()
+        if self._slot is not None:
+            loop = self._host.engine.loop
+            get_deadline_timer(loop).set(
+                self._slot, loop.time() + RESERVATION_SECONDS, self._release_slot
+            )
+        del self._driver.admissions[self.call.started.step]
+
+    def release(self) -> None:
+        """Return the resources. A thread keeps its permit until it ends."""
+        self._release_slot()
+        if self.thread is not None:
+            self.thread.dismiss()
+        elif self._release_permit is not None:
+            self._release_permit()
+
+    def take_slot(self) -> ConcurrencySlot | None:
+        """Pass the reserved slot, if any, to the call's transaction, which must release it."""
+        slot = self._slot
+        self._slot = None
+        if slot is not None:
+            get_deadline_timer(self._host.engine.loop).clear(slot)
+            slot.name = self.call.attempt or slot.name
+        return slot
+
+    def end_backoff(self) -> None:
+        """End or skip the backoff."""
+        if self._backoff is not None and not self._is_urgent:
+            self._backoff.reschedule(0)
+        self._is_urgent = True
+
+    def begin(self, call: CallStep) -> None:
+        """Handle the state machine's `BeginCall`."""
+        assert self._consent is not None
+        self.call = call
+        self._consent.set()
+
+    def _report(self, note: str | None = None) -> None:
+        self._is_reported = True
+        self._driver.post(CallWaiting(self.call.started.step, self.call.operation, note))
+
+    @contextmanager
+    def _waiting(self, name: str, note_after: float = LOCAL_NOTE_AFTER_SECONDS) -> Iterator[None]:
+        """Report the wait in this block, and record it if it lasts."""
+        loop = self._host.engine.loop
+        timer: asyncio.TimerHandle
+
+        def note() -> None:
+            nonlocal timer
+            timer = loop.call_later(NOTE_INTERVAL, note)
+            self.is_noted = True
+            self._report(name)
+
+        self.awaited = name
+        # A report would cost an early call a write. A fence finds out whether such a call was made.
+        if not (self._is_reported or self._driver.has_early_call):
+            self._report()
+        timer = loop.call_later(min(note_after, self._max_attempt_age), note)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    async def _back_off(self, seconds: float) -> None:
+        executor = self._host.executor
+        task = asyncio.current_task()
+        assert task is not None
+        executor.backoffs.add(task)
+        self._report()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None) as self._backoff:
+                    while seconds > RENEWAL_INTERVAL:
+                        await executor.clock.pause(RENEWAL_INTERVAL)
+                        self._driver.renew(self.call)
+                        seconds -= RENEWAL_INTERVAL
+                    await executor.clock.pause(seconds)
+        finally:
+            self._backoff = None
+            executor.backoffs.remove(task)
+
+    async def _acquire_permit(self, queue: LimitQueue, name: str) -> None:
+        began = self._host.engine.loop.time()
+        waiter = queue.join(self._driver.ahead_ms)
+        self.queue = queue
+        try:
+            if not waiter.done():
+                with self._waiting(name, NOTE_AFTER_SECONDS):
+                    self._driver.update_idle()
+                    await asyncio.shield(waiter)
+        except BaseException:
+            queue.leave(waiter)
+            raise
+        finally:
+            self.queue = None
+        self._release_permit = queue.release
+        queue.stats.waits.add(self._host.engine.loop.time() - began)
+
+    async def _acquire_capacity(self) -> None:
+        call = self.call
+        run = self._driver.run
+        capacity = self._host.capacity
+        self._host.queue.on_wait_ended(run)
+        is_child = call.started.name.startswith(CHILD_STEP_PREFIX)
+        if call.started.name == LOCK_STEP or (is_child and call.operation is OperationKind.STEP):
+            return  # it only waits for another saga
+        if self._driver.is_started_directly:
+            capacity.take(run, is_direct=True)
+        elif not capacity.try_acquire(run):
+            with self._waiting("saga_concurrency"):
+                await capacity.acquire(run, self._driver.ahead_ms)
+
+    async def _acquire_thread(self) -> None:
+        threads = self._host.threads
+        self.thread = threads.try_acquire_thread()
+        if self.thread is None:
+            with self._waiting("saga_threads"):
+                self.thread = await threads.acquire_thread(self._driver.ahead_ms)
+        self.thread.on_exit = self._release_permit
+
+    async def _acquire_slot(self, name: str) -> None:
+        limiter = self._host.engine.limiter
+        self._slot = limiter.try_acquire(name)
+        if self._slot is None:
+            with self._waiting("max_concurrency"):
+                self._slot = await limiter.acquire(name, inf)
+
+    def _release_slot(self) -> None:
+        if (slot := self.take_slot()) is not None:
+            slot.release()
+
+    @property
+    def _max_attempt_age(self) -> float:
+        return min(MAX_ATTEMPT_AGE, self._host.engine.settings.retention / 4)
+
+    async def _wait_for_consent(self) -> None:
+        """Wait for `begin`. The state machine may cancel the call instead."""
+        call = self.call
+        age_ms = self._host.engine.clock.now_ms() - id_time_ms(call.attempt) if call.attempt else 0
+        is_stale = age_ms > self._max_attempt_age * 1000
+        self._consent = asyncio.Event()
+        self._driver.post(
+            CallAdmitted(call.started.step, call.operation, self._host.clock.now_ms(), is_stale)
+        )
+        await self._consent.wait()

@@ -1,0 +1,132 @@
+"""Let the sagas that have a *head start* go first, in memory and in the log's queue.
+
+Such a saga is ordered as if it had begun to wait that much earlier. Whatever has waited for longer
+still precedes it, so nothing starves.
+
+A mark gets the head start only once its saga is due; see `advance_mark`. Until then it is the true
+time, so no release loads the saga early, and no poll has to skip it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, insort
+from collections.abc import Collection
+from itertools import count, takewhile
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.members.jobs import Pause
+
+from ...journal.store import WOKEN_AHEAD, advance_mark, get_ahead_ms, iter_due_pages
+from ..polling import run_in_batches
+
+if TYPE_CHECKING:
+    from ..engine import SagaEngine
+
+ADVANCE_INTERVAL = 0.5
+ADVANCE_LAG_MS = 100
+"""How far the search stays behind the clock, since a due time is chosen before it is written."""
+SEARCH_DELAY = 1.0
+MAX_SEARCH_DELAY = 5.0
+MIN_SEARCH_DELAY_FACTOR = 20
+MAX_SEARCH_DELAY_FACTOR = 100
+MAX_PASSING = 32
+"""The sagas with a head start that a worker claims out of order at a time."""
+
+_T = TypeVar("_T")
+
+
+def choose_search_delay(read_seconds: float) -> float:
+    """Return the delay after a search for head starts: a second, unless it is cheap or costly."""
+    delay = max(SEARCH_DELAY, read_seconds * MIN_SEARCH_DELAY_FACTOR)
+    return min(delay, read_seconds * MAX_SEARCH_DELAY_FACTOR, MAX_SEARCH_DELAY)
+
+
+class HeadStartSearch:
+    """Finds the due sagas with a head start that a poll of the queue would reach too late."""
+
+    def __init__(self, host: SagaEngine, functions: Collection[str]) -> None:
+        self._host = host
+        self._functions = functions
+        self._advanced_to_ms = WOKEN_AHEAD
+        self._list_at = 0.0
+        self._job = host.create_job("saga-head-starts")
+
+    async def run(self) -> None:
+        """Until cancelled, move sagas forward whose start time or timer came during a backlog."""
+        await self._job.run(self._advance_due, lambda: Pause(ADVANCE_INTERVAL))
+
+    async def _advance_due(self) -> None:
+        host = self._host
+        # A member's first search reads the whole backlog, which is too much for a routine turn.
+        is_needed = self._job.is_holder or host.engine.duties.is_help_needed
+        if not (host.queue.has_backlog and is_needed):
+            return
+        first_ms = self._advanced_to_ms + 1
+        last_ms = host.clock.now_ms() - ADVANCE_LAG_MS
+        async for page in iter_due_pages(host.journal, first_ms, last_ms, self._functions):
+            await run_in_batches(self._advance, [*filter(get_ahead_ms, page)])
+        self._advanced_to_ms = last_ms
+
+    async def _advance(self, run: SagaRun) -> None:
+        mark = advance_mark(run, run.due_ms)
+        if mark < run.due_ms and self._host.queue.can_run(run):
+            await self._host.journal.mark_waiting(run.start.run, run.entries, mark)
+            self._host.queue.on_marked(mark)
+
+    async def list_first(self, room: int) -> list[SagaRun]:
+        """Return those that only passed-on sagas and the backlogs of limits precede."""
+        host = self._host
+        clock = host.engine.loop.time
+        began = clock()
+        if began < self._list_at:
+            return []
+        now_ms = host.clock.now_ms()
+        pages = iter_due_pages(host.journal, WOKEN_AHEAD, now_ms, self._functions, MAX_PASSING)
+        runnable = [*filter(host.queue.can_run, await anext(pages))]
+        found = [*takewhile(get_ahead_ms, runnable[:room])]
+        if not found:
+            self._list_at = clock() + choose_search_delay(clock() - began)
+        return found
+
+
+class WaiterQueue(Generic[_T]):
+    """Waiters in the order of their arrival time minus their head start. Used on one event loop.
+
+    Attributes:
+        ahead: The waiters that have a head start.
+    """
+
+    def __init__(self) -> None:
+        self.ahead: set[_T] = set()
+        self._places: dict[_T, tuple[float, int, _T]] = {}
+        self._order: list[tuple[float, int, _T]] = []
+        self._arrivals = count()
+
+    def __len__(self) -> int:
+        return len(self._order)
+
+    @property
+    def first(self) -> _T:
+        """The waiter to serve next."""
+        return self._order[0][-1]
+
+    def add(self, waiter: _T, ahead_ms: float) -> None:
+        """Queue a new waiter."""
+        since = asyncio.get_running_loop().time() - ahead_ms / 1000
+        self._places[waiter] = since, next(self._arrivals), waiter
+        insort(self._order, self._places[waiter])
+        if ahead_ms:
+            self.ahead.add(waiter)
+
+    def remove(self, waiter: _T) -> None:
+        """Remove a queued waiter."""
+        del self._order[bisect_left(self._order, self._places.pop(waiter))]
+        self.ahead.discard(waiter)
+
+    def pop(self) -> _T:
+        """Remove and return the first waiter."""
+        waiter = self.first
+        self.remove(waiter)
+        return waiter

@@ -1,0 +1,1 @@
+"""Find the sagas that this worker should run: enqueued, scheduled and abandoned ones."""

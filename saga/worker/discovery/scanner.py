@@ -1,0 +1,464 @@
+"""Scan the log for sagas whose owner has died, is hung, or has given them up.
+
+Such a saga makes no progress until a worker finds it and takes it over; see `takeovers`.
+
+The elected processes of a service scan at every sweep interval. The others scan in occasional short
+periods, their *turns*; see `coordinator.members.duties`. A scan lists only the lengths of the
+journals, and normally reads one only after it has stopped growing. A live owner that writes nothing
+also loses the saga after a growing timeout, because it may be hung or suspended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING
+
+from syncpoint.coordinator.errors import LogUnavailable, PayloadCodecError
+from syncpoint.coordinator.log.base import PAGE_SIZE
+from syncpoint.coordinator.log.journal import Journal, SagaRun
+from syncpoint.coordinator.log.polls import iter_polled, polling
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.jobs import Pause, RoundResult
+from syncpoint.coordinator.model import MemberId, RunId
+from syncpoint.coordinator.runtime.log_setup import (
+    describe_error_type,
+    emit,
+    format_traceback_locations,
+    retry_level,
+)
+
+from ...core.model import JournalEntry, OwnerChanged
+from ...core.service import ServiceIdentity
+from ...core.state import SagaJournalState
+from ...journal import codec
+from ...journal.retention import read_start_record
+from ...journal.scan import ScanListing
+from ...journal.store import DUE_AT_DEPLOY, append_events, read_entries, read_outline
+from ...log_records import log_saga
+from ..event_delivery import deliver
+from ..ownership import (
+    MAX_STALLED_CALLS,
+    Ownership,
+    drop_until_ended,
+    find_crashes,
+    find_owner,
+    is_waiting,
+    list_claimants,
+)
+from ..polling import next_poll_delay, run_in_batches
+from ..steps.executor import logger
+from ..steps.step_keys import is_stopped_by_key
+from .takeover_rules import compute_grace_period, compute_takeover_timeout, is_abandoned
+from .watch_list import Block, Handover, JournalInactivity
+
+if TYPE_CHECKING:
+    from ...sagas import Sagas
+    from ..engine import SagaEngine
+
+ORPHAN_WARNING_DELAY = 60.0
+"""Seconds that a dead owner's saga waits before processes that lack its function warn."""
+
+FOREIGN_WARNING_DELAY = 10.0
+"""The same delay for another service's saga whose function name is also defined here."""
+
+OVERDUE_MS = 10_000
+"""How long a saga is in the queue before scans look for a reason to warn."""
+UNLIST_PARKED_AFTER = 60.0
+"""Seconds for which scans still list a parked saga, so that a process with other code sees it."""
+
+MAX_DISCONNECTED = 1000
+GRACE_PROBLEM = "a saga waits for an owner that has stopped sending heartbeats"
+
+RECONCILE_DELAY_FACTOR = 100
+MIN_RECONCILE_SCANS = 5
+RECONCILED_MARKS_PER_SCAN = 4
+"""The average rate while no old release is a member, unless a pass would then be too late."""
+MAX_RECONCILE_DELAY = 600.0
+
+
+class SagaScanner:
+    """Finds the abandoned sagas for one engine, and reports those that it cannot continue."""
+
+    def __init__(self, host: SagaEngine, sagas: Sagas) -> None:
+        self._host = host
+        self._sagas = sagas
+        self._engine = host.engine
+        self._watched = host.watched
+        self._listing = ScanListing(host.journal, sagas.functions, sagas.services.explain_foreign)
+        self._liveness_wait = 0.0
+        """Seconds that the current scan has waited to learn which members are alive."""
+        self.alive: set[MemberId] = set()
+        """The members that were live in the last scan, or have joined since."""
+        self._disconnected: list[MemberId] = []
+        """The members whose connections were closed when they were last listed."""
+        self._reconciling: asyncio.Task[None] | None = None
+        self._reconcile_at = 0.0
+        self._reconciled_at = -inf
+        """When the last pass ended, unless the next one has begun or must not wait."""
+        self._reconciled_to: RunId | None = None
+        self.job = host.create_job("saga-scan")
+        self._has_seen_sagas = False
+        self._scan_seconds = 0.0
+        self._saw_old_release = False  # since the last reconciliation began
+        self._reported_services: set[str] = set()
+
+    async def run(self) -> None:
+        """Scan periodically until cancelled."""
+        await self.job.run(
+            partial(self._measure, self._scan),
+            self._choose_pause,
+            has_own_work=lambda: self._watched.needs_scan(self._host.drivers),
+            stand_by=partial(self._measure, self._stand_by),
+            report=self._report_failed_scan,
+        )
+
+    async def _measure(self, run_round: Callable[[], Awaitable[None]]) -> None:
+        started_at = self._engine.loop.time()
+        self._liveness_wait = 0.0
+        try:
+            await run_round()
+        finally:
+            self._scan_seconds = self._engine.loop.time() - started_at - self._liveness_wait
+
+    async def _stand_by(self) -> None:
+        self.alive = set()  # any member may have died before the next scan
+        self._has_seen_sagas = bool(self._host.drivers)
+        await self._host.poll_drivers(self._host.drivers.values())
+
+    def _choose_pause(self) -> Pause:
+        delay = next_poll_delay(self._scan_seconds, self._engine.settings.sweep_interval)
+        # Jitter reduces contention for takeovers, but costs a wake-up apart from the tick.
+        return Pause(delay * random.uniform(0.5, 1.0) if self._has_seen_sagas else delay)
+
+    def _report_failed_scan(self, error: Exception, failures: int) -> None:
+        reason = str(error)
+        if not isinstance(error, LogUnavailable):  # perhaps a thread shortage
+            reason = f"{describe_error_type(error)} at {format_traceback_locations(error)}"
+        message = "cannot scan sagas now: {error}"
+        emit(logger, retry_level(failures), "not-looked", message, error=reason)
+
+    async def _scan(self) -> None:
+        """Scan runnable sagas: read operators' entries, and take over those without an owner."""
+        previously_alive = self.alive
+        idle_sagas: list[SagaRun] = []
+        # Copied first: the listing may omit a saga that starts later, although it has not ended.
+        driven = list(self._host.drivers.values())
+        seen: set[RunId] = set()
+        self._watched.begin_scan()
+        self._reconcile_if_due()
+        pages = self._listing.iter_pages(self._host.clock.now_ms() - OVERDUE_MS)
+        async for page in iter_polled(pages, self._get_poll_epoch()):
+            alive = self._engine.cluster.known_members
+            if any(saga_run.start.run not in self._host.drivers for saga_run in page):
+                # After the read, so that a new member is not presumed dead.
+                alive = await self._list_members()
+            if not seen:
+                self.alive = set(alive)
+            # The first scan may come after all other members have died.
+            member_died = not previously_alive or bool(previously_alive - alive.keys())
+            seen.update(saga_run.start.run for saga_run in page)
+            # Each member scans in a different order, which reduces contention for takeovers.
+            runs = sorted(page, key=self._scan_order)
+            check = partial(
+                self._check_saga, alive=alive, member_died=member_died, idle_sagas=idle_sagas
+            )
+            await run_in_batches(check, runs)
+        # Sagas that only wait come last, so that they do not delay those with work to do.
+        await run_in_batches(self._take_over_if_unchanged, idle_sagas)
+        for driver in driven:
+            if driver.run not in seen and not driver.is_stopped:
+                await driver.poll_journal()  # another process has finished it
+        self._has_seen_sagas = bool(seen)
+        self._watched.end_scan(seen, self._host.drivers, self._host.waiters)
+
+    def _get_poll_epoch(self) -> int | None:
+        """Return None in a turn, which must skip nothing."""
+        return self._engine.duties.changes if self._host.is_elected() else None
+
+    async def _list_members(self) -> Mapping[MemberId, Heartbeat]:
+        """Return the live members. Waiting for their heartbeats does not count as scan time."""
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
+        try:
+            alive = await self._engine.cluster.read_members(promptly=True)
+        finally:
+            self._liveness_wait += clock() - started_at
+        gone = [member for member in self._disconnected if member not in alive]
+        closed = [member for member, beat in alive.items() if beat.is_disconnected]
+        self._disconnected = [*gone, *closed][-MAX_DISCONNECTED:]
+        return alive
+
+    def _scan_order(self, saga_run: SagaRun) -> int:
+        return hash((saga_run.start.run, self._engine.member))
+
+    async def _check_saga(
+        self,
+        saga_run: SagaRun,
+        *,
+        alive: Mapping[MemberId, Heartbeat],
+        member_died: bool,
+        idle_sagas: list[SagaRun],
+    ) -> None:
+        """Take over a saga if necessary. An idle one goes into `idle_sagas`, to be taken last."""
+        run = saga_run.start.run
+        driver = self._host.drivers.get(run)
+        if driver is not None:
+            if saga_run.entries > driver.machine.next_entry:
+                await driver.poll_journal()
+            return
+        if self._host.takeovers.is_pending(run) or self._host.queue.is_starting(run):
+            return
+        if saga_run.due_ms and self._host.queue.can_run(saga_run):
+            self._host.queue.on_work()  # the elected processes may lack its key
+            return
+        # Before the checks below, since a blocked or draining owner must release the saga too.
+        record = self._watched.get(run)
+        if record is not None and record.handover is not None:
+            with suppress(ValueError):  # an unreadable journal is reported below
+                await self._release_if_owned(saga_run, record.handover)
+        if self._engine.cluster.drain_state.current_order.drains:
+            return  # a draining process takes nothing over
+        block = self._watched.get_block(run)
+        if block is not None and block.entries == saga_run.entries and not block.is_temporary:
+            await self._unlist_if_parked(saga_run)
+            return  # still blocked, since the journal is unchanged
+        try:
+            saga = self._sagas.functions.get(saga_run.start.definition)
+            if saga_run.start.definition == codec.DELIVERY_FUNCTION:
+                if await self._should_take_over(saga_run, alive, member_died=False):
+                    await deliver(self._host, run)
+                    self.job.note(RoundResult.PROGRESS)
+            elif saga is None:
+                await self._check_unknown_saga(saga_run, alive)
+            elif await self._should_take_over(saga_run, alive, member_died=member_died):
+                service = read_start_record(saga_run.start).service
+                if service and (reason := self._sagas.services.explain_foreign(service, saga)):
+                    self._warn_if_foreign(service, saga_run, reason)
+                    return
+                entries = await read_entries(self._host.journal, run)
+                state = SagaJournalState.from_entries(entries)
+                if len(entries) != saga_run.entries:
+                    return  # another process is working on it
+                if is_waiting(state, self._engine.clock.now_ms()):
+                    idle_sagas.append(saga_run)
+                elif not await self._is_in_grace_period(saga_run, entries, alive):
+                    self._host.takeovers.take_over(saga_run, entries, state, may_share=True)
+        except ValueError as error:  # damaged or too new; continue with the other sagas
+            has_codec = self._engine.payloads.codec is not None
+            is_temporary = has_codec and isinstance(error, PayloadCodecError)
+            self._host.mark_blocked(
+                saga_run.start.saga, run, saga_run.entries, str(error), is_temporary=is_temporary
+            )
+
+    async def _should_take_over(
+        self, saga_run: SagaRun, alive: Mapping[MemberId, Heartbeat], *, member_died: bool
+    ) -> bool:
+        """Return whether the saga's owner is dead or has been inactive for too long."""
+        now = asyncio.get_running_loop().time()
+        run = saga_run.start.run
+        record = self._watched.watch(run)
+        previous = record.inactivity
+        inactivity = self._observe(saga_run)
+        if inactivity is not previous:
+            # An old saga that the last scan did not list was unloaded.
+            was_unloaded = previous is None and self._host.is_old_enough_to_unload(run)
+            if not (member_died or was_unloaded) or not saga_run.entries:
+                return False  # the journal is read only once it has stopped growing
+        if record.should_retake:
+            return True
+        if inactivity.owner is None:
+            ownership = await read_owner(self._host.journal, run, alive)
+            inactivity.owner = ownership.owner
+            jitter = random.uniform(0.5, 1.0)  # so that the processes do not all try together
+            inactivity.takeover_timeout = compute_takeover_timeout(ownership) * jitter
+        return is_abandoned(inactivity, alive, now)
+
+    async def _is_in_grace_period(
+        self, saga_run: SagaRun, entries: list[JournalEntry], alive: Mapping[MemberId, Heartbeat]
+    ) -> bool:
+        """Return whether a silent owner keeps the saga, because a step may be blocking it."""
+        claimants = list_claimants(entries, alive)
+        if len(claimants) < MAX_STALLED_CALLS or (owner := claimants[-1]) in alive:
+            return False
+        if owner not in find_crashes(entries, ()).members:
+            return False  # it took over a waiting saga, and has called no step
+        claimants = drop_until_ended(claimants, await self._find_ended(claimants, alive))
+        seconds = compute_grace_period(claimants, alive)
+        inactivity = self._observe(saga_run)
+        if self._engine.loop.time() - inactivity.since >= seconds:
+            return False
+        self._engine.duties.note_problem(GRACE_PROBLEM)
+        if not inactivity.has_reported_grace:
+            inactivity.has_reported_grace = True
+            message = (
+                "several of its owners fell silent, perhaps because their event loops are blocked, "
+                "so member %s keeps it for up to %.0f s"
+            )
+            start = saga_run.start
+            log_saga(
+                logging.WARNING,
+                "grace",
+                start.saga,
+                start.run,
+                message,
+                member=owner,
+                seconds=seconds,
+            )
+        return True
+
+    async def _find_ended(
+        self, claimants: list[MemberId], alive: Mapping[MemberId, Heartbeat]
+    ) -> set[MemberId]:
+        """Return members for whose end there is more evidence than silence."""
+        ended = set(self._disconnected) - alive.keys()
+        # A member registers for a takeover, so the first owner may never have done so.
+        for member in reversed(claimants[1:]):
+            if member in alive:
+                continue
+            if member in ended or await self._engine.members.find_holder(member) is None:
+                return ended | {member}
+        return ended
+
+    def _observe(self, saga_run: SagaRun) -> JournalInactivity:
+        """Return the saga's period of inactivity, which restarts if its journal has grown."""
+        record = self._watched.watch(saga_run.start.run)
+        if record.inactivity is None or record.inactivity.entries != saga_run.entries:
+            record.inactivity = JournalInactivity(saga_run.entries, self._engine.loop.time())
+        return record.inactivity
+
+    async def _take_over_if_unchanged(self, saga_run: SagaRun) -> None:
+        entries = await read_entries(self._host.journal, saga_run.start.run)
+        if len(entries) == saga_run.entries:
+            self._host.takeovers.take_over(
+                saga_run, entries, SagaJournalState.from_entries(entries), may_share=True
+            )
+
+    async def _check_unknown_saga(
+        self, saga_run: SagaRun, alive: Mapping[MemberId, Heartbeat]
+    ) -> None:
+        """Warn about a saga whose function is unknown here, if no other service continues it."""
+        if self._listing.is_of_other_named_service(saga_run):
+            return
+        if not await self._should_take_over(saga_run, alive, member_died=False):
+            return
+        inactivity = self._observe(saga_run)
+        inactive_seconds = asyncio.get_running_loop().time() - inactivity.since
+        # Its own service has already reported a parked saga.
+        is_parked = saga_run.entries and not inactivity.owner
+        if inactive_seconds > ORPHAN_WARNING_DELAY and not is_parked:
+            name = saga_run.start.definition
+            reason = (
+                f"no process has continued it for {inactive_seconds:.0f} s, and this process has "
+                f"no saga {name}; if that was renamed, use @sagas.saga(name={name!r})"
+            )
+            self._host.mark_blocked(
+                saga_run.start.saga, saga_run.start.run, saga_run.entries, reason
+            )
+
+    def _warn_if_foreign(self, service: ServiceIdentity, saga_run: SagaRun, reason: str) -> None:
+        """Warn if another service does not continue its saga: once per name, or else per saga."""
+        run = saga_run.start.run
+        inactivity = self._observe(saga_run)
+        inactive_seconds = asyncio.get_running_loop().time() - inactivity.since
+        is_parked = saga_run.entries and not inactivity.owner
+        if inactive_seconds > FOREIGN_WARNING_DELAY and not is_parked and not inactivity.has_warned:
+            inactivity.has_warned = True
+            if service.name and service.name in self._reported_services:
+                return
+            self._reported_services.add(service.name)
+            message = "it waits for its own service, %s, and this process is of another one: %s"
+            fields = {"service": service.display_name, "why": reason}
+            log_saga(logging.WARNING, "foreign", saga_run.start.saga, run, message, **fields)
+
+    async def _release_if_owned(self, saga_run: SagaRun, handover: Handover) -> None:
+        """Release a saga that needs newer code, since others wait a long time for a live owner."""
+        run = saga_run.start.run
+        reason = handover.reason
+        if handover.checked_entries == saga_run.entries:
+            return
+        entries = await read_entries(self._host.journal, run)
+        if find_owner(entries).owner != self._engine.member:
+            self._watched.watch(run).handover = Handover(reason, len(entries))
+            return
+        no_owner = OwnerChanged(MemberId(""))
+        if await append_events(
+            self._host.journal, run, len(entries), (no_owner,), self._host.clock.now_ms
+        ):
+            record = self._watched.watch(run)
+            record.handover = Handover(reason, len(entries) + 1)
+            record.block = Block(len(entries) + 1, reason)  # or the next scan would retake it
+
+    async def _unlist_if_parked(self, saga_run: SagaRun) -> None:
+        run = saga_run.start.run
+        now = asyncio.get_running_loop().time()
+        inactivity = self._observe(saga_run)
+        if now - inactivity.since > UNLIST_PARKED_AFTER:
+            inactivity.since = now  # limits the reads of a saga that is blocked but not parked
+            with suppress(ValueError):
+                state = SagaJournalState.from_entries(await read_entries(self._host.journal, run))
+                if state.parked:
+                    await self._host.journal.mark_waiting(run, saga_run.entries, DUE_AT_DEPLOY)
+
+    def _reconcile_if_due(self) -> None:
+        """Find the sagas that releases before 0.4.0 started or woke, in the background."""
+        members = self._engine.cluster.known_members.values()
+        is_mixed = not all(member.keeps_marks for member in members)
+        self._saw_old_release |= is_mixed
+        if not self._saw_old_release and self._listing.is_behind_live_service(members):
+            return  # its workers reconcile the whole log
+        is_due = self._saw_old_release or asyncio.get_running_loop().time() >= self._reconcile_at
+        if is_due and (self._reconciling is None or self._reconciling.done()):
+            if self._saw_old_release:
+                self._reconciled_at = -inf
+            self._saw_old_release = is_mixed
+            self._reconcile_at = 0.0
+            self._reconciling = self._host.spawn(self._reconcile())
+
+    async def _reconcile(self) -> None:
+        """Check every unfinished saga's mark. A process that is not elected checks one page."""
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        after = None if self._host.is_elected() else self._reconciled_to
+        with polling(self._get_poll_epoch()), suppress(LogUnavailable):  # the next scan retries
+            if (due_at := await self._find_next_pass_time()) > began:
+                self._reconcile_at = due_at
+                return
+            self._reconciled_at = -inf
+            while after := await self._host.journal.reconcile_marks(after, PAGE_SIZE):
+                if not self._host.is_elected():
+                    self._reconciled_to = after
+                    return
+            self._reconciled_to = None
+            self._reconciled_at = clock()
+            delay = min((clock() - began) * RECONCILE_DELAY_FACTOR, MAX_RECONCILE_DELAY)
+            least = MIN_RECONCILE_SCANS * self._engine.settings.sweep_interval
+            self._reconcile_at = clock() + max(delay, least)
+
+    async def _find_next_pass_time(self) -> float:
+        """Space out the passes that only an old command line needs, which is not a member."""
+        if self._reconciled_at == -inf:
+            return -inf
+        scans = await self._host.journal.count_waiting(0) / RECONCILED_MARKS_PER_SCAN
+        delay = min(scans * self._engine.settings.sweep_interval, MAX_RECONCILE_DELAY)
+        return self._reconciled_at + delay
+
+
+async def read_owner(
+    journal: Journal, run: RunId, alive: Mapping[MemberId, Heartbeat]
+) -> Ownership:
+    """Read the ownership of a run. An owner whose release cannot continue it does not count."""
+    try:
+        entries = await read_entries(journal, run)
+    except PayloadCodecError:
+        outline = await read_outline(journal, run)
+        return Ownership(MemberId("" if outline.is_parked else outline.owner or ""), 1)
+    ownership = find_owner(entries)
+    if is_stopped_by_key(alive.get(ownership.owner), entries):
+        return ownership._replace(owner=MemberId(""))
+    return ownership

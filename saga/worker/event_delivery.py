@@ -1,0 +1,236 @@
+"""Send events to sagas, immediately or with the commit of a transaction.
+
+A transaction's events are stored in one *delivery*: a run that its commit starts like a saga, and
+whose start record holds the events. After the commit, the sender appends them to their sagas and
+ends the run. If the sender dies first, a scan does that. Every event has a key by which a journal
+recognizes it, so any number of processes may repeat a delivery, even concurrently.
+
+To earlier releases, a delivery is a saga whose function they do not have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    LogUnavailable,
+    NoSuchSaga,
+    PayloadCodecError,
+    TransactionError,
+)
+from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, Journal, SagaRun
+from syncpoint.coordinator.model import Outcome, RunId, SagaStart
+from syncpoint.coordinator.runtime.asyncio_compat import running_loop
+from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.remote import CalleeTransaction
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from ..core import interventions
+from ..core.model import EventSent, SagaFinished, SagaState
+from ..core.state import SagaJournalState
+from ..journal import codec, envelopes, store
+from ..log_records import log_saga
+from .steps.step_context import check_can_send
+
+if TYPE_CHECKING:
+    from ..sagas import Sagas
+    from .engine import SagaEngine
+
+DELIVERY_WAIT = 5.0
+"""Seconds for which a committed transaction waits for its delivery, before leaving it to scans."""
+MAX_DELIVERY_BYTES = MAX_ENTRY_BYTES - 4096
+"""Leaves room for the framing of the entry in which a saga receives the events."""
+
+
+class Recipient(msgspec.Struct, array_like=True, frozen=True):
+    """A saga and its events from one transaction, in order. A later run of its id gets none."""
+
+    saga: str
+    run: RunId
+    events: tuple[EventSent, ...] = ()
+
+
+_Outbox = tuple[RunId, dict[RunId, Recipient]]
+_outboxes = WeakKeyDictionary[GlobalTransaction, _Outbox]()
+
+
+async def send(
+    sagas: Sagas, saga_id: str, event: str, value: object, key: str | None, *, exact: bool = False
+) -> None:
+    """Implement `Sagas.send`. `exact` means that `saga_id` is already the id in the log."""
+    check_can_send(event, key)
+    sent = store.create_event(event, value, key, sagas.services.name)
+    engine = sagas.engine()
+    service = "" if exact else sagas.services.name
+    if (transaction := active_transaction()) is not None:
+        await _send_on_commit(engine, transaction, saga_id, service, sent)
+        return
+    run = await store.resolve_saga_id(engine.journal, saga_id, service)
+    timeout = engine.engine.settings.timeout
+    await store.send_event(engine.journal, run.start.saga, sent, timeout, engine.clock.now_ms)
+    await engine.on_appended(run.start.saga, run.start.run, may_be_unloaded=bool(run.due_ms))
+
+
+async def _send_on_commit(
+    engine: SagaEngine, transaction: GlobalTransaction, saga_id: str, service: str, sent: EventSent
+) -> None:
+    """Validate an event against its saga's present state, and add it to the transaction."""
+    if isinstance(transaction, CalleeTransaction):
+        raise ConfigurationError(
+            f"event {sent.name} was sent inside a transaction of a calling service, whose commit "
+            "cannot carry it: send it in the service that began the transaction"
+        )
+    if not transaction.belongs_to(engine.engine):
+        raise ConfigurationError(
+            f"event {sent.name} was sent inside a transaction of another coordinator, whose commit "
+            "cannot carry it: send it outside"
+        )
+    start, state = await _find_recipient(engine.journal, transaction, saga_id, service)
+    run, recipients = _outboxes.get(transaction) or (
+        engine.clock.dated(RunId(engine.engine.generate_id())),
+        {},
+    )
+    earlier = recipients[start.run].events if start.run in recipients else ()
+    # The journal lacks this transaction's earlier events, which this one may duplicate.
+    for event in earlier:
+        state.apply(event, durable=False)
+    result = interventions.send(state, sent)
+    store.raise_if_rejected(start.saga, sent, result)
+    if not isinstance(result.event, EventSent):
+        return  # a duplicate
+    recipient = Recipient(start.saga, start.run, (*earlier, result.event))
+    recipients = {**recipients, start.run: recipient}
+    data = msgspec.msgpack.encode([*recipients.values()])
+    _check_size(sent, data)
+    body = codec.encode_start(codec.SagaStartRecord(data, ""), run=run)
+    delivery = SagaStart(run, run, codec.DELIVERY_FUNCTION, body)
+    delivery = envelopes.encode_start(engine.engine.payloads, delivery)
+    _check_size(sent, delivery.body)  # a payload codec may have enlarged it
+    transaction._replace_start(delivery)
+    if transaction not in _outboxes:
+        _deliver_after_commit(engine, transaction, run)
+    _outboxes[transaction] = run, recipients
+
+
+def _check_size(sent: EventSent, data: bytes) -> None:
+    if len(data) > MAX_DELIVERY_BYTES:
+        raise TransactionError(
+            f"event {sent.name} makes this transaction's events too large for the log, with "
+            f"{len(data)} bytes: send ids instead of the data"
+        )
+
+
+async def _find_recipient(
+    journal: Journal, transaction: GlobalTransaction, saga_id: str, service: str
+) -> tuple[SagaStart, SagaJournalState]:
+    """Find a saga in the log, or among those that the transaction starts. Raises `NoSuchSaga`."""
+    starts = transaction._sagas
+    if start := starts.get(f"{saga_id}@{service}") or starts.get(saga_id):
+        return start, SagaJournalState()
+    try:
+        run = await store.resolve_saga_id(journal, saga_id, service)
+    except NoSuchSaga:
+        plain_id, _, owner = saga_id.rpartition("@")
+        if (start := starts.get(plain_id)) and store.get_service_name(SagaRun(start)) == owner:
+            return start, SagaJournalState()
+        raise
+    if run.is_forgotten:
+        raise store.purged_saga_error(run.start.saga)
+    return run.start, await store.read_state(journal, run)
+
+
+def _deliver_after_commit(engine: SagaEngine, transaction: GlobalTransaction, run: RunId) -> None:
+    """Make the caller wait for the delivery, so that the events that it sends next come later."""
+    loop = transaction.loop
+    is_blocking = transaction.blocking
+
+    async def deliver_soon() -> None:
+        with suppress(TimeoutError, TransactionError, ValueError):  # scans retry, and report it
+            async with asyncio.timeout(DELIVERY_WAIT):
+                while True:
+                    engine.raise_if_stopped()
+                    # A delegated commit starts the run only when its outcome is recorded.
+                    with suppress(LogUnavailable):
+                        if await deliver(engine, run):
+                            return
+                    await asyncio.sleep(store.RETRY_INTERVAL)
+
+    def wait(outcome: Outcome) -> Awaitable[None] | None:
+        if outcome is not Outcome.COMMITTED:
+            return None  # if it is unknown, scans find the delivery after a commit
+        # A saga that the delivery loads must not inherit the sender's step.
+        done = Context().run(asyncio.run_coroutine_threadsafe, deliver_soon(), loop)
+        if not is_blocking:
+            return asyncio.shield(asyncio.wrap_future(done))
+        if running_loop() is not loop:
+            with suppress(TimeoutError):  # the loop has stopped
+                done.result(2 * DELIVERY_WAIT)
+        return None
+
+    transaction.after_end(wait)
+
+
+async def deliver(engine: SagaEngine, run: RunId) -> bool:
+    """Append a delivery's events to their sagas, and end it. Return False if it does not exist.
+
+    Raises:
+        LogUnavailable: The log did not respond. Repeating the delivery is safe.
+        ValueError: A record is damaged, too new, or encoded by another payload codec.
+    """
+    # Another service may lack this process's codec, so its plain events must stay plain.
+    try:
+        return await _deliver_through(envelopes.without_payload_codec(engine.journal), engine, run)
+    except PayloadCodecError:
+        return await _deliver_through(engine.journal, engine, run)
+
+
+async def _deliver_through(journal: Journal, engine: SagaEngine, run: RunId) -> bool:
+    found = await journal.find_saga(run)
+    if found is None or found.ended_ms is not None:
+        return found is not None
+    arguments = codec.decode_start(found.start.body, run=run).arguments
+    for recipient in msgspec.msgpack.decode(arguments, type=list[Recipient]):
+        await _append(journal, engine, recipient)
+    # Ended last, so that a scan repeats a delivery that a crash has interrupted.
+    done = (SagaFinished(SagaState.COMPLETED),)
+    await store.append_events(journal, run, found.entries, done, engine.clock.now_ms)
+    return True
+
+
+async def _append(journal: Journal, engine: SagaEngine, recipient: Recipient) -> None:
+    """Write a saga's new events in one entry, and report those that it can no longer take."""
+    counts = engine.engine.stats.sagas.committed_events
+    dropped: Sequence[tuple[EventSent, str]]
+    while True:
+        run = await journal.find_saga(recipient.saga)
+        if run is None or run.start.run != recipient.run:
+            dropped = [(sent, "has ended and was purged") for sent in recipient.events]
+            break
+        state = await store.read_state(journal, run)
+        events, dropped = interventions.deliver(state, recipient.events)
+        if not events:
+            break
+        if await store.append_events(
+            journal, recipient.run, state.entries, events, engine.clock.now_ms
+        ):
+            counts["delivered"] += len(events)
+            await engine.on_appended(
+                recipient.saga, recipient.run, may_be_unloaded=bool(run.due_ms)
+            )
+            break
+    for sent, why in dropped:
+        counts["dropped"] += 1
+        message = "event %s of a committed transaction is dropped: the saga %s"
+        log_saga(
+            logging.WARNING, "event-dropped", recipient.saga, recipient.run, message,
+            event_name=sent.name, why=why,
+        )  # fmt: skip

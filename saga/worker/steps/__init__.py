@@ -1,0 +1,1 @@
+"""Execute one step or compensation, and provide the API that its code can use."""

@@ -1,0 +1,672 @@
+"""Execute steps and compensations according to their mode, and fence attempts in progress.
+
+`driver` uses this module to call the application's code, and to *fence* an operation: to ensure
+that its attempts in progress can no longer commit.
+
+Any exception from a function becomes an outcome, according to `classify_error`. A condition of the
+worker, such as an outage of the log or of a participant, says nothing about the step and does not
+use up an attempt. Neither does a configuration error, which parks the saga until an operator acts.
+
+An error caused by the network or by a temporarily busy or unavailable server says nothing about the
+request itself, so the step is retried before the saga is compensated.
+
+A call that fails for lack of threads, files, memory or connections records nothing. It may have
+taken effect, and is repeated as after a crash: a step up to ten times, a compensation without
+limit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+from syncpoint.coordinator.barrier import (
+    BarrierProvider,
+    BarrierRow,
+    BarrierStore,
+    OperationAlreadyFinished,
+)
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
+from syncpoint.coordinator.log.journal import step_claim
+from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime.log_setup import format_traceback_locations, retry_level
+from syncpoint.coordinator.runtime.outages import mark_participant_outage, used_participants
+from syncpoint.coordinator.runtime.retry import exponential_delay, is_resource_exhaustion
+from syncpoint.coordinator.runtime.temporary_errors import (
+    RETRIED_BY_STEPS,
+    Fault,
+    classify,
+    find_read_only_errors,
+    get_mark,
+    is_database_conflict,
+    is_network_error,
+    is_rejected_connection,
+)
+
+from ...core.events import CallCompleted, CallDeferred, CallStep, CheckMark, FenceStep
+from ...core.model import (
+    CHILD_STEP_PREFIX,
+    LOCK_STEP,
+    DeclaredError,
+    MarkValidated,
+    OperationKind,
+    StepMode,
+    StepResult,
+)
+from ...definition.options import NETWORK_ATTEMPTS
+from ...definition.signature import UserFunction
+from ...definition.step import StepFunction
+from ...journal.store import read_entries
+from ...log_records import log_saga
+from ...replay.runner import to_step_failure
+from ...serialization.exceptions import ErrorKind, classify_error, safe_str
+from ...serialization.tracebacks import capture_traceback
+from ..clock import WorkerClock
+from ..concurrency.admission import Admission
+from ..concurrency.limits import StepLimiter, derive_key
+from ..concurrency.thread_pool import StepThread
+from ..ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
+from .stalls import MonitoredCall, StallMonitor
+from .step_context import NULL_RESULT, AttemptTimeout, MarkerWriter, NeverAwaited, StepContext
+from .transactional import TransactionalOperation
+
+if TYPE_CHECKING:
+    from ...sagas import Sagas
+
+
+logger = logging.getLogger("syncpoint.sagas")
+
+MAX_BACKOFF = 30.0
+"""Seconds at which a backoff stops doubling. A longer `backoff` applies to every retry."""
+
+DEADLINE_MARGIN = 2.0
+"""Seconds by which a step's transaction outlasts the step, whose own timeout must expire first."""
+MAX_SHORTAGE_RETRIES = 10
+"""After this many failures, which take minutes, a resource shortage is an ordinary failure."""
+
+
+class StepUnavailable(Exception):
+    """This process lacks a definition that matches the recorded step. Another one may have it."""
+
+
+class ResultNotRecorded(TransactionError):
+    """A step's result does not match its annotation, or is too large."""
+
+
+PERMANENT_ERRORS = (ResultNotRecorded, NeverAwaited)
+"""Errors that would recur at every retry."""
+
+
+class StepExecutor:
+    """Executes the steps and compensations of all sagas of one open coordinator."""
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        sagas: Sagas,
+        clock: WorkerClock,
+        get_saga_id: Callable[[RunId], str],
+    ) -> None:
+        self._get_saga_id = get_saga_id
+        self._coordinator = coordinator
+        self._engine = coordinator.engine()
+        self._sagas = sagas
+        self.clock = clock
+        self.limiter = StepLimiter(coordinator.engine(), lambda: self.clock)
+        self._stalls = StallMonitor(
+            coordinator.engine().loop, coordinator.settings.failure_detection_timeout
+        )
+        self._in_threads: set[asyncio.Task[Any] | None] = set()
+        self.backoffs: set[asyncio.Task[Any]] = set()
+        self.running: set[Admission] = set()
+        """The calls that have begun and not ended, except those that wait for a child or a lock."""
+
+    async def call(
+        self, run: RunId, admission: Admission, marker: MarkerWriter
+    ) -> CallCompleted | CallDeferred:
+        """Run one attempt once it is admitted.
+
+        The caller must provide a dedicated task and context. Raises `StepUnavailable`.
+        """
+        call = admission.call
+        step = self._get_step(call)
+        limit = step.options.limit
+        key = ""
+        refusal = None
+        try:
+            key = derive_key(step, call.started.arguments)
+        except ConfigurationError as error:
+            # Raised inside the attempt, so that it is recorded like the step's own errors.
+            limit = None
+            refusal = error
+        except TransactionError as error:
+            raise StepUnavailable(str(error)) from error
+        backoff = self._get_backoff(run, call, step)
+        needs_thread = not _get_function(call, step).is_coroutine
+        try:
+            await admission.acquire(backoff, limit, key, needs_thread=needs_thread)
+            if not step.name.startswith((CHILD_STEP_PREFIX, LOCK_STEP)):
+                self.running.add(admission)
+            return await self._attempt(run, admission, step, marker, refusal)
+        finally:
+            self.running.discard(admission)
+            admission.release()
+
+    def _get_backoff(
+        self, run: RunId, call: CallStep, step: StepFunction[..., Any, Any]
+    ) -> float | None:
+        """Return the seconds to wait before a retry, or None if the call has no backoff."""
+        if not call.failures or call.skip_backoff:
+            return None
+        delay = backoff_delay(step.options.backoff, call.failures)
+        requested = (call.not_before_ms - self.clock.now_ms()) / 1000
+        if (observer := self.find_observer()) is not None:
+            delay = observer.adjust_backoff(run, call, delay)
+            requested = observer.adjust_backoff(run, call, requested)
+        return max(delay * _jitter_factor(run, call, call.failures), requested)
+
+    def renew(self, run: RunId, call: CallStep) -> None:
+        """Pass a heartbeat of `call` to its saga's driver, if that still runs here."""
+        engine = self._sagas.running
+        if engine is not None and (driver := engine.drivers.get(run)) is not None:
+            driver.renew(call)
+
+    def is_coroutine(self, call: CallStep) -> bool:
+        """Return whether the step is a coroutine, which can be cancelled, and has no limit."""
+        step = self._sagas.steps.get(call.started.name)
+        return step is not None and step.is_coroutine and step.options.limit is None
+
+    def check_mark(self, action: CheckMark) -> MarkValidated:
+        """Convert an operator's result to the step's declared return type."""
+        mark = action.mark
+        assert mark.result is not None
+        try:
+            result = self._sagas.steps[action.started.name].result.encode_input(mark.result)
+        except Exception as error:  # the application's validators may raise anything
+            return MarkValidated(
+                mark.step, mark.number, None, safe_str(error) or type(error).__name__
+            )
+        return MarkValidated(mark.step, mark.number, result)
+
+    def _create_attempt_context(
+        self,
+        run: RunId,
+        admission: Admission,
+        step: StepFunction[..., Any, Any],
+        marker: MarkerWriter,
+    ) -> StepContext:
+        call = admission.call
+        context = _create_context(run, call, step, AttemptTimeout(self._get_timeout(call, step)))
+        context.coordinator = self._coordinator
+        context.worker = admission.thread
+        context.marker = marker
+        context.clock = self.clock
+        context.saga_id = self._get_saga_id(run)
+        context.attempt = call.failures + 1
+        context.renew = partial(self.renew, run, call)
+        context.take_slot = admission.take_slot
+        context.recorded_key = call.started.key
+        return context
+
+    async def _attempt(
+        self,
+        run: RunId,
+        admission: Admission,
+        step: StepFunction[..., Any, Any],
+        marker: MarkerWriter,
+        refusal: ConfigurationError | None,
+    ) -> CallCompleted | CallDeferred:
+        call = admission.call
+        worker = admission.thread
+        completed = partial(CallCompleted, call.started.step, call.operation)
+        context = self._create_attempt_context(run, admission, step, marker)
+        used = {call.started.kind.resource} if call.started.kind.resource else set()
+        used_participants.set(used)
+        start = asyncio.get_running_loop().time()
+        if worker is not None and context.timeout.seconds is not None:
+            worker.deadline = start + context.timeout.seconds
+        name = context.name if admission in self.running else ""
+        monitored = self._stalls.add(name, is_threaded=worker is not None)
+        has_failure_timeout = self._engine.members.has_failure_timeout
+        if has_failure_timeout:  # otherwise a stall displaces no owner, and is only logged
+            context.timeout.read_lost_seconds = monitored.read_lost_seconds
+        try:
+            with monitored:
+                if refusal is not None:
+                    raise refusal
+                async with context.timeout:
+                    result = await monitored.measure(self._perform(call, step, context, worker))
+                    return completed(StepResult(result), self.clock.now_ms())
+        except (StepUnavailable, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # sys.exit() would otherwise kill each worker in turn
+            if call.operation is OperationKind.STEP and step.errors.declares(error):
+                return completed(DeclaredError(step.errors.encode(error)), self.clock.now_ms())
+            self.report_failure(run, call, error)
+            if is_resource_exhaustion(error) and (
+                call.failures < MAX_SHORTAGE_RETRIES or call.operation is OperationKind.COMPENSATION
+            ):
+                return CallDeferred(call.started.step, call.operation)
+            kind = classify_error(error)
+            parks = kind is ErrorKind.CONFIGURATION and call.operation is OperationKind.STEP
+            is_condition = kind is ErrorKind.CONDITION or await self._is_outage(
+                call, step, error, start
+            )
+            participants = await self._find_needed_participants(
+                call, error, frozenset(used), is_condition=is_condition and not parks
+            )
+            if participants:
+                is_condition |= parks or not _has_attempt_limit(call, step)
+                parks = False  # another worker may have a valid login
+            is_temporary = context.not_before_ms > 0 or is_network_error(error)
+            counts = not (parks or is_condition or (is_temporary and _has_free_retry(call, step)))
+            is_aborted = call.started.kind.mode is not StepMode.PLAIN and (
+                is_condition or isinstance(error, TransactionAborted | TimeoutError)
+            )
+            stall = ""
+            is_out_of_time = context.timeout.has_expired or is_aborted
+            is_limited = counts and _has_attempt_limit(call, step)
+            if has_failure_timeout and is_out_of_time and not is_limited:
+                stall = await self._explain_stall(run, call, monitored)
+            if has_failure_timeout and monitored.is_victim and not context.timeout.has_expired:
+                # Its transaction or its own timeouts have expired during the stall.
+                counts &= not (is_aborted or (isinstance(error, TimeoutError) and not is_limited))
+            is_final = isinstance(error, PERMANENT_ERRORS)
+            failures = call.failures + 1
+            delay = backoff_delay(step.options.backoff, failures)
+            not_before_ms = context.not_before_ms
+            if step.options.backoff > MAX_BACKOFF and not (parks or is_condition):
+                # Recorded as a time, so that a takeover does not start the wait again.
+                backoff_ms = round(1000 * step.options.backoff)
+                not_before_ms = max(not_before_ms, self.clock.now_ms() + backoff_ms)
+            return completed(
+                to_step_failure(error),
+                self.clock.now_ms(),
+                counts,
+                is_final,
+                backoff_ms=round(1000 * delay * _jitter_factor(run, call, failures)),
+                traceback=capture_traceback(error, call.started.arguments),
+                result_schema=step.result.schema if call.operation is OperationKind.STEP else b"",
+                parks=parks,
+                not_before_ms=not_before_ms,
+                is_outage=is_condition,
+                stall=stall,
+                participants=participants,
+            )
+
+    async def _explain_stall(self, run: RunId, call: CallStep, monitored: MonitoredCall) -> str:
+        """Return why a call that ran out of time must not be repeated, or an empty string."""
+        host = self._sagas.running
+        if host is None or (driver := host.drivers.get(run)) is None:
+            return ""
+        operation = call.started.step, call.operation
+        if not (monitored.has_blocked or monitored.is_suspect):
+            # It also fails without a stall, so occasional pauses in an outage do not add up.
+            driver.stalled_calls = tuple(each for each in driver.stalled_calls if each != operation)
+            return ""
+        driver.stalled_calls += (operation,)
+        displaced = 0
+        with suppress(TransactionError, ValueError):  # the driver reports a failing log
+            alive = await host.engine.cluster.read_members(promptly=True)
+            *earlier, last = list_claimants(await read_entries(host.journal, run), alive)
+            if last != host.engine.member:
+                return ""
+            displaced = sum(member in alive for member in earlier)
+        calls = displaced + driver.stalled_calls.count(operation)
+        # A recorded failure ends the grace period, so a retry would pass through three more owners.
+        if calls < MAX_STALLED_CALLS and not (displaced and monitored.has_blocked):
+            return ""
+        driver.stalled_calls = ()
+        verb = "blocks" if monitored.has_blocked else "seems to block"
+        return (
+            f"{monitored.name} {verb} the event loop until its attempt is aborted: {BLOCKING_FIX}. "
+            "Then run `syncpoint sagas resume`"
+        )
+
+    def report_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
+        """Log a failed attempt, and pass it to the retry observer if there is one."""
+        log_step_failure(self._get_saga_id(run), run, call, error)
+        if (observer := self.find_observer()) is not None:
+            observer.on_failure(run, call, error)
+
+    def find_observer(self) -> RetryObserver | None:
+        """Return the observer that was installed last."""
+        extensions = reversed(self._coordinator.companions)
+        return next((item for item in extensions if isinstance(item, RetryObserver)), None)
+
+    def stop(self, task: asyncio.Task[None], *, force: bool = False) -> None:
+        """Cancel the task of a call, unless it is a plain step running in a thread.
+
+        A thread cannot be stopped, so it is awaited: work that it did after its compensation would
+        remain. `force` ends that wait, for an operator who has stated the outcome.
+        """
+        if force or task not in self._in_threads:
+            task.cancel()
+
+    async def fence(self, run: RunId, action: FenceStep) -> bytes | None:
+        """Fence an operation; return the result of the call that took effect, or None if none will.
+
+        Raises:
+            TransactionError: The log or the database did not respond. Retrying is safe.
+        """
+        step = action.started.step
+        if action.attempt is not None:
+            operation = self._create_operation(run, action)
+            committed = await operation.decide(action.attempt)
+            if committed is None:
+                return None
+            await operation.wait_for_branches(committed)
+            return committed.result
+        try:
+            barriers = self._get_barriers(action.started.kind.resource)
+            result = await barriers.close(BarrierRow(run, step, action.operation))
+        except ConfigurationError as error:
+            if (observer := self.find_observer()) is not None:
+                observer.on_fence_failure(run, action, error)
+            raise
+        return None if result is None else self._decode_barrier_result(result)
+
+    def _create_operation(self, run: RunId, action: CallStep | FenceStep) -> TransactionalOperation:
+        step = action.started.step
+        name = action.started.name
+        if action.operation is OperationKind.COMPENSATION:
+            name = f"compensation of {name}"
+        claim = step_claim(run, step, action.operation)
+        return TransactionalOperation(self._coordinator, claim, name, self._get_saga_id(run), step)
+
+    def _decode_barrier_result(self, stored: bytes) -> bytes:
+        return (
+            self._coordinator.payloads.decode(stored, "the result in a barrier row") or NULL_RESULT
+        )
+
+    def _get_step(self, call: CallStep) -> StepFunction[..., Any, Any]:
+        step = self._sagas.steps.get(call.started.name)
+        if step is None:
+            raise StepUnavailable(f"this process has no step {call.started.name}")
+        return step
+
+    def _get_timeout(self, call: CallStep, step: StepFunction[..., Any, Any]) -> float | None:
+        """Return the timeout of an attempt. Only a plain step can be without one."""
+        if call.operation is OperationKind.STEP and step.name.startswith(CHILD_STEP_PREFIX):
+            return None
+        if step.options.timeout is None and call.started.kind.mode is not StepMode.PLAIN:
+            return self._coordinator.settings.timeout
+        return step.options.timeout
+
+    def _perform(
+        self,
+        call: CallStep,
+        step: StepFunction[..., Any, Any],
+        context: StepContext,
+        worker: StepThread | None,
+    ) -> Coroutine[Any, Any, bytes]:
+        """Return a coroutine that runs the operation and returns its encoded result."""
+        try:
+            if call.operation is OperationKind.STEP:
+                function = step.bind(call.started.arguments)
+            else:
+                function = step.bind_compensation(call.result, call.started.arguments)
+        except TransactionError as error:
+            raise StepUnavailable(str(error)) from error
+        body = _BoundFunction(function, worker, context)
+        context.activate()
+        match call.started.kind.mode:
+            case StepMode.PLAIN if worker is None:
+                return body.run()
+            case StepMode.PLAIN:
+                return self._run_in_thread(body)
+            case StepMode.BARRIER:
+                return self._run_with_barrier(call, context, body)
+            case StepMode.TRANSACTIONAL:
+                return self._run_in_transaction(call, context, body)
+
+    async def _run_in_thread(self, body: _BoundFunction) -> bytes:
+        task = asyncio.current_task()
+        self._in_threads.add(task)
+        try:
+            return await body.run()
+        finally:
+            self._in_threads.remove(task)
+
+    async def _run_with_barrier(
+        self, call: CallStep, context: StepContext, body: _BoundFunction
+    ) -> bytes:
+        timeout = context.timeout.seconds
+        assert timeout is not None
+        barriers = self._get_barriers(call.started.kind.resource)
+        row = BarrierRow(context.run, context.step, context.operation)
+        context.open_barrier = await barriers.barrier(row, timeout=timeout)
+        try:
+            await body.run()
+        except OperationAlreadyFinished as repeat:  # an earlier call or a fence wrote the row
+            if repeat.result is None:
+                raise TransactionError(
+                    f"{context.name} has been fenced: it can no longer take effect"
+                ) from None
+            return self._decode_barrier_result(repeat.result)
+        if context.barrier_result is None:
+            raise ConfigurationError(
+                f"{context.name} opened no barrier, so it is not known whether it happened: do "
+                "its work in `async with sagas.barrier(connection) as row:`"
+            )
+        return context.barrier_result
+
+    async def _run_in_transaction(
+        self, call: CallStep, context: StepContext, body: _BoundFunction
+    ) -> bytes:
+        marker = context.marker
+        assert call.attempt is not None and marker is not None
+        operation = self._create_operation(context.run, call)
+        attempt = call.attempt
+        operation.first_attempt = call.first_attempt
+        timeout = max_timeout = self._coordinator.settings.max_timeout
+        if context.timeout.seconds is not None:  # the locks of a silent worker last until then
+            timeout = min(timeout, context.timeout.seconds + DEADLINE_MARGIN)
+        if body.worker is None:
+            async with operation.attempt(attempt, timeout=timeout) as transaction:
+                context.timeout.transaction = transaction
+                transaction._take_reserved_slot = context.take_slot
+                transaction._shortened_by = max_timeout - timeout
+                result = await body.run()
+                await marker.protect(result)  # before the commit stores the result
+                if marker.held is not None:
+                    await marker.held.protect(transaction)
+                transaction.attach(result)
+            return result
+
+        def in_transaction() -> bytes:
+            with operation.attempt_blocking(attempt, timeout=timeout) as transaction:
+                context.timeout.transaction = transaction
+                transaction._take_reserved_slot = context.take_slot
+                transaction._shortened_by = max_timeout - timeout
+                result = body.call()
+                marker.protect_blocking(result)
+                transaction.attach(result)
+            return result
+
+        return await body.worker.call(in_transaction)
+
+    def _get_barriers(self, name: str) -> BarrierStore:
+        """Return a participant's barriers. Raises a retryable error if it is not yet reachable."""
+        participant: object = self._coordinator.engine().participants.get(name)
+        # `isinstance` with a protocol is too slow to run for every step.
+        barriers: BarrierStore | None = getattr(participant, "barriers", None)
+        if barriers is not None:
+            return barriers
+        if participant is None and name in (
+            configured.name for configured in self._coordinator.participants
+        ):
+            raise TransactionAborted(f"{name} cannot be reached yet", retryable=True)
+        raise no_barriers_error(name)
+
+    async def _find_needed_participants(
+        self, call: CallStep, error: BaseException, used: frozenset[str], *, is_condition: bool
+    ) -> frozenset[str] | None:
+        """Return `used` if the call may have failed to connect to a participant, or else None."""
+        reachability = self._engine.reachability
+        if not _may_have_failed_to_connect(error, used, is_condition=is_condition):
+            return None
+        if used and not is_condition and not await reachability.is_any_unreachable(used):
+            return None
+        if call.failures:  # a single failure is common, as on a stale connection
+            reachability.suspect(self._engine.participants)
+        return used
+
+    async def _is_outage(
+        self, call: CallStep, step: StepFunction[..., Any, Any], error: BaseException, start: float
+    ) -> bool:
+        """Return whether the error is a retryable abort or an outage that uses up no attempt."""
+        faults = classify(error)
+        engine = self._coordinator.engine()
+        participants = engine.participants.values()
+        is_transactional = call.started.kind.mode is StepMode.TRANSACTIONAL
+        if not is_transactional:
+            engine.read_only.note_error(error, engine.participants)
+        if Fault.ABORT in faults or any(
+            participant.barriers.is_outage(error)
+            for participant in participants
+            if isinstance(participant, BarrierProvider)
+        ):
+            return True
+        if _has_attempt_limit(call, step):
+            return False
+        if faults & RETRIED_BY_STEPS or (is_transactional and Fault.REFUSAL in faults):
+            return True
+        if not is_transactional:  # a transaction has asked its own participants
+            await mark_participant_outage(error, participants, start)
+        return any(map(get_mark, find_read_only_errors(error)))
+
+
+class RetryObserver(ABC):
+    """A coordinator extension through which the test kit sees and limits failed attempts."""
+
+    @abstractmethod
+    def adjust_backoff(self, run: RunId, call: CallStep, seconds: float) -> float:
+        """Return the seconds to wait before `call`, given its regular backoff."""
+
+    @abstractmethod
+    def on_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
+        """Handle an exception of `call` that the step does not declare."""
+
+    @abstractmethod
+    def on_fence_failure(self, run: RunId, action: FenceStep, error: ConfigurationError) -> None:
+        """Handle a fence that will be retried until the configuration is corrected."""
+
+    @abstractmethod
+    def on_function_parked(self, name: str, error: BaseException) -> None:
+        """Handle a configuration error in the saga function `name`, which has parked its saga."""
+
+
+def _may_have_failed_to_connect(
+    error: BaseException, used: frozenset[str], *, is_condition: bool
+) -> bool:
+    """Return whether an unreachable participant could explain the error of a call."""
+    if is_database_conflict(error):
+        return False
+    if is_condition or classify(error) & (Fault.DISCONNECT | Fault.REFUSAL):
+        return True
+    return is_rejected_connection(error) or (bool(used) and is_network_error(error))
+
+
+def _has_attempt_limit(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:
+    """Return whether the application has set the number of attempts of this operation."""
+    if call.operation is OperationKind.STEP:
+        return step.options.attempts is not None
+    return step.options.compensation_attempts is not None
+
+
+def _has_free_retry(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:
+    """Return whether a temporary error is retried for free, as for steps without `attempts`."""
+    uses_default_retries = call.operation is OperationKind.STEP and step.options.attempts is None
+    return uses_default_retries and call.failures - call.outages + 1 < NETWORK_ATTEMPTS
+
+
+def backoff_delay(backoff: float, failures: int) -> float:
+    """Return the maximum delay in seconds before the next attempt."""
+    return exponential_delay(backoff, failures - 1, MAX_BACKOFF)
+
+
+def _jitter_factor(run: RunId, call: CallStep, failures: int) -> float:
+    """Return a factor from 0.5 to 1 that spreads retries out.
+
+    It is reproducible, so that a failure can be recorded with the delay that follows it.
+    """
+    return Random(f"{run} {call.started.step} {call.operation} {failures}").uniform(0.5, 1)
+
+
+def log_step_failure(saga: str, run: RunId, call: CallStep, error: BaseException) -> None:
+    """Log a failed attempt without the exception's message, which may contain user data."""
+    message = "the %s of %s raised %s, failure number %d, at %s"
+    fields = {
+        "operation": str(call.operation),
+        "step": call.started.name,
+        "error": type(error).__name__,
+        "failures": call.failures + 1,
+        "place": format_traceback_locations(error),
+    }
+    log_saga(retry_level(call.failures + 1), "failed", saga, run, message, **fields)
+
+
+def no_barriers_error(name: str) -> ConfigurationError:
+    """Create the error for a step whose `barrier` is not a participant with barriers."""
+    return ConfigurationError(
+        f"{name} is not a database with barriers in this coordinator: list it in "
+        "Coordinator(participants=[...]). Only PostgreSQL has barriers: for another database, "
+        "such as MySQL, use transactional=True instead"
+    )
+
+
+def _get_function(call: CallStep, step: StepFunction[..., Any, Any]) -> UserFunction:
+    """Return the function to call: the step or its compensation."""
+    return step if call.operation is OperationKind.STEP else step.compensator or step
+
+
+def _create_context(
+    run: RunId, call: CallStep, step: StepFunction[..., Any, Any], timeout: AttemptTimeout
+) -> StepContext:
+    key = call.started.step
+    if call.operation is OperationKind.STEP:
+        return StepContext(run, key, call.operation, step.display_name, step.result, timeout)
+    name = f"the compensation of {step.display_name}"
+    return StepContext(run, key, call.operation, name, None, timeout)
+
+
+class _BoundFunction:
+    """A step or compensation bound to its arguments. A synchronous one has a `worker`."""
+
+    def __init__(
+        self, function: Callable[[], Any], worker: StepThread | None, context: StepContext
+    ) -> None:
+        self.worker = worker
+        self._function = function
+        self._context = context
+
+    async def run(self) -> bytes:
+        """Call the function on the event loop or in its thread, and return the encoded result."""
+        if self.worker is None:
+            return self._encode_result(await self._function())
+        return await self.worker.call(self.call)
+
+    def call(self) -> bytes:
+        """Call a synchronous function in the current thread, and return the encoded result."""
+        return self._encode_result(self._function())
+
+    def _encode_result(self, value: Any) -> bytes:
+        self._context.check_awaited(value)
+        self._context.has_returned = True
+        result = self._context.result
+        if result is None:
+            return NULL_RESULT
+        if isinstance(value, StepResult):  # a child saga's, which newer code may have recorded
+            return value.value
+        try:
+            return result.encode(value)
+        except TransactionError as error:
+            raise ResultNotRecorded(str(error)) from error
