@@ -13,9 +13,9 @@ LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak tortu
 	previous-release conformance postgres orm kafka operations other postgres-15 mysql crash-mysql \
 	etcd-current
 
-ON_15 = $(foreach each,postgres_votes postgres_preflight postgres_faults barrier* session_failures \
-	coordinator limiter_on_servers,$(wildcard tests/integration/postgres/test_$(each).py)) \
-	tests/integration/differential
+ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postgres_preflight.py \
+	orm/test_session_failures.py transaction/test_coordinator.py transaction/test_limiter_on_servers.py \
+	twophase/test_postgres_faults.py twophase/test_postgres_votes.py) tests/integration/differential
 
 long-%:
 	@echo "Part $*"

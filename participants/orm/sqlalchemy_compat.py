@@ -3,7 +3,7 @@
 The exception is the public methods of an enlisted session or connection, which its guard replaces.
 
 Call `verify` before anything else here. Importing this module never fails because a name is
-missing. The contract test is `tests/integration/postgres/test_sqlalchemy_compat.py`.
+missing. The contract test is `tests/integration/postgres/orm/test_sqlalchemy_compat.py`.
 """
 
 from __future__ import annotations

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.postgres.response_rows_completion import FINISH
-from tests.integration.postgres.response_rows_prepare import PREPARE
-from tests.integration.postgres.response_rows_recover import RECOVER
+from tests.integration.postgres.twophase.response_rows_completion import FINISH
+from tests.integration.postgres.twophase.response_rows_prepare import PREPARE
+from tests.integration.postgres.twophase.response_rows_recover import RECOVER
 from tests.support.marks import long
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.participants.postgres.reply_harness import SLOTS, ReplyHarness

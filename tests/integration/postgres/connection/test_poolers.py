@@ -34,7 +34,7 @@ from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import gids, query
 from tests.support.waiting import until
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 TRANSFERS_PER_WORKER = 40
 
 

@@ -8,7 +8,12 @@ from functools import partial
 import psycopg
 import pytest
 
-from tests.integration.postgres.round_trip_fixtures import WARM_UP_CALLS, counter, log_url, urls
+from tests.integration.postgres.transaction.round_trip_fixtures import (
+    WARM_UP_CALLS,
+    counter,
+    log_url,
+    urls,
+)
 from tests.support.participants.postgres.bank import TwoDatabases
 from tests.support.round_trips import RoundTripCounter
 

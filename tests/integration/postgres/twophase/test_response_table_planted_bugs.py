@@ -14,10 +14,10 @@ from syncpoint.participants.postgres.sql.responses import (
     classify_completion,
     classify_prepare,
 )
-from tests.integration.postgres.planted_classifier_bugs import CLASSIFIER_BUGS
-from tests.integration.postgres.response_rows_completion import FINISH
-from tests.integration.postgres.response_rows_prepare import PREPARE
-from tests.integration.postgres.response_rows_recover import RECOVER
+from tests.integration.postgres.twophase.planted_classifier_bugs import CLASSIFIER_BUGS
+from tests.integration.postgres.twophase.response_rows_completion import FINISH
+from tests.integration.postgres.twophase.response_rows_prepare import PREPARE
+from tests.integration.postgres.twophase.response_rows_recover import RECOVER
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.participants.postgres.reply_harness import SLOTS, ReplyHarness
 

@@ -15,7 +15,12 @@ from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.round_trip_fixtures import WARM_UP_CALLS, counter, log_url, urls
+from tests.integration.postgres.transaction.round_trip_fixtures import (
+    WARM_UP_CALLS,
+    counter,
+    log_url,
+    urls,
+)
 from tests.support.participants.postgres.orm import sqlalchemy_url
 
 __all__ = ["counter", "log_url", "urls"]

@@ -238,7 +238,7 @@ def test_conformance_and_crash_tests_pass_with_renamed_internals(tmp_path):
     selection = (
         "tests/integration/conformance/test_participant.py",
         "tests/faults/crash/test_process_crashes.py::test_process_kills_and_pauses_preserve_invariants",
-        "tests/integration/postgres/test_statement_tracking.py",
+        "tests/integration/postgres/connection/test_statement_tracking.py",
         "-k=(test_conformance and postgres and not TLS) or (killed and cases0) or can_prepare",
         "--log-cli-level=WARNING",
         "-pno:cacheprovider",

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
-from tests.integration.postgres.response_rows_completion import FINISH
-from tests.integration.postgres.response_rows_prepare import PREPARE
+from tests.integration.postgres.twophase.response_rows_completion import FINISH
+from tests.integration.postgres.twophase.response_rows_prepare import PREPARE
 from tests.support.participants.postgres.branches import UPDATE, run_in_branch
 from tests.support.participants.postgres.fast_path import FastPathPostgreSQL, vote_on_fast_path
 from tests.support.participants.postgres.private_server import PrivateServer

@@ -428,7 +428,7 @@ def run(program: str, *arguments: str) -> list[str]:
     """Run `program` in a child process and return the words that it prints."""
     finished = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(program), *arguments],
-        cwd=Path(__file__).parents[3],
+        cwd=Path(__file__).parents[4],
         capture_output=True,
         text=True,
         timeout=60,

@@ -20,7 +20,7 @@ from tests.support.participants.postgres.orm import Author, create_tables, names
 from tests.support.renaming import rename
 from tests.support.servers.postgres import query
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 
 
 @pytest.fixture
