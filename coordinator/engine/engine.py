@@ -144,7 +144,7 @@ class TransactionEngine:
         self.always_sweeps = False
         """True if it sweeps without being elected, as the daemon does for its dashboard."""
         self.work_count = 0
-        """Increases whenever this process takes part in a transaction."""
+        """Increases when this process begins a transaction, or prepares branches for a caller."""
         self.is_daemon = False
         """True if this process only recovers for others and starts no transactions."""
         self.duties = Duties()

@@ -16,23 +16,23 @@ logger = logging.getLogger("syncpoint.recovery")
 
 
 @runtime_checkable
-class MarkerWriter(Protocol):
+class EndMarkerWriter(Protocol):
     """A participant whose resource can finish a branch and yet lose the marker that ends it."""
 
     async def _repair_lost_markers(self, log: Log, *, dry_run: bool) -> Mapping[Xid, str]:
         """Write the lost markers whose outcome is certain. Returns evidence for all, by branch."""
 
 
-def find_marker_writers(engine: TransactionEngine) -> dict[str, MarkerWriter]:
+def find_marker_writers(engine: TransactionEngine) -> dict[str, EndMarkerWriter]:
     """Return the open participants that can lose markers, by name."""
     participants = engine.participants.items()
-    return {name: writer for name, writer in participants if isinstance(writer, MarkerWriter)}
+    return {name: writer for name, writer in participants if isinstance(writer, EndMarkerWriter)}
 
 
 async def repair_markers(
     engine: TransactionEngine,
     name: str,
-    writer: MarkerWriter,
+    writer: EndMarkerWriter,
     incidents: list[Incident],
     *,
     dry_run: bool,

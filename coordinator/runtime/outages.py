@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from ..errors import TransactionAborted, TransactionError
 from ..model import TransactionId
 from .temporary_errors import (
-    Fault,
+    FaultKind,
     classify,
     find_read_only_errors,
     get_http_status,
@@ -60,29 +60,29 @@ def mark_database_outage() -> Iterator[None]:
         yield
     except Exception as error:
         if any(map(is_driver_error, _unwrap(error))):
-            _mark_unless_permanent(error, Fault.OUTAGE)
+            _mark_unless_permanent(error, FaultKind.OUTAGE)
         raise
 
 
 def mark_service_outage(error: BaseException) -> None:
     """Mark the error of a call that got no response from a service, unless it will last."""
     if indicates_network_error(error):
-        _mark_unless_permanent(error, Fault.NO_RESPONSE)
+        _mark_unless_permanent(error, FaultKind.NO_RESPONSE)
 
 
 def mark_effect_of_abort(error: BaseException, abort: TransactionAborted | None) -> None:
     """Mark the error for a 5xx response or a database's failure that caused a retryable abort."""
     if abort is None or not abort.retryable:
         return
-    is_database_failure = classify(error) & (Fault.DISCONNECT | Fault.REFUSAL)
+    is_database_failure = classify(error) & (FaultKind.DISCONNECT | FaultKind.REFUSAL)
     if is_database_failure or get_http_status(error) in range(500, 600):
-        mark(error, get_mark(abort) or Fault.OUTAGE)
+        mark(error, get_mark(abort) or FaultKind.OUTAGE)
 
 
 def mark_failed_response(error: BaseException, status: int) -> None:
     """Mark the error of `raise_for_status()` for a response that reported a temporary error."""
     if get_http_status(error) == status:
-        mark(error, Fault.OUTAGE)
+        mark(error, FaultKind.OUTAGE)
 
 
 async def mark_participant_outage(
@@ -97,15 +97,15 @@ async def mark_participant_outage(
     """
     probes = [each for each in participants if isinstance(each, OutageProbe)]
     is_lost = transaction and any(probe._has_lost_branch(transaction) for probe in probes)
-    if is_lost and Fault.DISCONNECT in classify(error):
-        mark(error, Fault.OUTAGE)
+    if is_lost and FaultKind.DISCONNECT in classify(error):
+        mark(error, FaultKind.OUTAGE)
     if refusals := find_read_only_errors(error):
         answers = await asyncio.gather(
             *(_is_unwritable(each, since, transaction) for each in probes)
         )
         if any(answers):
             for refusal in refusals:
-                mark(refusal, Fault.OUTAGE)
+                mark(refusal, FaultKind.OUTAGE)
 
 
 async def _is_unwritable(
@@ -126,6 +126,6 @@ def _unwrap(error: BaseException) -> list[BaseException]:
     return chain
 
 
-def _mark_unless_permanent(error: BaseException, fault: Fault) -> None:
+def _mark_unless_permanent(error: BaseException, fault: FaultKind) -> None:
     if not any(map(is_permanent, _unwrap(error))):
         mark(error, fault)

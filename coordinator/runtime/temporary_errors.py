@@ -1,8 +1,8 @@
 """Classify errors as temporary, for transactions, steps, services, the consumer and the relay.
 
-`classify` names the `Fault` behind an exception of any driver, ORM or HTTP client. Callers differ
-only in which faults they can safely retry, and those sets are defined here too. An error whose
-meaning depends on its origin is marked by `outages`. No I/O.
+`classify` names the `FaultKind` behind an exception of any driver, ORM or HTTP client. Callers
+differ only in which faults they can safely retry, and those sets are defined here too. An error
+whose meaning depends on its origin is marked by `outages`. No I/O.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from ..sanitize import get_error_message
 from .log_setup import get_sqlstate
 
 
-class Fault(Flag):
+class FaultKind(Flag):
     """Why an error may not recur. An exception with several causes can have several faults."""
 
     NONE = 0
@@ -48,38 +48,40 @@ class Fault(Flag):
     """A database failed in a way that a retry is not known to help."""
 
 
-RETRIED_BY_TRANSACTIONS = Fault.ABORT | Fault.OUTAGE | Fault.NO_RESPONSE | Fault.REFUSAL
-RETRIED_BY_CONSUMERS = RETRIED_BY_TRANSACTIONS | Fault.DISCONNECT
-RETRIED_BY_STEPS = Fault.ABORT | Fault.OUTAGE
+RETRIED_BY_TRANSACTIONS = (
+    FaultKind.ABORT | FaultKind.OUTAGE | FaultKind.NO_RESPONSE | FaultKind.REFUSAL
+)
+RETRIED_BY_CONSUMERS = RETRIED_BY_TRANSACTIONS | FaultKind.DISCONNECT
+RETRIED_BY_STEPS = FaultKind.ABORT | FaultKind.OUTAGE
 """A step without `attempts` waits for these. It limits its retries for other servers."""
-RETRIED_IN_PARTICIPANTS = RETRIED_BY_CONSUMERS | Fault.INTERRUPTION
+RETRIED_IN_PARTICIPANTS = RETRIED_BY_CONSUMERS | FaultKind.INTERRUPTION
 """For an error that is known to come from a participant, such as the reason for its vote."""
 
 READ_ONLY_SQLSTATE = "25006"
 """PostgreSQL reports a read-only server and a READ ONLY transaction alike, so it must be asked."""
 _SQLSTATES = {
-    "08": Fault.DISCONNECT,
-    "08P01": Fault.INTERRUPTION,  # protocol_violation, which poolers use for their timeouts
-    "25P03": Fault.INTERRUPTION,  # idle_in_transaction_session_timeout
-    "25P04": Fault.INTERRUPTION,  # transaction_timeout
-    "40": Fault.SERVER_ERROR,
-    "40001": Fault.ABORT,  # serialization_failure
-    "40P01": Fault.ABORT,  # deadlock_detected
-    "53": Fault.SERVER_ERROR,
-    "53000": Fault.INTERRUPTION,  # insufficient_resources
-    "53100": Fault.REFUSAL,  # disk_full
-    "53200": Fault.INTERRUPTION,  # out_of_memory, also for the slots of prepared transactions
-    "53300": Fault.REFUSAL,  # too_many_connections
-    "55000": Fault.INTERRUPTION,  # object_not_in_prerequisite_state
-    "55P03": Fault.INTERRUPTION,  # lock_not_available
-    "57": Fault.SERVER_ERROR,
-    "57014": Fault.INTERRUPTION,  # query_canceled
-    "57P01": Fault.DISCONNECT,  # admin_shutdown
-    "57P02": Fault.DISCONNECT,  # crash_shutdown
-    "57P03": Fault.REFUSAL,  # cannot_connect_now
-    "57P05": Fault.DISCONNECT,  # idle_session_timeout
-    "58": Fault.SERVER_ERROR,
-    "58030": Fault.INTERRUPTION,  # io_error
+    "08": FaultKind.DISCONNECT,
+    "08P01": FaultKind.INTERRUPTION,  # protocol_violation, which poolers use for their timeouts
+    "25P03": FaultKind.INTERRUPTION,  # idle_in_transaction_session_timeout
+    "25P04": FaultKind.INTERRUPTION,  # transaction_timeout
+    "40": FaultKind.SERVER_ERROR,
+    "40001": FaultKind.ABORT,  # serialization_failure
+    "40P01": FaultKind.ABORT,  # deadlock_detected
+    "53": FaultKind.SERVER_ERROR,
+    "53000": FaultKind.INTERRUPTION,  # insufficient_resources
+    "53100": FaultKind.REFUSAL,  # disk_full
+    "53200": FaultKind.INTERRUPTION,  # out_of_memory, also for the slots of prepared transactions
+    "53300": FaultKind.REFUSAL,  # too_many_connections
+    "55000": FaultKind.INTERRUPTION,  # object_not_in_prerequisite_state
+    "55P03": FaultKind.INTERRUPTION,  # lock_not_available
+    "57": FaultKind.SERVER_ERROR,
+    "57014": FaultKind.INTERRUPTION,  # query_canceled
+    "57P01": FaultKind.DISCONNECT,  # admin_shutdown
+    "57P02": FaultKind.DISCONNECT,  # crash_shutdown
+    "57P03": FaultKind.REFUSAL,  # cannot_connect_now
+    "57P05": FaultKind.DISCONNECT,  # idle_session_timeout
+    "58": FaultKind.SERVER_ERROR,
+    "58030": FaultKind.INTERRUPTION,  # io_error
 }
 """By SQLSTATE, or else by its class."""
 _STALE_PLAN_FUNCTION = "RevalidateCachedQuery"
@@ -88,51 +90,51 @@ SQLSTATE alone is too broad: it covers every unsupported feature.
 """
 
 _MYSQL_ERRORS = {
-    1020: Fault.ABORT,  # ER_CHECKREAD, MariaDB's serialization failure
-    1021: Fault.REFUSAL,  # ER_DISK_FULL
-    1037: Fault.INTERRUPTION,  # ER_OUTOFMEMORY
-    1040: Fault.REFUSAL,  # ER_CON_COUNT_ERROR
-    1041: Fault.INTERRUPTION,  # ER_OUT_OF_RESOURCES
-    1047: Fault.REFUSAL,  # ER_UNKNOWN_COM_ERROR, from a Galera node that is joining
-    1053: Fault.DISCONNECT,  # ER_SERVER_SHUTDOWN
-    1114: Fault.REFUSAL,  # ER_RECORD_FILE_FULL, which is how InnoDB reports a full disk
-    1135: Fault.REFUSAL,  # ER_CANT_CREATE_THREAD
-    1203: Fault.REFUSAL,  # ER_TOO_MANY_USER_CONNECTIONS
-    1205: Fault.INTERRUPTION,  # ER_LOCK_WAIT_TIMEOUT
-    1213: Fault.ABORT,  # ER_LOCK_DEADLOCK
-    1226: Fault.REFUSAL,  # ER_USER_LIMIT_REACHED
-    1317: Fault.INTERRUPTION,  # ER_QUERY_INTERRUPTED
-    1412: Fault.ABORT,  # ER_TABLE_DEF_CHANGED
-    1613: Fault.ABORT,  # ER_XA_RBTIMEOUT
-    1614: Fault.ABORT,  # ER_XA_RBDEADLOCK
-    1615: Fault.ABORT,  # ER_NEED_REPREPARE
-    1637: Fault.REFUSAL,  # ER_TOO_MANY_CONCURRENT_TRXS
-    1874: Fault.REFUSAL,  # ER_INNODB_READ_ONLY
-    1927: Fault.DISCONNECT,  # ER_CONNECTION_KILLED
-    1969: Fault.INTERRUPTION,  # ER_STATEMENT_TIMEOUT
-    2002: Fault.DISCONNECT,  # CR_CONNECTION_ERROR
-    2003: Fault.DISCONNECT,  # CR_CONN_HOST_ERROR
-    2006: Fault.DISCONNECT,  # CR_SERVER_GONE_ERROR
-    2013: Fault.DISCONNECT,  # CR_SERVER_LOST
-    2055: Fault.DISCONNECT,  # CR_SERVER_LOST_EXTENDED
-    3024: Fault.INTERRUPTION,  # ER_QUERY_TIMEOUT
-    3032: Fault.REFUSAL,  # ER_SERVER_OFFLINE_MODE
-    3058: Fault.ABORT,  # ER_USER_LOCK_DEADLOCK
-    3101: Fault.ABORT,  # ER_TRANSACTION_ROLLBACK_DURING_COMMIT, a conflict in Group Replication
-    3169: Fault.DISCONNECT,  # ER_SESSION_WAS_KILLED
-    3572: Fault.INTERRUPTION,  # ER_LOCK_NOWAIT
-    3675: Fault.REFUSAL,  # ER_DISK_FULL_NOWAIT
-    3989: Fault.REFUSAL,  # ER_SCHEMA_READ_ONLY
-    9001: Fault.REFUSAL,  # ProxySQL has no backend
+    1020: FaultKind.ABORT,  # ER_CHECKREAD, MariaDB's serialization failure
+    1021: FaultKind.REFUSAL,  # ER_DISK_FULL
+    1037: FaultKind.INTERRUPTION,  # ER_OUTOFMEMORY
+    1040: FaultKind.REFUSAL,  # ER_CON_COUNT_ERROR
+    1041: FaultKind.INTERRUPTION,  # ER_OUT_OF_RESOURCES
+    1047: FaultKind.REFUSAL,  # ER_UNKNOWN_COM_ERROR, from a Galera node that is joining
+    1053: FaultKind.DISCONNECT,  # ER_SERVER_SHUTDOWN
+    1114: FaultKind.REFUSAL,  # ER_RECORD_FILE_FULL, which is how InnoDB reports a full disk
+    1135: FaultKind.REFUSAL,  # ER_CANT_CREATE_THREAD
+    1203: FaultKind.REFUSAL,  # ER_TOO_MANY_USER_CONNECTIONS
+    1205: FaultKind.INTERRUPTION,  # ER_LOCK_WAIT_TIMEOUT
+    1213: FaultKind.ABORT,  # ER_LOCK_DEADLOCK
+    1226: FaultKind.REFUSAL,  # ER_USER_LIMIT_REACHED
+    1317: FaultKind.INTERRUPTION,  # ER_QUERY_INTERRUPTED
+    1412: FaultKind.ABORT,  # ER_TABLE_DEF_CHANGED
+    1613: FaultKind.ABORT,  # ER_XA_RBTIMEOUT
+    1614: FaultKind.ABORT,  # ER_XA_RBDEADLOCK
+    1615: FaultKind.ABORT,  # ER_NEED_REPREPARE
+    1637: FaultKind.REFUSAL,  # ER_TOO_MANY_CONCURRENT_TRXS
+    1874: FaultKind.REFUSAL,  # ER_INNODB_READ_ONLY
+    1927: FaultKind.DISCONNECT,  # ER_CONNECTION_KILLED
+    1969: FaultKind.INTERRUPTION,  # ER_STATEMENT_TIMEOUT
+    2002: FaultKind.DISCONNECT,  # CR_CONNECTION_ERROR
+    2003: FaultKind.DISCONNECT,  # CR_CONN_HOST_ERROR
+    2006: FaultKind.DISCONNECT,  # CR_SERVER_GONE_ERROR
+    2013: FaultKind.DISCONNECT,  # CR_SERVER_LOST
+    2055: FaultKind.DISCONNECT,  # CR_SERVER_LOST_EXTENDED
+    3024: FaultKind.INTERRUPTION,  # ER_QUERY_TIMEOUT
+    3032: FaultKind.REFUSAL,  # ER_SERVER_OFFLINE_MODE
+    3058: FaultKind.ABORT,  # ER_USER_LOCK_DEADLOCK
+    3101: FaultKind.ABORT,  # ER_TRANSACTION_ROLLBACK_DURING_COMMIT, a conflict in Group Replication
+    3169: FaultKind.DISCONNECT,  # ER_SESSION_WAS_KILLED
+    3572: FaultKind.INTERRUPTION,  # ER_LOCK_NOWAIT
+    3675: FaultKind.REFUSAL,  # ER_DISK_FULL_NOWAIT
+    3989: FaultKind.REFUSAL,  # ER_SCHEMA_READ_ONLY
+    9001: FaultKind.REFUSAL,  # ProxySQL has no backend
 }
 """By number, because mysqlclient reports no SQLSTATE, and most of these have a generic one."""
 _AMBIGUOUS_MYSQL_ERRORS = {
-    3: ("No space left", Fault.REFUSAL),  # EE_WRITE
-    1026: ("No space left", Fault.REFUSAL),  # ER_ERROR_ON_WRITE
-    1030: ("No space left", Fault.REFUSAL),  # ER_GET_ERRNO
-    1290: ("read-only", Fault.ABORT),  # ER_OPTION_PREVENTS_STATEMENT
-    1836: ("read-only", Fault.ABORT),  # ER_READ_ONLY_MODE
-    4031: ("inactivity", Fault.DISCONNECT),  # MySQL's ER_CLIENT_INTERACTION_TIMEOUT
+    3: ("No space left", FaultKind.REFUSAL),  # EE_WRITE
+    1026: ("No space left", FaultKind.REFUSAL),  # ER_ERROR_ON_WRITE
+    1030: ("No space left", FaultKind.REFUSAL),  # ER_GET_ERRNO
+    1290: ("read-only", FaultKind.ABORT),  # ER_OPTION_PREVENTS_STATEMENT
+    1836: ("read-only", FaultKind.ABORT),  # ER_READ_ONLY_MODE
+    4031: ("inactivity", FaultKind.DISCONNECT),  # MySQL's ER_CLIENT_INTERACTION_TIMEOUT
 }
 """Numbers that are temporary only with this text in their message."""
 _READ_ONLY_MYSQL_ERRORS = 1290, 1836, 1874, 3989
@@ -185,35 +187,35 @@ _REJECTION = re.compile(
 """A rejected login, certificate or request. libpq reports no SQLSTATE for these."""
 
 
-def classify(error: BaseException) -> Fault:
+def classify(error: BaseException) -> FaultKind:
     """Return the faults behind an exception. It has none if its transaction may have committed."""
     if isinstance(error, TransactionAborted) and error.retryable:
-        return Fault.ABORT
+        return FaultKind.ABORT
     wrapped = list(_walk_library_errors(error))
     if any(isinstance(each, _MAY_HAVE_COMMITTED) for each in wrapped):
-        return Fault.NONE
-    faults = Fault.NONE
+        return FaultKind.NONE
+    faults = FaultKind.NONE
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
             faults |= classify(member)
     for each in wrapped:
         fault = _classify_database_error(each)
-        if not (is_driver_error(each) and fault is Fault.DISCONNECT and is_permanent(each)):
+        if not (is_driver_error(each) and fault is FaultKind.DISCONNECT and is_permanent(each)):
             faults |= fault
         faults |= get_mark(each)
     if any(isinstance(cause, _MAY_HAVE_COMMITTED) for cause in walk_causes(error)):
-        faults &= Fault.DISCONNECT
+        faults &= FaultKind.DISCONNECT
     for cause in walk_causes(error):
         # An application cannot handle a conflict, so its own exception does not hide one.
-        faults |= _classify_database_error(cause) & Fault.ABORT
+        faults |= _classify_database_error(cause) & FaultKind.ABORT
     return faults
 
 
-def classify_sqlstate(sqlstate: str, raised_in: str = "") -> Fault:
+def classify_sqlstate(sqlstate: str, raised_in: str = "") -> FaultKind:
     """Return the fault behind a PostgreSQL error. `raised_in` is the server's function."""
     if raised_in == _STALE_PLAN_FUNCTION:
-        return Fault.ABORT
-    return _SQLSTATES.get(sqlstate) or _SQLSTATES.get(sqlstate[:2], Fault.NONE)
+        return FaultKind.ABORT
+    return _SQLSTATES.get(sqlstate) or _SQLSTATES.get(sqlstate[:2], FaultKind.NONE)
 
 
 def is_temporary_in_postgresql(error: BaseException) -> bool:
@@ -230,7 +232,7 @@ def is_network_error(error: BaseException) -> bool:
 
 def is_database_conflict(error: BaseException) -> bool:
     """Return whether a database has asked for a retry, which shows that it can be reached."""
-    return any(Fault.ABORT in _classify_database_error(cause) for cause in walk_causes(error))
+    return any(FaultKind.ABORT in _classify_database_error(cause) for cause in walk_causes(error))
 
 
 def is_rejected_connection(error: BaseException) -> bool:
@@ -267,57 +269,57 @@ def is_from_read_only_mysql(error: BaseException) -> bool:
     )
 
 
-def mark(error: BaseException, fault: Fault) -> None:
+def mark(error: BaseException, fault: FaultKind) -> None:
     """Record a fault that the exception itself does not show."""
     vars(error)[_MARK] = fault
 
 
-def get_mark(error: BaseException) -> Fault:
+def get_mark(error: BaseException) -> FaultKind:
     """Return the fault that `mark` has recorded, if any."""
-    fault: Fault = vars(error).get(_MARK, Fault.NONE)
+    fault: FaultKind = vars(error).get(_MARK, FaultKind.NONE)
     return fault
 
 
 # Single exceptions, without their causes.
 
 
-def _classify_database_error(error: BaseException) -> Fault:
+def _classify_database_error(error: BaseException) -> FaultKind:
     package = _get_package(error)
     if package in _MYSQL_DRIVERS:
         return _classify_mysql_error(error)
     if _is_postgresql_error(error):
         return _classify_postgresql_error(error)
     if package == "syncpoint" and _has_class(error, "DatabaseUnavailable"):  # one in each adapter
-        return Fault.DISCONNECT
-    return classify_sqlstate(get_sqlstate(error) or "") & Fault.ABORT  # any other driver
+        return FaultKind.DISCONNECT
+    return classify_sqlstate(get_sqlstate(error) or "") & FaultKind.ABORT  # any other driver
 
 
-def _classify_mysql_error(error: BaseException) -> Fault:
+def _classify_mysql_error(error: BaseException) -> FaultKind:
     number = error.args[0] if error.args and isinstance(error.args[0], int) else 0
     if number in _AMBIGUOUS_MYSQL_ERRORS:
         text, fault = _AMBIGUOUS_MYSQL_ERRORS[number]
-        return fault if text in str(error) else Fault.NONE
+        return fault if text in str(error) else FaultKind.NONE
     if get_sqlstate(error) == "40001":  # a trigger can signal it under any number
-        return Fault.ABORT
-    return _MYSQL_ERRORS.get(number, Fault.NONE)
+        return FaultKind.ABORT
+    return _MYSQL_ERRORS.get(number, FaultKind.NONE)
 
 
-def _classify_postgresql_error(error: BaseException) -> Fault:
+def _classify_postgresql_error(error: BaseException) -> FaultKind:
     if is_stale_plan_error(error):
-        return Fault.ABORT
+        return FaultKind.ABORT
     if _is_panic(error):  # as for a full WAL disk, possibly after the commit record was written
-        return Fault.DISCONNECT
+        return FaultKind.DISCONNECT
     if sqlstate := get_sqlstate(error):
         return classify_sqlstate(sqlstate)
     if isinstance(error, OSError) or _has_class(error, "OperationalError"):
-        return Fault.DISCONNECT
+        return FaultKind.DISCONNECT
     message = get_error_message(error)
     if "connection is closed" in message or "closed the connection" in message:
-        return Fault.DISCONNECT
+        return FaultKind.DISCONNECT
     # These follow a lost connection, but also the use of one that the application has given up.
     if "connection already closed" in message or "released back to the pool" in message:
-        return Fault.INTERRUPTION
-    return Fault.NONE
+        return FaultKind.INTERRUPTION
+    return FaultKind.NONE
 
 
 def _is_panic(error: BaseException) -> bool:

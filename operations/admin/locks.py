@@ -12,7 +12,7 @@ from syncpoint.coordinator.members.base import Heartbeat, Membership
 from syncpoint.coordinator.model import LOCKS, Claim, MemberId, id_time_ms
 
 
-class LockWaiter(msgspec.Struct, frozen=True):
+class LockWaiterView(msgspec.Struct, frozen=True):
     """A process that has been waiting for a lock for `seconds`."""
 
     member: MemberId
@@ -35,7 +35,7 @@ class LockView(msgspec.Struct, frozen=True):
     token: int
     seconds_left: float | None
     version: str
-    waiting: Sequence[LockWaiter]
+    waiting: Sequence[LockWaiterView]
     saga: str = ""
 
 
@@ -96,7 +96,7 @@ async def _build_view(
         else acquire.seconds_remaining(held, heartbeat.clock_ms),
         version=f"{held.transaction}+{held.timeout_ms}",
         waiting=[
-            LockWaiter(member, _format_process(waiter_heartbeat), waiter_heartbeat.awaits[name])
+            LockWaiterView(member, _format_process(waiter_heartbeat), waiter_heartbeat.awaits[name])
             for member, waiter_heartbeat in alive.items()
             if name in waiter_heartbeat.awaits
         ],

@@ -84,7 +84,7 @@ _RULES: dict[str, dict[str, tuple[str, str]]] = {
 """The problem and fix of each kind of blocker, under the latest release that it blocks."""
 
 
-class Blocker(msgspec.Struct):
+class RollbackBlocker(msgspec.Struct):
     """All items of one kind that block a rollback. `example` identifies one of them."""
 
     kind: str
@@ -108,21 +108,23 @@ async def find_blockers(
     release: str,
     oidc: OIDCConfig | None = None,
     limited_tokens: Sequence[str] = (),
-) -> list[Blocker]:
+) -> list[RollbackBlocker]:
     """Return the blockers of a rollback to `release`, without joining or changing the log."""
     order = list(_RULES)
     rules = {k: v for name in order[: order.index(release) + 1] for k, v in _RULES[name].items()}
-    found: dict[str, Blocker] = {}
+    found: dict[str, RollbackBlocker] = {}
     if oidc and "oidc" in rules:  # such a release rejects a file with the unknown table
-        found["oidc"] = Blocker("oidc", *rules["oidc"], oidc.issuer, 1)
+        found["oidc"] = RollbackBlocker("oidc", *rules["oidc"], oidc.issuer, 1)
     if limited_tokens and "token" in rules:
-        found["token"] = Blocker("token", *rules["token"], limited_tokens[0], len(limited_tokens))
+        found["token"] = RollbackBlocker(
+            "token", *rules["token"], limited_tokens[0], len(limited_tokens)
+        )
     async with open_existing_log(coordinator.log_url) as log:
         if log is None:
             raise ConfigurationError("the decision log does not exist: check the `log` setting")
         async for kind, example in _iter_features(coordinator, log, release):
             if kind in rules:
-                found.setdefault(kind, Blocker(kind, *rules[kind], example)).count += 1
+                found.setdefault(kind, RollbackBlocker(kind, *rules[kind], example)).count += 1
     return [found[kind] for kind in rules if kind in found]
 
 

@@ -118,10 +118,10 @@ class Services:
         with requires_extra("http"):
             import httpx
 
-            from .transports import Transport
+            from .transports import ServiceTransport
 
         inner = inner or httpx.AsyncHTTPTransport(verify=self.verify, limits=_connection_limits())
-        return Transport(self, inner)
+        return ServiceTransport(self, inner)
 
     def aiohttp_middleware(self) -> aiohttp.ClientMiddlewareType:
         """Create a middleware for `aiohttp.ClientSession` that propagates the current transaction.
@@ -259,12 +259,12 @@ class BlockingServices:
         with requires_extra("http"):
             import httpx
 
-            from .transports import BlockingTransport
+            from .transports import BlockingServiceTransport
 
         inner = inner or httpx.HTTPTransport(
             verify=self._services.verify, limits=_connection_limits()
         )
-        return BlockingTransport(self._services, inner)
+        return BlockingServiceTransport(self._services, inner)
 
     def requests_adapter(
         self, inner: BaseAdapter | None = None, *, max_retries: urllib3.Retry | int = 0

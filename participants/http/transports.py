@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 _STATUS = attrgetter("status_code")
 
 
-class Transport(httpx.AsyncBaseTransport):
+class ServiceTransport(httpx.AsyncBaseTransport):
     """Transport for `httpx.AsyncClient`, created by `Services.transport`."""
 
     def __init__(self, services: Services, inner: httpx.AsyncBaseTransport) -> None:
@@ -39,7 +39,7 @@ class Transport(httpx.AsyncBaseTransport):
         await self._inner.aclose()
 
 
-class BlockingTransport(httpx.BaseTransport):
+class BlockingServiceTransport(httpx.BaseTransport):
     """Transport for `httpx.Client`, created by `Services.blocking.transport`."""
 
     def __init__(self, services: Services, inner: httpx.BaseTransport) -> None:

@@ -56,7 +56,7 @@ class MySQLORMDatabase:
     def begin(self, transaction: Transaction, connection: Any, lock: Any = None) -> MySQLBranch:
         """Begin the transaction's branch on an idle connection, or return the one that it has."""
         driver = getattr(connection, "driver_connection", connection)
-        if isinstance(driver, _BorrowedConnection):
+        if isinstance(driver, _BorrowedMySQLConnection):
             return driver.branch
         branch = run_coroutine(transaction, self._branches.enlist(transaction, driver, _FIX))
         branch.is_in_orm = True
@@ -81,7 +81,7 @@ class MySQLORMDatabase:
         url = "mysql+pymysql://" if blocking else "mysql+aiomysql://"
         if (key := (url, pooled.get_server_info())) not in self._engines:  # a dialect remembers it
             self._engines[key] = create_borrowing_engine(url, blocking=blocking, like=self.engine)
-        return connect_lent(self._engines[key], _BorrowedConnection(pooled))
+        return connect_lent(self._engines[key], _BorrowedMySQLConnection(pooled))
 
     def find_connection(self, transaction: Transaction) -> Any:
         """Return the driver's connection on which the branch has begun, or None."""
@@ -193,7 +193,7 @@ async def run_in_greenlet(function: Callable[..., Any], *args: object) -> Any:
     return await greenlet_spawn(function, *args)
 
 
-class _BorrowedConnection:
+class _BorrowedMySQLConnection:
     """A pooled connection for SQLAlchemy, which sets up, resets and closes its connections."""
 
     def __init__(self, pooled: Any) -> None:

@@ -76,11 +76,11 @@ _inherited_from_parent: list[object] = []
 """What was open at a fork. The sockets belong to the parent, so they must never be closed."""
 
 
-class _DefaultSize(int):
+class _DefaultMySQLPoolSize(int):
     """The default of `pool_size`, which unlike an explicit 20 keeps an engine's lower limit."""
 
 
-_DEFAULT_POOL_SIZE: int = _DefaultSize(20)
+_DEFAULT_POOL_SIZE: int = _DefaultMySQLPoolSize(20)
 
 
 class MySQL:

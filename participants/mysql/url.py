@@ -82,7 +82,7 @@ class _BlockingConnection(_SummaryRecorder, pymysql.Connection):
         return self._record(super().query(sql, unbuffered))
 
 
-class _AsyncConnection(_SummaryRecorder, aiomysql.Connection):  # type: ignore[misc]
+class _AiomysqlConnection(_SummaryRecorder, aiomysql.Connection):  # type: ignore[misc]
     async def query(self, sql: Any, unbuffered: bool = False) -> int:
         return self._record(await super().query(sql, unbuffered))
 
@@ -158,7 +158,7 @@ class MySQLURL:
         return await connect()
 
     async def _connect(self, **arguments: Any) -> aiomysql.Connection:
-        connection = _AsyncConnection(**self._arguments(), db=self.database, **arguments)
+        connection = _AiomysqlConnection(**self._arguments(), db=self.database, **arguments)
         try:
             async with asyncio.timeout(connection.connect_timeout):  # also for the handshake
                 await connection.ping(reconnect=True)

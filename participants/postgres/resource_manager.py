@@ -45,7 +45,7 @@ from .sql.responses import DatabaseUnavailable
 from .sql.statements import BeginOptions, InDoubtPrepare, PostgresServerInfo
 from .twophase import votes
 from .twophase.branch import PostgresBranch
-from .twophase.completion import COMPLETION_CONNECTIONS, BranchCompleter
+from .twophase.completion import COMPLETION_CONNECTIONS, PostgresBranchCompleter
 from .twophase.connections import SessionOwner
 from .twophase.slots import PreparedSlots
 from .twophase.votes import PrecommitChecker
@@ -115,7 +115,7 @@ class PostgresResourceManager:
             self.pool.enable_pooler_mode()
             self.reader_pool.enable_pooler_mode()
         (completion_pool if first.is_pooled else self.pool).adopt(first)
-        self.completer = BranchCompleter(
+        self.completer = PostgresBranchCompleter(
             participant.name,
             self.pool,
             completion_pool,

@@ -57,7 +57,7 @@ from .discovery.takeovers import ParkedTimers, SagaTakeovers
 from .discovery.watch_list import Block, Handover, WatchList
 from .driver import PARKED_REASON, SagaDriver
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
-from .stats import SagaCensus
+from .stats import SagaCensusJob
 from .steps.executor import StepExecutor, logger
 from .steps.locks import release_ended_saga_locks
 
@@ -148,7 +148,7 @@ class SagaEngine:
                 lambda: PURGE_INTERVAL * random.uniform(0.5, 1.5),
                 report_outage=_report_failed_purge,
             ),
-            SagaCensus(self, self._sagas.functions).run(),
+            SagaCensusJob(self, self._sagas.functions).run(),
         ]
         self._background = [*map(asyncio.create_task, jobs), self.scheduler.start()]
 

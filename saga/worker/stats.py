@@ -174,7 +174,7 @@ class SagaRecorder:
             self._stats.totals.completed[self._function] = function.finished[ending]
 
 
-class SagaCensus:
+class SagaCensusJob:
     """Counts the unfinished sagas of `functions`, if metrics are exported.
 
     A process that is not elected counts in its turns, but only while a holder reports a failure.

@@ -13,6 +13,13 @@ from pathlib import Path
 
 from tests.previous_release.selection import find_definitions, find_imports
 
+RENAMED = {
+    "syncpoint.participants.postgres.twophase.completion:BranchCompleter": (
+        "PostgresBranchCompleter"
+    ),
+}
+"""The current names of internal objects that a release's support code uses."""
+
 # Aliases are resolved on first use, so they add no import cycle.
 _ALIASES = """
 
@@ -59,7 +66,8 @@ def forward_moved_names(tree: Path, public: Collection[str]) -> None:
         is_public = f"{module}:{name}" in public or f"{module}.{name}" in public_modules
         is_in_place = locations[name] & {f"{module}:{name}", f"{module}.{name}"}
         if not is_public and not is_in_place:
-            aliases[module][name] = _closest(module, locations[name])
+            current = RENAMED.get(f"{module}:{name}", name)
+            aliases[module][name] = _closest(module, locations[current])
 
     for module, targets in aliases.items():
         path = files.get(module, tree.joinpath(*module.split("."), "__init__.py"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import tomllib
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -29,6 +30,13 @@ LONGER_FILES = {
 
 ABOVE_THEIR_DIRECTORY = ("coordinator/testing/", "coordinator/cli.py", "coordinator/__main__.py")
 """These belong to the top layer, but stay in `coordinator/` because their paths are released."""
+
+PUBLIC_NAMESAKES = {
+    "DatabaseUnavailable": "syncpoint.mysql and syncpoint.postgres",
+    "Participant": "syncpoint.adapter and syncpoint.lra",
+    "TransactionDescription": "the OpenAPI document and participants.kafka.cluster",
+}
+"""Names of two classes that are both released, with the places that publish them."""
 
 
 @cache
@@ -88,6 +96,20 @@ def test_function_length_is_limited() -> None:
         and count_statements(node) > MAX_FUNCTION_STATEMENTS
     ]
     assert not long
+
+
+def test_class_names_are_unique() -> None:
+    files: dict[str, list[str]] = defaultdict(list)
+    for path in python_files(*PACKAGES):
+        nodes = walk_statements(parse_file(path))
+        for name in {node.name for node in nodes if isinstance(node, ast.ClassDef)}:
+            files[name].append(relative_path(path))
+    wrong = {
+        name: paths
+        for name, paths in files.items()
+        if len(paths) != (2 if name in PUBLIC_NAMESAKES else 1)
+    }
+    assert not wrong, "a class name must identify its class in a traceback"
 
 
 def test_markdown_has_no_unfinished_markers() -> None:

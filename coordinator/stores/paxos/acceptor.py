@@ -34,8 +34,8 @@ from .messages import (
     LogPosition,
     OpenBallot,
     PrimaryRead,
+    PrimaryReadResult,
     Promise,
-    ReadResult,
     RestoreVote,
     StartBallot,
     Verify,
@@ -100,7 +100,7 @@ class Acceptor:
                 return _parse_state(rows, notes)
             case PrimaryRead(ballot, str(query)):
                 primary_rows, rows = await self._query(self._reading, sql.select(ballot, query))
-                return ReadResult(primary_rows[0][0], rows) if primary_rows else None
+                return PrimaryReadResult(primary_rows[0][0], rows) if primary_rows else None
             case PrimaryRead():
                 return await self._read(request)
             case ConfirmBallot(ballot):
@@ -144,14 +144,14 @@ class Acceptor:
         self._notes_sent_at = now
         return request
 
-    async def _read(self, read: PrimaryRead) -> ReadResult | None:
+    async def _read(self, read: PrimaryRead) -> PrimaryReadResult | None:
         access = collect_access_set(KVTransaction(then=read.work))
         (rows,) = await self._query(self._reading, self._statements.read(read.ballot, access))
         last = next((row[3] for row in rows if row[0] == _PRIMARY_ROW), None)
         if last is None:
             return None
         snapshot = build_snapshot(access, [row for row in rows if row[0] != _PRIMARY_ROW])
-        return ReadResult(last, [snapshot.perform(txn, 0) for txn in read.work])
+        return PrimaryReadResult(last, [snapshot.perform(txn, 0) for txn in read.work])
 
     async def _append(self, append: Append) -> AppendResult | None:
         txns: Sequence[KVTransaction] = append.work

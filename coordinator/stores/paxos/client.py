@@ -35,7 +35,7 @@ from ..postgresql.url import PostgresURL
 from ..snapshot import collect_access_set
 from .acceptor import Acceptor
 from .messages import Accept, AcceptorRequest, AcceptorState, GetState, JoinBallot, LogPosition
-from .proposer import Backoff, BallotView, Broadcast, Plan, Proposer, is_marked_stale
+from .proposer import BallotView, Broadcast, Plan, Proposer, RandomDelay, is_marked_stale
 from .sql import create_tables_sql, grant_sql
 from .url import PaxosURL
 
@@ -305,7 +305,7 @@ class PaxosStore(RetryingStore):
             except StopIteration as done:
                 result: _Result = done.value
                 return result
-            if isinstance(broadcast, Backoff):
+            if isinstance(broadcast, RandomDelay):
                 await asyncio.sleep(random.uniform(0, MAX_BACKOFF_SECONDS))
                 responses = None
             else:

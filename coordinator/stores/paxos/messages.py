@@ -78,7 +78,7 @@ class AppendResult(msgspec.Struct, frozen=True):
     result: Any = None
 
 
-class ReadResult(msgspec.Struct, frozen=True):
+class PrimaryReadResult(msgspec.Struct, frozen=True):
     """The response to `PrimaryRead`, taken when the primary's log ended at slot `last`."""
 
     last: int
@@ -159,7 +159,7 @@ class Accept(msgspec.Struct, frozen=True):
 
 
 class PrimaryRead(msgspec.Struct, frozen=True):
-    """Execute read-only transactions or a query at the primary. The response is a `ReadResult`."""
+    """Execute read-only transactions or a query at the primary; see `PrimaryReadResult`."""
 
     ballot: int
     work: Any

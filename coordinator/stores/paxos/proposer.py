@@ -33,8 +33,8 @@ from .messages import (
     LogPosition,
     OpenBallot,
     PrimaryRead,
+    PrimaryReadResult,
     Promise,
-    ReadResult,
     RestoreVote,
     StartBallot,
     Verify,
@@ -104,12 +104,12 @@ class Broadcast(msgspec.Struct, frozen=True):
     waits_for_stragglers: bool = False
 
 
-class Backoff(msgspec.Struct, frozen=True):
+class RandomDelay(msgspec.Struct, frozen=True):
     """A random delay, so that two proposers do not preempt each other indefinitely."""
 
 
 T = TypeVar("T")
-Plan = Generator[Broadcast | Backoff, Any, T]
+Plan = Generator[Broadcast | RandomDelay, Any, T]
 
 
 class BallotView(msgspec.Struct, eq=False):
@@ -208,7 +208,7 @@ class Proposer:
         self._abandon_view(view)
         return None
 
-    def read(self, view: BallotView, work: Any) -> Plan[ReadResult | None]:
+    def read(self, view: BallotView, work: Any) -> Plan[PrimaryReadResult | None]:
         """Read at the primary. A majority must confirm the ballot and have the slots read."""
         others = self._followers(view)
         known = view.known
@@ -223,7 +223,7 @@ class Proposer:
             *confirm,
         ]
         response, *held = yield Broadcast(calls, is_confirmed)
-        result = cast("ReadResult | None", response)
+        result = cast("PrimaryReadResult | None", response)
         if result is not None and self.is_complete(result, known):
             if is_confirmed([result, *held]):
                 return result
@@ -235,7 +235,7 @@ class Proposer:
         self._abandon_view(view)
         return None
 
-    def is_complete(self, result: ReadResult, known: int) -> bool:
+    def is_complete(self, result: PrimaryReadResult, known: int) -> bool:
         """Return whether the primary still has the slots that were chosen before the read."""
         return result.last >= known
 
@@ -314,7 +314,7 @@ class Proposer:
                 self.view = view
                 return
             if not is_final:
-                yield Backoff()
+                yield RandomDelay()
         yield from self._start_ballot(restarted, change)
 
     def _refresh_states(self) -> Plan[dict[int, AcceptorState]]:

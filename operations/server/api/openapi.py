@@ -21,7 +21,7 @@ from syncpoint.saga.journal.relatives import Relative
 from ...admin.bulk import BulkItemResult, BulkResult
 from ...admin.detail import BlockedSessionDetail
 from ...admin.find import SearchMatch, SearchResult
-from ...admin.locks import LockView, LockWaiter
+from ...admin.locks import LockView, LockWaiterView
 from ...admin.next_action import IncidentChoice, NextActor, NextTransactionAction
 from ...admin.sagas import SagaView
 from ...admin.snapshot import BranchView, StateFilter, TransactionViewState
@@ -143,7 +143,7 @@ PUBLISHED_NAMES: dict[type[Any], str] = {
     TransactionResponse: "Transaction",
     TransactionPage: "Transactions",
     Verdict: "Verdict",
-    LockWaiter: "Waiting",
+    LockWaiterView: "Waiting",
     TransactionQuery: "Wanted",
     AuditQuery: "WantedAudit",
     SagaQuery: "WantedSagas",

@@ -52,7 +52,7 @@ from ..sql.responses import (
 )
 from ..sql.statements import InDoubtPrepare, PostgresServerInfo, PrecommitState, VolatileXid
 from . import unprepared, votes
-from .completion import BranchCompleter, confirm_commit, resolve_lost_commit
+from .completion import PostgresBranchCompleter, confirm_commit, resolve_lost_commit
 from .connections import BranchConnection, DriverConnection, LibpqConnection, SessionOwner
 from .slots import PreparedSlots
 from .votes import PrecommitChecker
@@ -144,7 +144,7 @@ class PostgresBranch:
         session: DriverSession,
         options: statements.BeginOptions,
         transaction: GlobalTransaction,
-        completer: BranchCompleter,
+        completer: PostgresBranchCompleter,
     ) -> None:
         """Like `begin`, in the transaction that asyncpg or psycopg2 has opened.
 
@@ -269,7 +269,7 @@ class PostgresBranch:
             await self._connection.release()
 
     async def vote_as_last_resource(
-        self, completer: BranchCompleter, location: LogLocation | None
+        self, completer: PostgresBranchCompleter, location: LogLocation | None
     ) -> Vote | None:
         """Stay open for `commit_one_phase`, or return None if `prepare` must follow.
 
@@ -490,7 +490,7 @@ class PostgresBranch:
         return self._vote_ready(session, home)
 
     async def commit_with_decision(
-        self, write: DecisionWrite, completer: BranchCompleter
+        self, write: DecisionWrite, completer: PostgresBranchCompleter
     ) -> BranchOutcome | Vote:
         """Commit and record the decision atomically; raise if the outcome is unknown.
 
@@ -803,7 +803,9 @@ class PostgresBranch:
             self._name, self.xid, reply, has_cursors=self._has_cursors
         )
 
-    async def commit_one_phase(self, completer: BranchCompleter) -> tuple[Verdict, str, bool]:
+    async def commit_one_phase(
+        self, completer: PostgresBranchCompleter
+    ) -> tuple[Verdict, str, bool]:
         """Commit without preparing. After a lost response, query the server for the outcome.
 
         Raises:

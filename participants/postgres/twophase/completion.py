@@ -91,7 +91,7 @@ UNPROVEN_EVIDENCE = (
 )
 
 
-class BranchCompleter:
+class PostgresBranchCompleter:
     """Completion and recovery of prepared branches in one database. Safe for concurrent tasks.
 
     Methods raise `DatabaseUnavailable` if the call should be retried soon, and `ConfigurationError`
@@ -634,7 +634,7 @@ def _build_unknown_outcome(branch: Branch, cause: str) -> OutcomeUnknown:
 
 
 async def resolve_lost_commit(
-    completer: BranchCompleter,
+    completer: PostgresBranchCompleter,
     xid: Xid,
     state: PrecommitState,
     session: PostgresServerInfo,
@@ -690,7 +690,7 @@ async def resolve_lost_commit(
 
 
 async def confirm_commit(
-    completer: BranchCompleter, name: str, xid: Xid, server: PostgresServerInfo
+    completer: PostgresBranchCompleter, name: str, xid: Xid, server: PostgresServerInfo
 ) -> None:
     """Wait until the synchronous standbys have a commit whose own wait was cancelled.
 
@@ -713,7 +713,7 @@ async def confirm_commit(
 
 
 async def _await_xact_status(
-    completer: BranchCompleter, token: VolatileXid, xid: Xid
+    completer: PostgresBranchCompleter, token: VolatileXid, xid: Xid
 ) -> XactStatus:
     """Return the final status of an xid, or UNKNOWN, for example after a promotion.
 
@@ -736,7 +736,7 @@ async def _await_xact_status(
 
 
 async def _had_no_effect(
-    completer: BranchCompleter,
+    completer: PostgresBranchCompleter,
     token: VolatileXid,
     xid: Xid,
     state: PrecommitState,

@@ -39,7 +39,7 @@ from ..managed.sync_connection import ManagedSyncConnection
 from ..sql import statements
 from ..sql.responses import DatabaseUnavailable, PostgresReply, is_pooler_exhausted
 from ..sql.statements import BeginOptions
-from .completion import BranchCompleter
+from .completion import PostgresBranchCompleter
 from .votes import RAW_COMMIT, STATEMENT_FAILED, BranchRejected, reject_reply
 
 TRANSACTION_OVER = "its transaction is over"
@@ -409,7 +409,10 @@ class DriverConnection:
     may_record_unchecked = True  # the driver does not reveal the modes; the default ones allow it
 
     def __init__(
-        self, session: DriverSession, transaction: GlobalTransaction, completer: BranchCompleter
+        self,
+        session: DriverSession,
+        transaction: GlobalTransaction,
+        completer: PostgresBranchCompleter,
     ) -> None:
         self.session: DriverSession | None = None
         self._session = session

@@ -30,7 +30,7 @@ from syncpoint.coordinator.stores.postgresql.sql import INCARNATION, idle_timeou
 from ..connection.driver_session import AnySession
 from ..sql import statements
 from ..sql.statements import PrecommitState
-from .completion import BranchCompleter
+from .completion import PostgresBranchCompleter
 from .votes import BranchRejected, logger, reject_reply
 
 RECOMMENDED_SLOTS = 100
@@ -109,7 +109,7 @@ async def needs_staged_write(
 async def stage_decision(
     name: str,
     session: AnySession,
-    completer: BranchCompleter,
+    completer: PostgresBranchCompleter,
     write: DecisionWrite,
     login_role: bytes,
     timeout: float,

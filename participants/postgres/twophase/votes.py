@@ -86,7 +86,7 @@ class PrecommitChecker:
     """Pre-commit checks for the branches of one participant.
 
     Nothing sent here can commit, so every failure is a definite no and raises `BranchRejected`.
-    `identify` is `BranchCompleter.identify`.
+    `identify` is `PostgresBranchCompleter.identify`.
     """
 
     def __init__(self, participant: str, identify: Callable[[AnySession], Awaitable[None]]) -> None:

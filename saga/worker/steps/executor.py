@@ -41,7 +41,7 @@ from syncpoint.coordinator.runtime.outages import mark_participant_outage, used_
 from syncpoint.coordinator.runtime.retry import exponential_delay, is_resource_exhaustion
 from syncpoint.coordinator.runtime.temporary_errors import (
     RETRIED_BY_STEPS,
-    Fault,
+    FaultKind,
     classify,
     find_read_only_errors,
     get_mark,
@@ -529,7 +529,7 @@ class StepExecutor:
         is_transactional = call.started.kind.mode is StepMode.TRANSACTIONAL
         if not is_transactional:
             engine.read_only.note_error(error, engine.participants)
-        if Fault.ABORT in faults or any(
+        if FaultKind.ABORT in faults or any(
             participant.barriers.is_outage(error)
             for participant in participants
             if isinstance(participant, BarrierProvider)
@@ -537,7 +537,7 @@ class StepExecutor:
             return True
         if _has_attempt_limit(call, step):
             return False
-        if faults & RETRIED_BY_STEPS or (is_transactional and Fault.REFUSAL in faults):
+        if faults & RETRIED_BY_STEPS or (is_transactional and FaultKind.REFUSAL in faults):
             return True
         if not is_transactional:  # a transaction has asked its own participants
             await mark_participant_outage(error, participants, start)
@@ -570,7 +570,7 @@ def _may_have_failed_to_connect(
     """Return whether an unreachable participant could explain the error of a call."""
     if is_database_conflict(error):
         return False
-    if is_condition or classify(error) & (Fault.DISCONNECT | Fault.REFUSAL):
+    if is_condition or classify(error) & (FaultKind.DISCONNECT | FaultKind.REFUSAL):
         return True
     return is_rejected_connection(error) or (bool(used) and is_network_error(error))
 

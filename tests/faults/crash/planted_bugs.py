@@ -20,7 +20,7 @@ from syncpoint.coordinator.protocol import RULES, Phase, TransactionStateMachine
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.postgres.sql.responses import ResponseClass, classify_prepare
 from syncpoint.participants.postgres.twophase import branch as work
-from syncpoint.participants.postgres.twophase.completion import BranchCompleter
+from syncpoint.participants.postgres.twophase.completion import PostgresBranchCompleter
 from syncpoint.postgres import PostgreSQL
 from tests.faults.crash.matrix import Case, Fault, Scenario
 
@@ -76,18 +76,20 @@ def _always_report_committed() -> None:
 
 
 def _leave_what_is_committed() -> None:
-    async def idle(self: BranchCompleter, branch: Branch) -> BranchOutcome:
+    async def idle(self: PostgresBranchCompleter, branch: Branch) -> BranchOutcome:
         return FINISHED
 
-    BranchCompleter.commit = idle  # type: ignore[method-assign]
-    BranchCompleter.commit_nowait = lambda self, branch: None  # type: ignore[method-assign]
+    PostgresBranchCompleter.commit = idle  # type: ignore[method-assign]
+    PostgresBranchCompleter.commit_nowait = lambda self, branch: None  # type: ignore[method-assign]
 
 
 def _leave_what_is_aborted() -> None:
-    async def idle(self: BranchCompleter, branch: Branch, in_doubt: object) -> BranchOutcome:
+    async def idle(
+        self: PostgresBranchCompleter, branch: Branch, in_doubt: object
+    ) -> BranchOutcome:
         return FINISHED
 
-    BranchCompleter.roll_back = idle  # type: ignore[method-assign]
+    PostgresBranchCompleter.roll_back = idle  # type: ignore[method-assign]
 
 
 def _take_no_claims() -> None:
@@ -112,13 +114,13 @@ def _name_one_branch() -> None:
 
 
 def _sweep_every_log() -> None:
-    async def greedy(self: BranchCompleter, log: Any) -> list[Branch]:
+    async def greedy(self: PostgresBranchCompleter, log: Any) -> list[Branch]:
         async with self._checkout() as connection:
             reply = await connection.execute(b"SELECT gid FROM pg_prepared_xacts")
         xids = [Xid.parse(gid or "") for (gid,) in reply.rows]
         return [Branch(xid, self._name) for xid in xids if xid is not None]
 
-    BranchCompleter.recover = greedy  # type: ignore[method-assign]
+    PostgresBranchCompleter.recover = greedy  # type: ignore[method-assign]
 
 
 def _delete_with_the_mark() -> None:

@@ -20,8 +20,8 @@ from syncpoint.coordinator.stores.paxos.messages import (
     LogPosition,
     OpenBallot,
     PrimaryRead,
+    PrimaryReadResult,
     Promise,
-    ReadResult,
     RestoreVote,
     StartBallot,
     Verify,
@@ -162,7 +162,7 @@ class Acceptor:
                 return self._accept(request)
             case PrimaryRead(ballot):
                 if self._is_primary(ballot):
-                    return ReadResult(state.last, self.tables.history)
+                    return PrimaryReadResult(state.last, self.tables.history)
             case ConfirmBallot(ballot):
                 if self._is_in(ballot):
                     return LogPosition(state.id, ballot, state.last)

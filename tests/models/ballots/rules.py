@@ -11,7 +11,7 @@ from syncpoint.coordinator.stores.paxos.messages import (
     AcceptorState,
     LogPosition,
     PrimaryRead,
-    ReadResult,
+    PrimaryReadResult,
 )
 from syncpoint.coordinator.stores.paxos.proposer import BallotView, Broadcast, Plan, Proposer
 
@@ -27,7 +27,7 @@ class LongestLog(Proposer):
 
 
 class Unconfirmed(Proposer):
-    def read(self, view: BallotView, work: Any) -> Plan[ReadResult | None]:
+    def read(self, view: BallotView, work: Any) -> Plan[PrimaryReadResult | None]:
         (seen,) = yield Broadcast([(view.primary, PrimaryRead(view.ballot, work))])
         if seen is None:
             self._abandon_view(view)
@@ -65,7 +65,7 @@ class DoesNotWaitForAll(Proposer):
 
 
 class ReadsShortLog(Proposer):
-    def is_complete(self, seen: ReadResult, known: int) -> bool:
+    def is_complete(self, seen: PrimaryReadResult, known: int) -> bool:
         return True
 
 

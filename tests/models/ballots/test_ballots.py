@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from syncpoint.coordinator.stores.paxos.messages import AcceptorRequest, LogPosition, StartBallot
-from syncpoint.coordinator.stores.paxos.proposer import Backoff, Broadcast, Plan, Proposer
+from syncpoint.coordinator.stores.paxos.proposer import Broadcast, Plan, Proposer, RandomDelay
 from tests.models.ballots.acceptor import InvariantViolation, PrimaryCopy, Write
 from tests.models.ballots.rules import RULES
 from tests.models.ballots.world import Call, World, find_violation
@@ -58,7 +58,7 @@ class Scenario:
                 broadcast = plan.send(responses)
             except StopIteration:
                 return
-            if isinstance(broadcast, Backoff):
+            if isinstance(broadcast, RandomDelay):
                 responses = None
                 continue
             yield broadcast

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.stores.paxos.messages import AcceptorRequest, JoinBallot, LogPosition
-from syncpoint.coordinator.stores.paxos.proposer import Backoff, Broadcast, Plan, Proposer
+from syncpoint.coordinator.stores.paxos.proposer import Broadcast, Plan, Proposer, RandomDelay
 from tests.models.ballots.acceptor import (
     Acceptor,
     History,
@@ -43,12 +43,12 @@ class Worker:
     def __init__(self, proposer: Proposer, plan: Iterator[Any]) -> None:
         self.proposer = proposer
         self.plan: Any = plan
-        self.pending: Broadcast | Backoff = next(self.plan)
+        self.pending: Broadcast | RandomDelay = next(self.plan)
         self.calls = self._calls()
         self.is_over = False
 
     def _calls(self) -> list[Call]:
-        if isinstance(self.pending, Backoff):
+        if isinstance(self.pending, RandomDelay):
             return []
         return [Call(index, request) for index, request in self.pending.calls]
 
@@ -57,7 +57,7 @@ class Worker:
         return [call.response for call in self.calls]
 
     def advance(self) -> None:
-        responses = None if isinstance(self.pending, Backoff) else self.responses
+        responses = None if isinstance(self.pending, RandomDelay) else self.responses
         try:
             self.pending = self.plan.send(responses)
         except StopIteration:

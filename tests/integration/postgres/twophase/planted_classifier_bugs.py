@@ -15,7 +15,7 @@ import msgspec
 from syncpoint.coordinator.model import Branch, LogId, Xid
 from syncpoint.participants.postgres.sql import responses, statements
 from syncpoint.participants.postgres.sql.responses import PostgresReply, ResponseClass, XactStatus
-from syncpoint.participants.postgres.twophase.completion import BranchCompleter
+from syncpoint.participants.postgres.twophase.completion import PostgresBranchCompleter
 
 PREPARE = "syncpoint.participants.postgres.twophase.branch.classify_prepare"
 FINISH = "syncpoint.participants.postgres.twophase.completion.classify_completion"
@@ -55,7 +55,7 @@ def _is(sqlstate: str) -> Callable[[PostgresReply], bool]:
     return lambda reply: reply.sqlstate == sqlstate
 
 
-async def _list_all_logs(self: BranchCompleter, log: LogId) -> list[Branch]:
+async def _list_all_logs(self: PostgresBranchCompleter, log: LogId) -> list[Branch]:
     async with self._checkout() as connection:
         reply = await connection.execute(b"SELECT gid FROM pg_prepared_xacts")
     xids = [Xid.parse(gid or "") for (gid,) in reply.rows]
@@ -223,7 +223,7 @@ CLASSIFIER_BUGS = {
         PREPARE, _prepare_as(ResponseClass.REJECTED, _is("42710")), "42710 duplicate gid: a bug"
     ),
     "list: the branches of all logs are ours": ClassifierBug(
-        "syncpoint.participants.postgres.twophase.completion.BranchCompleter.recover",
+        "syncpoint.participants.postgres.twophase.completion.PostgresBranchCompleter.recover",
         _list_all_logs,
         "the list: branches of our log, and of no other",
     ),
@@ -238,7 +238,7 @@ CLASSIFIER_BUGS = {
         "the list of a standby, which is empty whatever is prepared: an outage",
     ),
     "list: whichever server answers is the branch's own": ClassifierBug(
-        "syncpoint.participants.postgres.twophase.completion.BranchCompleter._check_cluster",
+        "syncpoint.participants.postgres.twophase.completion.PostgresBranchCompleter._check_cluster",
         lambda *_: None,
         "a branch of another server: slowly, and the fix is named",
     ),

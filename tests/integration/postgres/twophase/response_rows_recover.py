@@ -12,7 +12,7 @@ from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.participants.postgres.connection.pool import PostgresPool
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
-from syncpoint.participants.postgres.twophase.completion import BranchCompleter
+from syncpoint.participants.postgres.twophase.completion import PostgresBranchCompleter
 from syncpoint.postgres import DatabaseUnavailable
 from tests.support.participants.postgres.branches import UPDATE, retry_until_completed, vote_after
 from tests.support.participants.postgres.reply_harness import ReplyHarness, ReplyTable
@@ -62,11 +62,11 @@ async def get_standby_error(recover: Callable[[], Awaitable[object]]) -> str:
 
 
 @asynccontextmanager
-async def completer_behind_pooler(harness: ReplyHarness) -> AsyncIterator[BranchCompleter]:
+async def completer_behind_pooler(harness: ReplyHarness) -> AsyncIterator[PostgresBranchCompleter]:
     """Yield a completer that skips the connection check, as if its pool predated the failover."""
     pool = PostgresPool(lambda: ServerConnection.open(harness.url), 1)
     try:
-        yield BranchCompleter("accounts", pool, pool, 0, lambda branch: None)
+        yield PostgresBranchCompleter("accounts", pool, pool, 0, lambda branch: None)
     finally:
         pool.close()
 

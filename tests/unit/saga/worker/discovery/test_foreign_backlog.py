@@ -20,7 +20,7 @@ from syncpoint.saga.journal.store import BACKLOG_MARKS
 from syncpoint.saga.worker.discovery import scanner
 from syncpoint.saga.worker.discovery.queue import MAX_REWIND_DELAY
 from syncpoint.saga.worker.discovery.scanner import ORPHAN_WARNING_DELAY
-from syncpoint.saga.worker.stats import SagaCensus
+from syncpoint.saga.worker.stats import SagaCensusJob
 from tests.support.saga import ordering
 from tests.support.saga.ordering import Shop
 from tests.support.virtual_time import virtual_clock
@@ -168,7 +168,7 @@ async def test_reconciliation_is_left_only_to_a_worker_of_the_backlog():
 async def test_census_seldom_passes_over_a_slow_backlog(monkeypatch):
     shop = Shop()
     async with shop.coordinator:
-        census = SagaCensus(shop.sagas.engine(), ["counted"])
+        census = SagaCensusJob(shop.sagas.engine(), ["counted"])
         log = shop.coordinator.engine().log
         list_runs = log.runnable_sagas
         passes = []
