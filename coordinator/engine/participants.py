@@ -17,6 +17,7 @@ from typing import Protocol, runtime_checkable
 from ..errors import ConfigurationError, LogUnavailable, one_line
 from ..log.base import CLOSE_SECONDS, DecisionRecord, Log, Proposal, Recorded, scan_all_records
 from ..members.base import Membership
+from ..members.releases import Feature, all_support
 from ..model import ABORT, BranchId, MemberId, TransactionId, Verdict, Xid, id_floor
 from ..participant import CloneDetector, OptionalPrepare, Participant, ParticipantBinding
 from ..passwords import redacted_repr
@@ -327,9 +328,7 @@ class LogBackedMetadata:
 
     async def living(self) -> Collection[MemberId] | None:
         members = await self._members.alive(promptly=True)
-        return (
-            members.keys() if all(heartbeat.reads_notes for heartbeat in members.values()) else None
-        )
+        return members.keys() if all_support(members.values(), Feature.SHARED_METADATA) else None
 
     async def has_ended(self, xid: Xid, *, abort: bool) -> bool:
         if abort:

@@ -191,14 +191,6 @@ class Heartbeat(msgspec.Struct, frozen=True):
     unreachable: tuple[str, ...] | None = None
     """The participants that its saga workers cannot connect to. None for releases up to 0.5.0."""
 
-    def describe_release(self) -> str:
-        """Return its release, or the releases that write the fields of this heartbeat."""
-        if self.release or not self.clock_ms:  # an unreadable heartbeat has no clock
-            return self.release or "unknown"
-        if self.service:
-            return "0.3.0"
-        return "0.2.0 or 0.3.0" if self.reads_notes else "0.1.0"
-
 
 class Assignment(msgspec.Struct, frozen=True):
     """The result of the election for one member. By default it holds every duty that it offers.

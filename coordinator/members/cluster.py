@@ -16,6 +16,7 @@ from ..runtime.scheduling import now_ms
 from .base import RELEASE, Heartbeat, Membership, drop_disconnected
 from .drain import DrainState
 from .duties import Duties, find_unmonitored
+from .releases import Feature, supports
 
 logger = logging.getLogger("syncpoint.engine")
 
@@ -23,7 +24,6 @@ MEMBERSHIP_REFRESH_SECONDS = 5.0
 """How long the list of members is cached when no change is signaled."""
 LOG_ACCESS_ERRORS = LogUnavailable, ConfigurationError
 """The errors raised when the log does not respond or no longer accepts this process."""
-_RELEASES_WITHOUT_DELEGATION = ("", "0.4.0", "0.5.0")
 
 
 class ClusterView:
@@ -65,6 +65,11 @@ class ClusterView:
         self._heartbeat_count = 0
         self._heartbeat_failures = 0
 
+    @property
+    def is_drained(self) -> bool:
+        """True if an operator has ordered this member to take no new work."""
+        return self.drain_state.current_order.drains
+
     async def read_members(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         """Read the live members' heartbeats, and apply any drain order addressed to this member.
 
@@ -104,7 +109,7 @@ class ClusterView:
     async def can_recover_delegation(self, participant: str) -> bool:
         """Return False if a member that sweeps the participant cannot ask it as a last resource."""
         return not any(
-            participant in heartbeat.sweeps and heartbeat.release in _RELEASES_WITHOUT_DELEGATION
+            participant in heartbeat.sweeps and not supports(heartbeat, Feature.DELEGATION)
             for heartbeat in (await self.read_members(promptly=True)).values()
         )
 

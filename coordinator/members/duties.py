@@ -25,6 +25,7 @@ import msgspec
 from ..model import MemberId
 from ..runtime.scheduling import Ticker
 from .base import Heartbeat
+from .releases import Feature, supports
 
 HOLDERS = 2
 """The second holder of a duty recovers the work of the first without waiting for an election."""
@@ -41,8 +42,6 @@ LASTING_SECONDS = 5.0
 """How long a failure must recur before the member's heartbeat reports it as a problem."""
 SLOW_PROBLEM = f"background work takes over {SLOW_SECONDS:g} s per round"
 LOG_PROBLEM = "requests to the decision log fail"
-SILENT_RELEASE = "0.4.0"
-"""The release that holds duties, but does not report its failures."""
 
 TURN_SECONDS = 120.0
 """The longest time between a member's turns, unless `TURN_SPACING` requires more. Even with jitter
@@ -79,7 +78,11 @@ def elect(candidates: Mapping[MemberId, Heartbeat]) -> Election:
 
 def find_unmonitored(alive: Mapping[MemberId, Heartbeat]) -> set[str]:
     """Return the duties for which no holder would report a failure."""
-    silent = {member for member, beat in alive.items() if beat.release == SILENT_RELEASE}
+    silent = {
+        member
+        for member, beat in alive.items()
+        if supports(beat, Feature.DUTIES) and not supports(beat, Feature.DUTY_FAILURE_REPORTS)
+    }
     if not silent:
         return set()
     return {duty for duty, holders in elect(alive).items() if silent.issuperset(holders)}

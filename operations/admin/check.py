@@ -22,6 +22,10 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError, o
 from syncpoint.coordinator.log import open_log, retention
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.members.base import Heartbeat, Membership
+from syncpoint.coordinator.members.releases import (
+    Feature,
+    supports,
+)
 from syncpoint.coordinator.model import LogId, LogLocation, MemberId
 from syncpoint.coordinator.participant import (
     Checkable,
@@ -57,7 +61,6 @@ _LACKS_LOG = Finding(
     f"raise max_prepared_transactions, or {MOVE_LOG}, with a postgresql:// URL",
 )
 _MAX_LISTED = 5
-_RELEASES_IGNORING_RETENTION = ("", "0.4.0")
 
 
 class CheckResult(msgspec.Struct, frozen=True):
@@ -153,7 +156,7 @@ def _check_early_purges(alive: Mapping[MemberId, Heartbeat], settings: Settings)
     older = {
         member: heartbeat
         for member, heartbeat in alive.items()
-        if heartbeat.release in _RELEASES_IGNORING_RETENTION
+        if not supports(heartbeat, Feature.SHARED_RETENTION)
     }
     if not older:
         return []

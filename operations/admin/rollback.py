@@ -4,7 +4,7 @@ Before a downgrade, `syncpoint check --rollback-to` lists these *blockers*, each
 
 Records that a release ignores safely are not blockers: it continues a saga that is unloaded from
 memory, waits for a limit, or was enqueued through its function without a delay. A new record that
-stops a release needs a rule here, and a scenario in `tests/released/`.
+stops a release needs a `Feature`, a rule here, and a scenario in `tests/released/`.
 """
 
 from __future__ import annotations
@@ -23,6 +23,11 @@ from syncpoint.coordinator.log.directory import read_directory
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.log.state import pins_identity
+from syncpoint.coordinator.members.releases import (
+    EARLIER_RELEASES,
+    Feature,
+    release_supports,
+)
 from syncpoint.coordinator.model import Claim, SagaStart
 from syncpoint.coordinator.runtime.payloads import PREFIX, Payloads, is_encoded
 from syncpoint.coordinator.values.stored import EXACT, is_exact, parse
@@ -42,46 +47,82 @@ _OVERLAP = "start one older worker, and keep a worker of this release until they
 _START = "keep a worker of this release in their service until they have started"
 _RECOVER = "run `syncpoint recover` until it exits with 0"
 _EXPIRE = "stop recording such results, and wait for `key_retention`, or repeated calls will raise"
-_RULES: dict[str, dict[str, tuple[str, str]]] = {
-    "0.5.0": {
+_RULES: dict[Feature, dict[str, tuple[str, str]]] = {
+    Feature.SHARED_PARTICIPANT_NAMES: {
         "shared-name": ("Unfinished transactions under a name of several resources", _RECOVER),
+    },
+    Feature.DELEGATION: {
         "delegated": ("Unfinished commits of slow transactions on one database", _RECOVER),
+    },
+    Feature.REMOTE_SAGAS: {
         "remote-call": ("Sagas that have called a remote saga", _FINISH),
         "remote-arguments": ("Queued remote sagas with a secret or optional argument", _START),
+    },
+    Feature.PARKED_STEPS: {
         "parked-step": ("Sagas with a parked step", "resume or compensate them"),
     },
-    "0.4.0": {
+    Feature.STEP_KEYS: {
         "step-key": ("Sagas that may call or compensate a step with a recorded key", _OVERLAP),
         "unreadable": ("Sagas that this check cannot read", "set their `payload_codec`, if any"),
+    },
+    Feature.LIMITED_TOKENS: {
         "token": ("Tokens that are limited to sagas", "replace them with unlimited tokens"),
     },
-    "0.3.0": {
+    Feature.SAGA_QUEUE: {
         "enqueued": ("Sagas enqueued by name or for a later time", _FINISH),
+    },
+    Feature.CHILD_CALLS: {
         "child-call": ("Sagas whose function called another saga", _FINISH),
+    },
+    Feature.DECIMAL_CONTEXT: {
         "decimal-context": ("Sagas with a changed decimal context", _FINISH),
+    },
+    Feature.DEFERRED_CANCELLATION: {
         "deferred-cancellation": ("Sagas that were interrupted during a step", _FINISH),
+    },
+    Feature.TRANSACTIONAL_EVENTS: {
         "undelivered-events": ("Undelivered events of transactions", "keep a worker running"),
+    },
+    Feature.SCHEDULES: {
         "schedule": ("Active schedules", "run `syncpoint schedules pause`, and use another timer"),
+    },
+    Feature.SINGLE_SIGN_ON: {
         "oidc": ("Single sign-on providers", "remove the table [serve.oidc], and use tokens"),
     },
-    "0.2.0": {
+    Feature.PAYLOAD_CODECS: {
         "encoded": ("Sagas that use a payload codec", _FINISH),
+    },
+    Feature.CONTEXT_VARIABLES: {
         "context-variable": ("Sagas with declared context variables", _FINISH),
+    },
+    Feature.EXACT_VALUES: {
         "journal-format": ("Sagas with exact values or a timeout before their pivot", _FINISH),
+    },
+    Feature.OPERATOR_MARKS: {
         "marked": ("Sagas with a step that an operator marked", _FINISH),
+    },
+    Feature.ENCODED_RESULTS: {
         "recorded-result": ("Keys with an encoded or exact result", _EXPIRE),
+    },
+    Feature.MYSQL: {
         "mysql": ("MySQL participants", f"{_RECOVER}, then remove them from the configuration"),
         "mysql-branch": ("Unfinished transactions with a MySQL branch", _RECOVER),
     },
-    "0.1.0": {
+    Feature.LOGS_BEYOND_SQLITE_AND_ETCD: {
         "log": ("Logs other than SQLite and etcd", "move the log with `syncpoint log copy`"),
+    },
+    Feature.SAGA_EVENTS: {
         "event": ("Sagas that have waited for an event", _FINISH),
+    },
+    Feature.LONG_RUNNING_ACTIONS: {
         "lra": ("Long running actions", "close or cancel them"),
+    },
+    Feature.LOCKS: {
         "lock": ("Held locks", "let their holders finish"),
         "saga-lock": ("Sagas that have asked for a lock", _FINISH),
     },
 }
-"""The problem and fix of each kind of blocker, under the latest release that it blocks."""
+"""The problem and fix of each kind of blocker, under the feature that a release needs for it."""
 
 
 class RollbackBlocker(msgspec.Struct):
@@ -97,10 +138,11 @@ class RollbackBlocker(msgspec.Struct):
 def parse_release(text: str) -> str:
     """Return the earlier release that `text` names, such as v0.3. Raises `ConfigurationError`."""
     number = text.strip().lower().removeprefix("v")
-    for release in _RULES:
+    for release in EARLIER_RELEASES:
         if release in (number, f"{number}.0"):
             return release
-    raise ConfigurationError(f"{text!r} is not an earlier release: give one of {', '.join(_RULES)}")
+    choices = ", ".join(reversed(EARLIER_RELEASES))
+    raise ConfigurationError(f"{text!r} is not an earlier release: give one of {choices}")
 
 
 async def find_blockers(
@@ -110,8 +152,8 @@ async def find_blockers(
     limited_tokens: Sequence[str] = (),
 ) -> list[RollbackBlocker]:
     """Return the blockers of a rollback to `release`, without joining or changing the log."""
-    order = list(_RULES)
-    rules = {k: v for name in order[: order.index(release) + 1] for k, v in _RULES[name].items()}
+    missing = [feature for feature in _RULES if not release_supports(release, feature)]
+    rules = {kind: rule for feature in missing for kind, rule in _RULES[feature].items()}
     found: dict[str, RollbackBlocker] = {}
     if oidc and "oidc" in rules:  # such a release rejects a file with the unknown table
         found["oidc"] = RollbackBlocker("oidc", *rules["oidc"], oidc.issuer, 1)
@@ -149,8 +191,8 @@ async def _iter_features(
         last = get_sole_last_resource(record) if isinstance(record, DecisionRecord) else None
         if last is not None and last.participant in databases:
             yield "delegated", record.transaction
-    if release not in ("0.2.0", "0.1.0"):  # later ones support the rest, which takes a read per key
-        return
+    if release_supports(release, Feature.ENCODED_RESULTS):
+        return  # it also supports the rest, and checking that takes a read per key
     after = ""
     while keys := list(await log.attempts(KEY_SPACE, after, PAGE_SIZE)):
         for after in keys:

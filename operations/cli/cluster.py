@@ -12,6 +12,9 @@ from rich.table import Table
 from syncpoint._console import ExitCode, print_json, print_line, print_table, stdout_console
 from syncpoint.coordinator.engine.stats import DueWork
 from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.members.releases import (
+    describe_release,
+)
 from syncpoint.saga.journal.monitor import SagaMonitor
 
 from ..admin.due import describe_due, measure_schedules_and_outboxes
@@ -39,7 +42,7 @@ def list_members(options: CommonOptions) -> int:
             "host": beat.host,
             "process": beat.process,
             "working": beat.working,
-            "release": beat.describe_release(),
+            "release": describe_release(beat),
             "saga_slots": beat.saga_slots,
             "saga_slots_used": beat.saga_slots_used,
         }

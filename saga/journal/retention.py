@@ -31,6 +31,10 @@ from syncpoint.coordinator.log.journal import (
     id_to_number,
 )
 from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.releases import (
+    Feature,
+    all_support,
+)
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 
 from ..core.model import CompensationCause, SagaFinished, SagaState
@@ -39,9 +43,6 @@ from .schedules import is_settled, list_schedules
 
 PURGE_BATCH_SIZE = 100
 """Sagas or rows per delete. It is small because other writers wait for the log meanwhile."""
-
-_HORIZON_ONLY_RELEASES = ("", "0.4.0")
-"""The values of `Heartbeat.release` of the processes whose steps ignore purged ranges."""
 
 MAX_KEPT_RUNS = 10_000
 """The remaining runs after which a purge stops, so that many waiting sagas do not slow each one."""
@@ -137,8 +138,7 @@ async def purge_barrier_rows(
     horizon = min(await journal.oldest_run() or before, before)
     while await barriers.forget(horizon, batch_size):
         pass
-    is_mixed = any(member.release in _HORIZON_ONLY_RELEASES for member in members)
-    if is_mixed or not isinstance(barriers, _RangePurger):
+    if not all_support(members, Feature.PURGED_RANGES) or not isinstance(barriers, _RangePurger):
         return None
     checked = max(horizon, resume_after or horizon)
     kept = 0

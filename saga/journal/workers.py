@@ -11,6 +11,10 @@ from itertools import chain
 from zlib import crc32
 
 from syncpoint.coordinator.members.base import Heartbeat, SagaWorker
+from syncpoint.coordinator.members.releases import (
+    Feature,
+    supports,
+)
 from syncpoint.coordinator.model import MemberId
 
 from ..core.status import UNOWNED_AFTER_MS, SagaStatus
@@ -45,9 +49,9 @@ def list_workers(heartbeat: Heartbeat) -> Collection[SagaWorker]:
     """Return a member's saga workers; none if it is drained."""
     if heartbeat.obeys.drains:
         return ()
-    if heartbeat.saga_workers is not None:
-        return heartbeat.saga_workers
-    # Release 0.4.0 names only its service, and earlier ones have no queue.
+    if supports(heartbeat, Feature.WORKER_REPORTS):
+        return heartbeat.saga_workers or ()
+    # An older worker names only its service. One that offers no duty has no queue.
     is_worker = any(duty.startswith("sagas/") for duty in heartbeat.offers)
     return [SagaWorker((heartbeat.service,))] if is_worker else ()
 

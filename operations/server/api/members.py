@@ -19,6 +19,9 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
+from syncpoint.coordinator.members.releases import (
+    describe_release,
+)
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
@@ -95,7 +98,7 @@ def _summarize_member(
         member=member,
         version=str(heartbeat.obeys.number),
         service=heartbeat.service,
-        release=heartbeat.describe_release(),
+        release=describe_release(heartbeat),
         host=heartbeat.host,
         process=heartbeat.process,
         work=_work_state(heartbeat, sagas),

@@ -23,6 +23,9 @@ from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS
 from syncpoint.coordinator.engine.stats import DueWork
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.releases import (
+    describe_release,
+)
 from syncpoint.coordinator.model import MemberId, Outcome, Status, TransactionId, id_floor
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job, stop_tasks
@@ -214,7 +217,7 @@ class ClusterPoller:
 
     async def _survey_sagas(self, members: Mapping[MemberId, Heartbeat]) -> SagaSurvey:
         """Read the unfinished sagas, and publish their counts and the members' for the metrics."""
-        releases = Counter(map(Heartbeat.describe_release, members.values()))
+        releases = Counter(map(describe_release, members.values()))
         self._coordinator.measures._releases = releases
         survey = await survey_sagas(self._coordinator, self._sagas, members)
         self._set_due_sagas(survey.due)

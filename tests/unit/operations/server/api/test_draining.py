@@ -15,6 +15,9 @@ from syncpoint._operations.server.api import members
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.members.drain import DrainState
+from syncpoint.coordinator.members.releases import (
+    describe_release,
+)
 from syncpoint.coordinator.metrics import Metrics
 from syncpoint.coordinator.model import MemberId
 from tests.support.operations.dashboard import DashboardHarness
@@ -124,7 +127,7 @@ async def test_release_is_shown_in_api_pages_and_metrics(place: DashboardHarness
         if sample.labels == {"release": release}
     }
     assert samples == {"syncpoint_build_info": 1, "syncpoint_cluster_members": 1}
-    assert Heartbeat(clock_ms=0, count=0).describe_release() == "unknown"
+    assert describe_release(Heartbeat(clock_ms=0, count=0)) == "unknown"
 
 
 async def test_daemon_and_unknown_member_cannot_be_drained(place: DashboardHarness) -> None:
