@@ -444,7 +444,7 @@ class Coordinator:
     @property
     def is_drained(self) -> bool:
         """True while this process is drained and rejects new work. Useful in a readiness probe."""
-        return self._engine is not None and self._engine.cluster.drain_state.current_order.drains
+        return self._engine is not None and self._engine.cluster.is_drained
 
     @property
     def is_closed(self) -> bool:

@@ -22,10 +22,7 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError, o
 from syncpoint.coordinator.log import open_log, retention
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.members.base import Heartbeat, Membership
-from syncpoint.coordinator.members.releases import (
-    Feature,
-    supports,
-)
+from syncpoint.coordinator.members.releases import Feature, supports
 from syncpoint.coordinator.model import LogId, LogLocation, MemberId
 from syncpoint.coordinator.participant import (
     Checkable,

@@ -23,11 +23,7 @@ from syncpoint.coordinator.log.directory import read_directory
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.log.state import pins_identity
-from syncpoint.coordinator.members.releases import (
-    EARLIER_RELEASES,
-    Feature,
-    release_supports,
-)
+from syncpoint.coordinator.members.releases import EARLIER_RELEASES, Feature, release_supports
 from syncpoint.coordinator.model import Claim, SagaStart
 from syncpoint.coordinator.runtime.payloads import PREFIX, Payloads, is_encoded
 from syncpoint.coordinator.values.stored import EXACT, is_exact, parse
@@ -283,7 +279,7 @@ def _classify_event(event: model.JournalEvent) -> Iterator[str]:
             yield "remote-call"  # code without the declaration would start it under another id
         case model.CancellationRaised():
             yield "deferred-cancellation"
-        case model.FormatMarker():
+        case model.OldReaderGuard():
             yield "journal-format"
         case model.VersionChosen(name=text) | model.SagaParked(reason=text):
             if text == NEEDS_NEWER_RELEASE:

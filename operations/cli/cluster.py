@@ -12,9 +12,7 @@ from rich.table import Table
 from syncpoint._console import ExitCode, print_json, print_line, print_table, stdout_console
 from syncpoint.coordinator.engine.stats import DueWork
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.members.releases import (
-    describe_release,
-)
+from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.saga.journal.monitor import SagaMonitor
 
 from ..admin.due import describe_due, measure_schedules_and_outboxes

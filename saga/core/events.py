@@ -303,8 +303,8 @@ class JournalPurged(msgspec.Struct, frozen=True, gc=False):
     """The run has been purged, so nothing can be appended to its journal."""
 
 
-class MarkerNeeded(msgspec.Struct, frozen=True):
-    """A step waits for a `FormatMarker` in the journal before it commits its result."""
+class OldReaderGuardNeeded(msgspec.Struct, frozen=True):
+    """A step waits for an `OldReaderGuard` in the journal before it commits its result."""
 
 
 class ChildReported(msgspec.Struct, frozen=True, gc=False):
@@ -323,7 +323,7 @@ SagaInput = (
     JournalLoaded
     | MarkChecked
     | ChildReported
-    | MarkerNeeded
+    | OldReaderGuardNeeded
     | HeartbeatDue
     | ActivationCompleted
     | ActivationFailed

@@ -356,7 +356,7 @@ class SagaParked(msgspec.Struct, frozen=True, array_like=True, tag="parked", gc=
     traceback: RecordedTraceback | None = None
 
 
-class FormatMarker(msgspec.Struct, frozen=True, array_like=True, tag="format 2", gc=False):
+class OldReaderGuard(msgspec.Struct, frozen=True, array_like=True, tag="format 2", gc=False):
     """Stops releases up to 0.2.0, which would continue this saga wrongly: they cannot read it."""
 
 
@@ -621,7 +621,7 @@ RequiredEvent = (
     | SagaResumed
     | CompensationSkipped
     | SagaParked
-    | FormatMarker
+    | OldReaderGuard
     | CancellationRaised
     | SagaCompensating
     | CompensationStarted

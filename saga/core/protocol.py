@@ -80,7 +80,7 @@ from .events import (
     JournalLoaded,
     JournalPurged,
     MarkChecked,
-    MarkerNeeded,
+    OldReaderGuardNeeded,
     RecordCommand,
     ReleaseSaga,
     ReportOutcome,
@@ -117,10 +117,10 @@ from .model import (
     EventRejected,
     EventSent,
     EventValidated,
-    FormatMarker,
     JournalEntry,
     JournalEvent,
     LimitAwaited,
+    OldReaderGuard,
     OperationKind,
     OwnerChanged,
     ProgressReported,
@@ -507,10 +507,10 @@ class SagaStateMachine:
                 self._handle_version_command(key, name, newest)
             case AbandonCommand(key):
                 self._abandon(key)
-            case RecordCommand(CancellationRaised() as marker):
+            case RecordCommand(CancellationRaised() as raised):
                 is_live = self._peek_function_event() is None and self.phase is SagaPhase.FORWARD
                 if is_live and not self.journal_state.has_raised_cancellation:
-                    self._record(marker)
+                    self._record(raised)
             case RecordCommand(ProgressReported() | EventRejected() | EventValidated() as event):
                 self._record_optional(event)
 
@@ -528,7 +528,7 @@ class SagaStateMachine:
         elif command.kind.pivot and not self._follows_event and self._has_overdue_timeout():
             self._held_pivots[command.step] = command
             if expected is None:  # 0.2.0 would expect the pivot's start here, and park the saga
-                self._record_marker()
+                self._record_old_reader_guard()
         elif expected is not None:
             self._park_diverged(expected, f"requests {_format_call(command)}")
         elif self._may_exceed_journal():
@@ -829,8 +829,8 @@ class SagaStateMachine:
             self._record(record)
         self._advance()
 
-    def _on_marker_needed(self, event: MarkerNeeded) -> None:
-        self._record_marker()
+    def _on_old_reader_guard_needed(self, event: OldReaderGuardNeeded) -> None:
+        self._record_old_reader_guard()
         self._advance()
 
     def _on_heartbeat_due(self, event: HeartbeatDue) -> None:
@@ -838,10 +838,10 @@ class SagaStateMachine:
             self._record(OwnerChanged(self._member, is_renewal=True))
             self._advance()
 
-    def _record_marker(self) -> None:
+    def _record_old_reader_guard(self) -> None:
         is_ending = bool(self._appending) and isinstance(self._appending[-1], SagaFinished)
-        if not (self.journal_state.has_marker or is_ending):
-            self._record(FormatMarker())
+        if not (self.journal_state.has_old_reader_guard or is_ending):
+            self._record(OldReaderGuard())
 
     def _find_in_flight(
         self,
@@ -970,8 +970,8 @@ class SagaStateMachine:
                     ).mark_durable(attempt)
                 case ChildLinked(step, saga):
                     self.journal_state.children.written.add((step, saga))
-                case FormatMarker():
-                    self.journal_state.is_marker_written = True
+                case OldReaderGuard():
+                    self.journal_state.is_old_reader_guard_written = True
                 case SagaFinished():
                     self._end(event)
 
@@ -1428,7 +1428,7 @@ RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
     (SagaPhase.FORWARD, StepFenced): _S._on_step_fenced,
     (SagaPhase.FORWARD, ChildReported): _S._on_child_reported,
     (SagaPhase.FORWARD, MarkChecked): _S._on_mark_checked,
-    (SagaPhase.FORWARD, MarkerNeeded): _S._on_marker_needed,
+    (SagaPhase.FORWARD, OldReaderGuardNeeded): _S._on_old_reader_guard_needed,
     (SagaPhase.FORWARD, HeartbeatDue): _S._on_heartbeat_due,
     (SagaPhase.FORWARD, TimerDue): _S._on_timer_due,
     (SagaPhase.FORWARD, EntryRecorded): _S._on_entry_recorded,
@@ -1441,7 +1441,7 @@ RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
     (SagaPhase.BACKWARD, StepFenced): _S._on_step_fenced,
     (SagaPhase.BACKWARD, ChildReported): _S._on_child_reported,
     (SagaPhase.BACKWARD, MarkChecked): _S._on_mark_checked,
-    (SagaPhase.BACKWARD, MarkerNeeded): _S._on_marker_needed,
+    (SagaPhase.BACKWARD, OldReaderGuardNeeded): _S._on_old_reader_guard_needed,
     (SagaPhase.BACKWARD, HeartbeatDue): _S._on_heartbeat_due,
     (SagaPhase.BACKWARD, TimerDue): _S._ignore,
     (SagaPhase.BACKWARD, EntryRecorded): _S._on_entry_recorded,
@@ -1453,7 +1453,7 @@ RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
     (SagaPhase.PARKED, StepFenced): _S._ignore,
     (SagaPhase.PARKED, ChildReported): _S._ignore,
     (SagaPhase.PARKED, MarkChecked): _S._ignore,
-    (SagaPhase.PARKED, MarkerNeeded): _S._ignore,
+    (SagaPhase.PARKED, OldReaderGuardNeeded): _S._ignore,
     (SagaPhase.PARKED, HeartbeatDue): _S._ignore,
     (SagaPhase.PARKED, TimerDue): _S._ignore,
     (SagaPhase.PARKED, EntryRecorded): _S._on_entry_recorded_while_parked,
@@ -1472,7 +1472,7 @@ for _phase in (SagaPhase.ENDED, SagaPhase.RELEASED):
             StepFenced,
             ChildReported,
             MarkChecked,
-            MarkerNeeded,
+            OldReaderGuardNeeded,
             HeartbeatDue,
             TimerDue,
             EntryRecorded,

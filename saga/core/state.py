@@ -40,11 +40,11 @@ from .model import (
     EventRejected,
     EventSent,
     EventValidated,
-    FormatMarker,
     JournalEntry,
     JournalEvent,
     LimitAwaited,
     MarkValidated,
+    OldReaderGuard,
     OperationKind,
     OwnerChanged,
     ProgressReported,
@@ -115,8 +115,8 @@ class SagaJournalState:
         self.moves = 0
         """How often an owner has given the saga up since a step or compensation began or ended."""
         self.has_raised_cancellation = False
-        self.has_marker = False
-        self.is_marker_written = False
+        self.has_old_reader_guard = False
+        self.is_old_reader_guard_written = False
         self._position = 0
 
     @classmethod
@@ -251,9 +251,9 @@ class SagaJournalState:
                 self._resume(is_retry=event.is_retry)
             case SagaFinished():
                 self.done = event
-            case FormatMarker():
-                self.has_marker = True
-                self.is_marker_written |= durable
+            case OldReaderGuard():
+                self.has_old_reader_guard = True
+                self.is_old_reader_guard_written |= durable
             case OwnerChanged():
                 self._apply_owner(event)
             case LimitAwaited() if durable:  # the state machine counts this owner's calls itself

@@ -31,10 +31,7 @@ from syncpoint.coordinator.log.journal import (
     id_to_number,
 )
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.releases import (
-    Feature,
-    all_support,
-)
+from syncpoint.coordinator.members.releases import Feature, all_support
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 
 from ..core.model import CompensationCause, SagaFinished, SagaState

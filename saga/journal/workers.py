@@ -11,10 +11,7 @@ from itertools import chain
 from zlib import crc32
 
 from syncpoint.coordinator.members.base import Heartbeat, SagaWorker
-from syncpoint.coordinator.members.releases import (
-    Feature,
-    supports,
-)
+from syncpoint.coordinator.members.releases import Feature, supports
 from syncpoint.coordinator.model import MemberId
 
 from ..core.status import UNOWNED_AFTER_MS, SagaStatus

@@ -109,7 +109,7 @@ from .concurrency.admission import Admission
 from .evictable_function import EvictableFunction
 from .stats import SagaRecorder
 from .steps.executor import StepUnavailable
-from .steps.step_context import HeldEntry, MarkerWriter
+from .steps.step_context import HeldEntry, OldReaderGuardWriter
 from .steps.step_keys import StepKeys
 
 if TYPE_CHECKING:
@@ -157,7 +157,9 @@ class SagaDriver:
         self.stalled_calls: tuple[tuple[StepId, OperationKind], ...] = ()
         """The calls that have failed here because they stalled the event loop."""
         self._trace = tracing.SagaSpan("saga", body.trace, saga=saga.name, run=run)
-        self._marker = MarkerWriter(self.machine, self.post, host.engine.settings.timeout)
+        self._guard_writer = OldReaderGuardWriter(
+            self.machine, self.post, host.engine.settings.timeout
+        )
         self._start = start
         self._children: ChildSupervisor | None = None
         self._stats = SagaRecorder(host.engine.stats.sagas, saga.name, self.token, started_ms)
@@ -266,7 +268,7 @@ class SagaDriver:
     @property
     def has_early_call(self) -> bool:
         """True if a call runs before its start is written; see `HeldEntry`."""
-        return self._marker.held is not None
+        return self._guard_writer.held is not None
 
     def is_leaving(self) -> bool:
         """Return whether the saga's remaining calls are left to its next owner."""
@@ -370,8 +372,8 @@ class SagaDriver:
             task.cancel()
         for timer in self._timers.values():
             timer.cancel()
-        if self._marker.held is not None:
-            self._marker.held.close()
+        if self._guard_writer.held is not None:
+            self._guard_writer.held.close()
         if self._function is not None:
             self._function.drop()
         if self._started is not None and not self._started.done():
@@ -416,8 +418,8 @@ class SagaDriver:
                     logging.WARNING, "deferred", self.saga_id, self.run, message, function=name
                 )
         self._events.append(event)
-        if self._marker.held is not None:
-            self._settle_held(self._marker.held, event)
+        if self._guard_writer.held is not None:
+            self._settle_held(self._guard_writer.held, event)
         # Inputs are processed one at a time; a run in progress or a retry takes this one later.
         if not (self._is_posting or ACTIVATION_RETRY in self._timers):
             self._process_events()
@@ -430,7 +432,7 @@ class SagaDriver:
             self._events.rotate()  # to the front
             held.close()
             if isinstance(event, EntryRecorded) and event.entry.token == self.token:
-                self._marker.held = None
+                self._guard_writer.held = None
                 self.machine.adopt_call(held.call)
                 held.written.set()
             elif not held.is_lost:
@@ -440,7 +442,7 @@ class SagaDriver:
         else:
             held.release(has_call_ended=step not in self._calls)
         if held.is_lost and step not in self._calls:  # the state machine never learns of the call
-            self._marker.held = None
+            self._guard_writer.held = None
             self._events = deque(
                 queued
                 for queued in self._events
@@ -486,7 +488,7 @@ class SagaDriver:
             if deferred is not None:
                 self._activate(deferred)
             while self._events and not self.is_stopped and ACTIVATION_RETRY not in self._timers:
-                if self._marker.held is not None:
+                if self._guard_writer.held is not None:
                     break
                 for action in self.machine.step(self._events.popleft()):
                     self._perform(action)
@@ -503,7 +505,7 @@ class SagaDriver:
         """Wake the steps and child sagas that wait for a change of the saga's state."""
         if self._children is not None:
             self._children.update()
-        self._marker.update(is_over=self.is_stopped)
+        self._guard_writer.update(is_over=self.is_stopped)
 
     def _perform(self, action: SagaAction) -> None:
         match action:
@@ -679,7 +681,7 @@ class SagaDriver:
         self._committed = None  # one try, or a stream of events would keep rolling the step back
         entry = CarriedEntry(self.run, action.number, proposed[1])
         append = partial(self._send_entry, action, proposed)
-        self._marker.held = HeldEntry(
+        self._guard_writer.held = HeldEntry(
             call, entry, EntryRecorded(action.number, proposed[0]), append
         )
         self._perform(call)
@@ -797,7 +799,7 @@ class SagaDriver:
         try:
             self._enter_context(call)
             with self._trace.child("step", step=call.started.name, operation=call.operation):
-                completion = await self._host.executor.call(self.run, admission, self._marker)
+                completion = await self._host.executor.call(self.run, admission, self._guard_writer)
         except StepUnavailable as error:
             self.drop(str(error))
             return
@@ -821,7 +823,7 @@ class SagaDriver:
         if isinstance(completion, CallCompleted):
             if completion.participants is not None:
                 self._failing[step] = completion.participants
-            held = self._marker.held
+            held = self._guard_writer.held
             # An application that shuts down may already have closed what the call needs.
             if self._is_draining or (held is not None and held.is_awaited):
                 completion = replace(completion, counts=False)

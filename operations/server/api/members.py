@@ -19,9 +19,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
-from syncpoint.coordinator.members.releases import (
-    describe_release,
-)
+from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.runtime.scheduling import now_ms
 

@@ -13,9 +13,7 @@ from uuid import UUID
 import msgspec
 from msgspec.structs import replace
 
-from syncpoint.coordinator.members.releases import (
-    describe_release,
-)
+from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.saga.core.failing import FailureKind
 from syncpoint.saga.core.status import SagaStatus
 

@@ -23,9 +23,7 @@ from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS
 from syncpoint.coordinator.engine.stats import DueWork
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.members.releases import (
-    describe_release,
-)
+from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.coordinator.model import MemberId, Outcome, Status, TransactionId, id_floor
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job, stop_tasks

@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.members.releases import Feature, supports
 from syncpoint.coordinator.model import MemberId, RunId
 from syncpoint.coordinator.runtime.retry import exponential_delay
 
@@ -107,8 +108,9 @@ class WorkerFitness:
 
     def _iter_unreachable_by_peer(self) -> Iterator[set[str]]:
         for peer in self._host.queue.list_workers():
-            if (names := self._engine.cluster.known_members[peer].unreachable) is not None:
-                yield set(names)
+            heartbeat = self._engine.cluster.known_members[peer]
+            if supports(heartbeat, Feature.REACHABILITY_REPORTS):
+                yield set(heartbeat.unreachable or ())
 
     async def release_blocked(self) -> None:
         """Release the sagas that keep failing to connect, if a peer can."""

@@ -32,11 +32,7 @@ from syncpoint.coordinator.log.polls import polling
 from syncpoint.coordinator.members.duties import CALL, HELP_SECONDS
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
-from syncpoint.coordinator.runtime.log_setup import (
-    describe_error_type,
-    emit,
-    retry_level,
-)
+from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
 from syncpoint.coordinator.values import stored
 
 from ...core.model import (
@@ -285,7 +281,7 @@ class WorkQueue:
 
     async def _poll(self) -> bool:
         """Claim and start a batch, and return whether it was as large as allowed."""
-        drains = self._engine.cluster.drain_state.current_order.drains
+        drains = self._engine.cluster.is_drained
         room = 0 if drains else self.count_room()
         self._is_full = room <= 0
         if self._is_full:

@@ -25,6 +25,7 @@ from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.log.polls import iter_polled, polling
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.members.jobs import Pause, RoundResult
+from syncpoint.coordinator.members.releases import Feature, all_support
 from syncpoint.coordinator.model import MemberId, RunId
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
@@ -222,7 +223,7 @@ class SagaScanner:
         if record is not None and record.handover is not None:
             with suppress(ValueError):  # an unreadable journal is reported below
                 await self._release_if_owned(saga_run, record.handover)
-        if self._engine.cluster.drain_state.current_order.drains:
+        if self._engine.cluster.is_drained:
             return  # a draining process takes nothing over
         block = self._watched.get_block(run)
         if block is not None and block.entries == saga_run.entries and not block.is_temporary:
@@ -408,7 +409,7 @@ class SagaScanner:
     def _reconcile_if_due(self) -> None:
         """Find the sagas that releases before 0.4.0 started or woke, in the background."""
         members = self._engine.cluster.known_members.values()
-        is_mixed = not all(member.keeps_marks for member in members)
+        is_mixed = not all_support(members, Feature.DUE_TIMES)
         self._saw_old_release |= is_mixed
         if not self._saw_old_release and self._listing.is_behind_live_service(members):
             return  # its workers reconcile the whole log

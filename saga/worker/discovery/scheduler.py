@@ -30,11 +30,7 @@ from syncpoint.coordinator.log.base import BelowHorizon, LockNotHeld, Proposal, 
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue, RegisterVersion
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.model import Decision, RunId, Verdict, id_floor
-from syncpoint.coordinator.runtime.log_setup import (
-    describe_error_type,
-    emit,
-    retry_level,
-)
+from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
 from syncpoint.coordinator.runtime.payloads import Payloads
 
 from ...definition.saga import SagaFunction
@@ -123,7 +119,7 @@ class Scheduler:
             if not schedules or self._task is None or self._task.done():
                 return math.inf
             is_elected = self._job.update_offers()
-            if self._engine.cluster.drain_state.current_order.drains:
+            if self._engine.cluster.is_drained:
                 return math.inf
             was_paused = now_ms - self._ticked_ms > MISSED_AFTER_MS
             if is_elected or was_paused or self._engine.is_heartbeat_failing:

@@ -191,9 +191,7 @@ class SagaTakeovers:
             entries = await read_entries(self._host.journal, run)
             # Checked after the read, during which a scan or the queue may have taken the saga.
             is_taken = run in self._host.drivers or self.is_pending(run)
-            is_stopping = (
-                self._host.is_closing or self._engine.cluster.drain_state.current_order.drains
-            )
+            is_stopping = self._host.is_closing or self._engine.cluster.is_drained
             is_free = len(entries) == saga_run.entries and not find_owner(entries).owner
             state = SagaJournalState.from_entries(entries)
             # Only a scan knows which of the members with an open note have died.
@@ -204,7 +202,7 @@ class SagaTakeovers:
     async def retry_parked(self, tried: set[str]) -> None:
         """Replay the parked sagas that scans do not list, since this process may have the fix."""
         names = self._sagas.functions.keys() - tried  # a module may be imported at any time
-        if names and not self._engine.cluster.drain_state.current_order.drains:
+        if names and not self._engine.cluster.is_drained:
             async for page in iter_due_pages(
                 self._host.journal, DUE_AT_DEPLOY, DUE_AT_DEPLOY, names
             ):
@@ -258,7 +256,7 @@ class SagaTakeovers:
 
         async def resume(run: RunId) -> None:
             _, host, saga, entries = group[run]
-            if not self._engine.cluster.drain_state.current_order.drains:
+            if not self._engine.cluster.is_drained:
                 await host.takeovers._note_and_drive(saga, entries, stage)
 
         def is_running() -> bool:

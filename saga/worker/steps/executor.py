@@ -74,7 +74,13 @@ from ..concurrency.limits import StepLimiter, derive_key
 from ..concurrency.thread_pool import StepThread
 from ..ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
 from .stalls import MonitoredCall, StallMonitor
-from .step_context import NULL_RESULT, AttemptTimeout, MarkerWriter, NeverAwaited, StepContext
+from .step_context import (
+    NULL_RESULT,
+    AttemptTimeout,
+    NeverAwaited,
+    OldReaderGuardWriter,
+    StepContext,
+)
 from .transactional import TransactionalOperation
 
 if TYPE_CHECKING:
@@ -129,7 +135,7 @@ class StepExecutor:
         """The calls that have begun and not ended, except those that wait for a child or a lock."""
 
     async def call(
-        self, run: RunId, admission: Admission, marker: MarkerWriter
+        self, run: RunId, admission: Admission, guard_writer: OldReaderGuardWriter
     ) -> CallCompleted | CallDeferred:
         """Run one attempt once it is admitted.
 
@@ -154,7 +160,7 @@ class StepExecutor:
             await admission.acquire(backoff, limit, key, needs_thread=needs_thread)
             if not step.name.startswith((CHILD_STEP_PREFIX, LOCK_STEP)):
                 self.running.add(admission)
-            return await self._attempt(run, admission, step, marker, refusal)
+            return await self._attempt(run, admission, step, guard_writer, refusal)
         finally:
             self.running.discard(admission)
             admission.release()
@@ -200,13 +206,13 @@ class StepExecutor:
         run: RunId,
         admission: Admission,
         step: StepFunction[..., Any, Any],
-        marker: MarkerWriter,
+        guard_writer: OldReaderGuardWriter,
     ) -> StepContext:
         call = admission.call
         context = _create_context(run, call, step, AttemptTimeout(self._get_timeout(call, step)))
         context.coordinator = self._coordinator
         context.worker = admission.thread
-        context.marker = marker
+        context.guard_writer = guard_writer
         context.clock = self.clock
         context.saga_id = self._get_saga_id(run)
         context.attempt = call.failures + 1
@@ -220,13 +226,13 @@ class StepExecutor:
         run: RunId,
         admission: Admission,
         step: StepFunction[..., Any, Any],
-        marker: MarkerWriter,
+        guard_writer: OldReaderGuardWriter,
         refusal: ConfigurationError | None,
     ) -> CallCompleted | CallDeferred:
         call = admission.call
         worker = admission.thread
         completed = partial(CallCompleted, call.started.step, call.operation)
-        context = self._create_attempt_context(run, admission, step, marker)
+        context = self._create_attempt_context(run, admission, step, guard_writer)
         used = {call.started.kind.resource} if call.started.kind.resource else set()
         used_participants.set(used)
         start = asyncio.get_running_loop().time()
@@ -461,8 +467,8 @@ class StepExecutor:
     async def _run_in_transaction(
         self, call: CallStep, context: StepContext, body: _BoundFunction
     ) -> bytes:
-        marker = context.marker
-        assert call.attempt is not None and marker is not None
+        guard_writer = context.guard_writer
+        assert call.attempt is not None and guard_writer is not None
         operation = self._create_operation(context.run, call)
         attempt = call.attempt
         operation.first_attempt = call.first_attempt
@@ -475,9 +481,9 @@ class StepExecutor:
                 transaction._take_reserved_slot = context.take_slot
                 transaction._shortened_by = max_timeout - timeout
                 result = await body.run()
-                await marker.protect(result)  # before the commit stores the result
-                if marker.held is not None:
-                    await marker.held.protect(transaction)
+                await guard_writer.protect(result)  # before the commit stores the result
+                if guard_writer.held is not None:
+                    await guard_writer.held.protect(transaction)
                 transaction.attach(result)
             return result
 
@@ -487,7 +493,7 @@ class StepExecutor:
                 transaction._take_reserved_slot = context.take_slot
                 transaction._shortened_by = max_timeout - timeout
                 result = body.call()
-                marker.protect_blocking(result)
+                guard_writer.protect_blocking(result)
                 transaction.attach(result)
             return result
 

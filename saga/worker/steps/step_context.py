@@ -3,7 +3,7 @@
 Like the current transaction, the context is stored in a context variable.
 
 The context also applies the attempt's timeout, detects discarded coroutines, and requests the
-`FormatMarker` that a result may need.
+`OldReaderGuard` that a result may need.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.diagnosis import describe_traceback
 from syncpoint.coordinator.values.stored import EXACT
 
-from ...core.events import CallStep, EntryRecorded, MarkerNeeded
+from ...core.events import CallStep, EntryRecorded, OldReaderGuardNeeded
 from ...core.model import CHILD_STEP_PREFIX, OperationKind, StepId
 from ...core.protocol import SagaStateMachine
 from ...serialization.values import RecordedValueCodec
@@ -82,7 +82,7 @@ class StepContext:
         """The coordinator whose participants the step uses."""
         self.worker: StepThread | None = None
         """The thread of a synchronous function."""
-        self.marker: MarkerWriter | None = None
+        self.guard_writer: OldReaderGuardWriter | None = None
         self.has_returned = False
         self.has_entered_barrier = False
         self.missing_await = ""
@@ -180,28 +180,31 @@ class HeldEntry:
             await self.written.wait()
 
 
-class MarkerWriter:
-    """Writes the `FormatMarker` of one saga. Create it on the coordinator's event loop.
+class OldReaderGuardWriter:
+    """Writes the `OldReaderGuard` of one saga. Create it on the coordinator's event loop.
 
-    The marker keeps releases up to 0.2.0 away before a step commits a result that they cannot read.
+    The guard keeps releases up to 0.2.0 away before a step commits a result that they cannot read.
     A barrier row or a commit record holds the result before the journal does. A 0.2.0 worker that
     took over at that moment would fail to decode the result and compensate the saga.
     """
 
     def __init__(
-        self, machine: SagaStateMachine, post: Callable[[MarkerNeeded], None], timeout: float
+        self,
+        machine: SagaStateMachine,
+        post: Callable[[OldReaderGuardNeeded], None],
+        timeout: float,
     ) -> None:
         self.held: HeldEntry | None = None
-        """An entry that precedes the marker, and that a commit must wait for too."""
+        """An entry that precedes the guard, and that a commit must wait for too."""
         self._core = machine
-        self._post: Callable[[MarkerNeeded], None] | None = post
+        self._post: Callable[[OldReaderGuardNeeded], None] | None = post
         self._timeout = timeout
         self._loop = asyncio.get_running_loop()
         self._settled = asyncio.Event()
 
     def update(self, *, is_over: bool) -> None:
         """Wake the waiting steps; call this after the saga has changed or its driver has ended."""
-        if is_over or self._core.journal_state.is_marker_written:
+        if is_over or self._core.journal_state.is_old_reader_guard_written:
             self._settled.set()
             self._post = None  # lets the driver be freed without the garbage collector
 
@@ -224,11 +227,11 @@ class MarkerWriter:
 
     async def _write(self) -> None:
         if self._post is not None:
-            self._post(MarkerNeeded())
+            self._post(OldReaderGuardNeeded())
         with suppress(TimeoutError):
             async with asyncio.timeout(self._timeout):
                 await self._settled.wait()
-        if not self._core.journal_state.is_marker_written:
+        if not self._core.journal_state.is_old_reader_guard_written:
             raise LogUnavailable("the step was rolled back: the journal could not be written")
 
 
@@ -567,9 +570,9 @@ class BarrierBlock:
         traceback: TracebackType | None,
     ) -> None:
         exit_error = self._check_complete() if error is None else error
-        if exit_error is None and self._context.marker is not None:
+        if exit_error is None and self._context.guard_writer is not None:
             try:
-                await self._context.marker.protect(self._result)
+                await self._context.guard_writer.protect(self._result)
             except BaseException as failure:  # rolls the block back, and is raised below
                 exit_error = failure
         await self._block.__aexit__(type(exit_error) if exit_error else None, exit_error, traceback)
@@ -586,9 +589,9 @@ class BarrierBlock:
         traceback: TracebackType | None,
     ) -> None:
         exit_error = self._check_complete() if error is None else error
-        if exit_error is None and self._context.marker is not None:
+        if exit_error is None and self._context.guard_writer is not None:
             try:
-                self._context.marker.protect_blocking(self._result)
+                self._context.guard_writer.protect_blocking(self._result)
             except BaseException as failure:  # rolls the block back, and is raised below
                 exit_error = failure
         self._block.__exit__(type(exit_error) if exit_error else None, exit_error, traceback)

@@ -33,6 +33,7 @@ from msgspec.structs import replace
 
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.members.releases import Feature, supports
 from syncpoint.coordinator.model import RunId
 
 from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, JournalEntry, StepId, StepMode, StepStarted
@@ -55,19 +56,23 @@ def derive_id(*parts: str) -> str:
 
 
 def _is_older_worker(member: Heartbeat) -> bool:
-    """Return whether a member is of a release up to 0.4.0, and may run sagas.
+    """Return whether a member lacks recorded step keys, and may run sagas.
 
     Its heartbeat does not show whose: `service` is the coordinator's name, not that of its sagas.
     """
-    if member.release == "0.4.0":
+    if supports(member, Feature.STEP_KEYS):
+        return False
+    if supports(member, Feature.DUTIES):
         return any(duty.startswith("sagas/") for duty in member.offers)
-    return not member.release and bool(member.clock_ms) and not member.is_daemon
+    return bool(member.clock_ms) and not member.is_daemon
 
 
 def is_stopped_by_key(owner: Heartbeat | None, entries: Iterable[JournalEntry]) -> bool:
     """Return whether an older owner has reached a call that it cannot make. It stays the owner."""
+    if owner is None or supports(owner, Feature.STEP_KEYS):
+        return False
     # A worker can own a saga before its heartbeat offers any duty.
-    if owner is None or not (owner.release == "0.4.0" or _is_older_worker(owner)):
+    if not (supports(owner, Feature.DUTIES) or _is_older_worker(owner)):
         return False
     return any(
         step.started.key and (not step.has_ended or step.compensation is not None)

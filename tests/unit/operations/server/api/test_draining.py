@@ -15,9 +15,7 @@ from syncpoint._operations.server.api import members
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.members.drain import DrainState
-from syncpoint.coordinator.members.releases import (
-    describe_release,
-)
+from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.coordinator.metrics import Metrics
 from syncpoint.coordinator.model import MemberId
 from tests.support.operations.dashboard import DashboardHarness
