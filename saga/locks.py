@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from .worker.steps.locks import SagaLock
+from .worker.locks import SagaLock
 
 __all__ = ["SagaLock"]

@@ -75,7 +75,7 @@ from .journal.store import find_run
 from .replay.context_variables import ContextVariables, as_optional
 from .replay.loop import verify_asyncio
 from .serialization.exceptions import DeclaredErrorCodec
-from .worker import event_delivery, evictable_function
+from .worker import event_delivery, evictable_function, locks
 from .worker.child_sagas.child_calls import ChildCall, RemoteCall
 from .worker.child_sagas.children import choose_remote_id
 from .worker.clock import WorkerClock
@@ -83,9 +83,9 @@ from .worker.discovery.scheduler import bind_schedule
 from .worker.driver import SagaDriver
 from .worker.engine import SagaEngine
 from .worker.handle import BlockingHandleAdapter, LookupHandle, RemoteHandle, RunHandle
-from .worker.steps import locks, step_context
+from .worker.locks import SagaLock
+from .worker.steps import step_context
 from .worker.steps.executor import no_barriers_error
-from .worker.steps.locks import SagaLock
 from .worker.steps.step_context import StepContext, current_step
 
 P = ParamSpec("P")

@@ -46,7 +46,7 @@ from syncpoint.saga import Limit, ListedSaga, Sagas, SagaState, State, Unknown
 from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.handles import BlockingHandle, Handle
-from syncpoint.saga.worker.steps.locks import SagaLock
+from syncpoint.saga.worker.locks import SagaLock
 from syncpoint.saga.worker.steps.step_context import BarrierBlock
 
 __version__: str = _RELEASE

@@ -22,7 +22,7 @@ from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal import store
 from syncpoint.saga.journal.codec import is_lra
 from syncpoint.saga.journal.envelopes import without_payload_codec
-from syncpoint.saga.worker.steps.locks import list_saga_locks
+from syncpoint.saga.worker.locks import list_saga_locks
 
 from ..lra import interventions as lra_interventions
 from ..lra.journal import LRAJournalState, LRAStore

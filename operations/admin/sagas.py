@@ -73,7 +73,7 @@ from syncpoint.saga.journal.relatives import (
 )
 from syncpoint.saga.journal.store import outline_timeline
 from syncpoint.saga.journal.text_search import SearchCoverage
-from syncpoint.saga.worker.steps.locks import list_saga_locks
+from syncpoint.saga.worker.locks import list_saga_locks
 
 from ..lra.journal import LRAStore
 from ..lra.model import ParticipantResponded

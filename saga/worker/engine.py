@@ -56,10 +56,10 @@ from .discovery.scheduler import Scheduler
 from .discovery.takeovers import ParkedTimers, SagaTakeovers
 from .discovery.watch_list import Block, Handover, WatchList
 from .driver import PARKED_REASON, SagaDriver
+from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
 from .stats import SagaCensusJob
 from .steps.executor import StepExecutor, logger
-from .steps.locks import release_ended_saga_locks
 
 if TYPE_CHECKING:
     from ..sagas import Sagas

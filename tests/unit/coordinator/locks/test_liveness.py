@@ -28,7 +28,7 @@ from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.members.kv import KVMembership
 from syncpoint.coordinator.model import LOCKS, Claim, RunId, id_floor
 from syncpoint.coordinator.transaction import idempotency
-from syncpoint.saga.worker.steps import locks as saga_locks
+from syncpoint.saga.worker import locks as saga_locks
 from tests.support.coordinator.lock_members import HOLDER, WATCHER, join
 from tests.support.coordinator.optimistic_store import MemoryStore, MemoryStoreState
 from tests.support.virtual_time import virtual_clock

@@ -10,7 +10,7 @@ import pytest
 from syncpoint import Coordinator, LockTimeout, SagaCompensated, Sagas
 from syncpoint._operations.admin.locks import list_held_locks
 from syncpoint.saga.journal.store import find_saga_or_run
-from syncpoint.saga.worker.steps.locks import list_saga_locks
+from syncpoint.saga.worker.locks import list_saga_locks
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock

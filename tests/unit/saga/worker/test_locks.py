@@ -11,7 +11,7 @@ from syncpoint import CompensationFailed, Coordinator, LockTimeout, SagaCompensa
 from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.log.base import PERMANENT_TIMEOUT_MS
 from syncpoint.coordinator.model import RunId
-from syncpoint.saga.worker.steps.locks import SagaLock, release_ended_saga_locks
+from syncpoint.saga.worker.locks import SagaLock, release_ended_saga_locks
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock

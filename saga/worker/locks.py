@@ -17,9 +17,10 @@ from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.log.base import PAGE_SIZE, PERMANENT_TIMEOUT_MS, Log
 from syncpoint.coordinator.model import LOCKS, HeldLock, RunId
 
-from .step_context import current_coordinator
+from .steps.step_context import current_coordinator
 
 
+# Journals and pickles name this class together with its module, so it cannot move.
 class SagaLock(msgspec.Struct, frozen=True):
     """The result of `await sagas.lock(...)`. Pass it to the steps that work under the lock.
 
