@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
 from .core.model import SagaState
@@ -105,3 +106,39 @@ class BlockingHandle(Protocol[T]):
 
     def cancel(self, reason: str) -> None:
         """Request compensation of the saga; see `Handle.cancel`."""
+
+
+class BlockingHandleAdapter:
+    """A `BlockingHandle` that runs a handle's methods on the coordinator's loop through `wait`."""
+
+    def __init__(
+        self, handle: Handle[Any], wait: Callable[[Coroutine[Any, Any, Any]], Any]
+    ) -> None:
+        self._handle = handle
+        self._wait = wait
+
+    def __repr__(self) -> str:
+        return repr(self._handle)
+
+    @property
+    def id(self) -> str:
+        return self._handle.id
+
+    def result(self) -> Any:
+        return self._wait(self._handle.result())
+
+    def status(self) -> SagaState:
+        status: SagaState = self._wait(self._handle.status())
+        return status
+
+    def doing(self) -> list[str]:
+        return self._wait(self._handle.doing())  # type: ignore[no-any-return]
+
+    def progress(self) -> Any:
+        return self._wait(self._handle.progress())
+
+    def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
+        self._wait(self._handle.send(event, value, key=key))
+
+    def cancel(self, reason: str) -> None:
+        self._wait(self._handle.cancel(reason))

@@ -39,12 +39,13 @@ from .core.timers import TimerTracker, to_timeout_ms
 from .journal import codec, envelopes
 from .journal.export import StoredJournal, read_export, read_log
 from .journal.starts import get_arguments, get_started_ms
+from .registry import SagaRegistry
 from .replay.context_variables import SagaContext
 from .replay.loop import verify_asyncio
-from .sagas import Sagas
 from .serialization.values import RecordedByNewerCode
 from .worker.concurrency.thread_pool import SagaThreadPool
 from .worker.evictable_function import EvictableFunction
+from .worker.extension import list_runtimes
 from .worker.ownership import explain_newer_step
 
 ProblemKind = Literal["parked", "unclaimed", "fails", "unreadable", "moved", "expired"]
@@ -103,15 +104,15 @@ async def check_journals(
     Raises:
         ConfigurationError: No saga is defined, or a definition is invalid.
     """
-    services = [sagas for sagas in coordinator.companions if isinstance(sagas, Sagas)]
+    services = [runtime.registry for runtime in list_runtimes(coordinator)]
     if not services:
         raise ConfigurationError(
             "no saga is defined on this coordinator: import all sagas first, for example with "
             "--app shop.orders:coordinator"
         )
     verify_asyncio()
-    for sagas in services:
-        sagas.check()
+    for registry in services:
+        registry.check()
     report = ReplayReport()
     async for journal in journals:
         try:
@@ -135,9 +136,13 @@ def _decode(coordinator: Coordinator, journal: StoredJournal) -> StoredJournal:
     return msgspec.structs.replace(journal, start=start.body, entries=entries)
 
 
-def _check_journal(services: Sequence[Sagas], journal: StoredJournal, report: ReplayReport) -> None:
+def _check_journal(
+    services: Sequence[SagaRegistry], journal: StoredJournal, report: ReplayReport
+) -> None:
     service = envelopes.outline_start(_start_record(journal)).service
-    sagas = next((sagas for sagas in services if journal.function in sagas.functions), None)
+    registry = next(
+        (registry for registry in services if journal.function in registry.functions), None
+    )
     if service and _is_foreign(service, services, journal.function):
         report.skipped[service.name] = report.skipped.get(service.name, 0) + 1
         return
@@ -150,69 +155,69 @@ def _check_journal(services: Sequence[Sagas], journal: StoredJournal, report: Re
     if state.done is not None:
         return  # it ended while the log was being read
     verdict: tuple[ProblemKind, str] | None
-    if sagas is None:
+    if registry is None:
         fix = f"if it was renamed, use @sagas.saga(name={journal.function!r})"
         verdict = "unclaimed", f"no saga function is named {journal.function}; {fix}"
-    elif reason := _explain_unclaimed(sagas, journal.function, body.service, state):
+    elif reason := _explain_unclaimed(registry, journal.function, body.service, state):
         verdict = "unclaimed", reason
     else:
-        verdict = _replay(sagas, journal, body, entries, state)
+        verdict = _replay(registry, journal, body, entries, state)
     report.checked += 1
     if verdict is not None:
         problem = ReplayProblem(journal.saga, journal.function, *verdict, bool(state.parked))
         report.problems.append(problem)
 
 
-def _is_foreign(recorded: ServiceIdentity, services: Sequence[Sagas], function: str) -> bool:
+def _is_foreign(recorded: ServiceIdentity, services: Sequence[SagaRegistry], function: str) -> bool:
     """Return True for a saga of another named service, unless this looks like a renamed one."""
     if not recorded.name:
         return False
-    for sagas in services:
-        if sagas.services.has_name(recorded.name):
+    for registry in services:
+        if registry.services.has_name(recorded.name):
             return False
-        saga = sagas.functions.get(function)
+        saga = registry.functions.get(function)
         if saga is not None:
-            current = sagas.services.identity_for(saga)
+            current = registry.services.identity_for(saga)
             if not current.name or current.program == recorded.program:
                 return False
     return True
 
 
 def _explain_unclaimed(
-    sagas: Sagas, function: str, recorded: ServiceIdentity | None, state: SagaJournalState
+    registry: SagaRegistry, function: str, recorded: ServiceIdentity | None, state: SagaJournalState
 ) -> str:
-    """Return why no worker of `sagas` would take the saga, or an empty string."""
-    saga = sagas.functions[function]
+    """Return why no worker of `registry` would take the saga, or an empty string."""
+    saga = registry.functions[function]
     if recorded is not None:
-        current = sagas.services.identity_for(saga)
+        current = registry.services.identity_for(saga)
         if recorded.program == current.program:
             # The check runs on another machine and in another directory than the workers.
             recorded = msgspec.structs.replace(recorded, file=current.file, host=current.host)
-        if reason := sagas.services.explain_foreign(recorded, saga):
+        if reason := registry.services.explain_foreign(recorded, saga):
             return (
                 f"it belongs to service {recorded.display_name} ({reason}); if that is "
                 "this service, use "
                 f"Sagas(formerly=[{recorded.short_name!r}])"
             )
-    missing = {step.started.name for step in state.steps_to_undo()} - sagas.steps.keys()
+    missing = {step.started.name for step in state.steps_to_undo()} - registry.steps.keys()
     if missing:
         return f"no step is named {', '.join(sorted(missing))}"
-    return explain_newer_step(state, sagas.steps)
+    return explain_newer_step(state, registry.steps)
 
 
 def _replay(
-    sagas: Sagas,
+    registry: SagaRegistry,
     journal: StoredJournal,
     body: codec.SagaStartRecord,
     entries: tuple[JournalEntry, ...],
     state: SagaJournalState,
 ) -> tuple[ProblemKind, str] | None:
-    saga = sagas.functions[journal.function]
+    saga = registry.functions[journal.function]
     started_ms = get_started_ms(journal.run, body)
     read_ms = now_ms() if journal.exported_ms is None else journal.exported_ms
     time_ms = max([read_ms, *(entry.clock_ms for entry in entries)])
     machine = SagaStateMachine(WriterToken("0" * 16), MemberId("replay-check"), started_ms)
-    context = SagaContext(sagas.context_variables, saga.name, body.context)
+    context = SagaContext(registry.context_variables, saga.name, body.context)
     try:
         context.check(step.started for step in state.steps_to_undo())
     except TransactionError as error:
@@ -246,7 +251,7 @@ def _replay(
         cause = function.outcome.cause
         if machine.journal_state.cause == cause:
             return "fails", f"the function raises {cause.error or cause.step}: {cause.message}"
-    verdict = _check_calls(sagas, state)
+    verdict = _check_calls(registry, state)
     if verdict or machine.journal_state.cause is not None:
         return verdict
     fix = "; use `sagas.version` to keep the previous timers for running sagas"
@@ -294,11 +299,11 @@ def _format_time(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms // 1000, UTC).isoformat()
 
 
-def _check_calls(sagas: Sagas, state: SagaJournalState) -> tuple[ProblemKind, str] | None:
+def _check_calls(registry: SagaRegistry, state: SagaJournalState) -> tuple[ProblemKind, str] | None:
     """Bind the steps and compensations that a worker may still call, without calling them."""
     for step in state.steps_to_undo():
         started = step.started
-        definition = sagas.steps[step.started.name]
+        definition = registry.steps[step.started.name]
         try:
             if not step.has_ended and state.cause is None:
                 definition.bind(started.arguments)

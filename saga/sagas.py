@@ -2,49 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import builtins
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from contextvars import ContextVar
 from datetime import datetime, timedelta
-from typing import Any, Literal, ParamSpec, TypeVar, Unpack, overload
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
-from msgspec.structs import replace
-
-from syncpoint.coordinator import tracing
-from syncpoint.coordinator.barrier import BarrierProvider
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.errors import (
-    ConfigurationError,
-    CoordinatorClosed,
-    LockTimeout,
-    LogUnavailable,
-    TransactionError,
-)
+from syncpoint.coordinator.errors import ConfigurationError, LockTimeout, TransactionError
 from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.locks.lock import check_seconds
-from syncpoint.coordinator.log.retention import SAGA_SETTINGS
-from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.participant import Participant
-from syncpoint.coordinator.transaction.context import (
-    active_transaction,
-    ensure_no_running_loop,
-    ensure_no_snapshot,
-)
-from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .core.failing import FailureThreshold
-from .core.model import (
-    LOCK_STEP,
-    REMOTE_ID_MARK,
-    ChildLinked,
-    ChildStart,
-    OperationKind,
-    ParentLink,
-    SagaState,
-)
-from .core.service import ServiceIdentity, ServiceResolver
+from .core.model import LOCK_STEP, SagaState
+from .core.service import ServiceResolver
 from .definition import context
 from .definition.options import (
     DEFAULT_BACKOFF,
@@ -57,7 +30,6 @@ from .definition.options import (
 )
 from .definition.remote import RemoteSaga
 from .definition.saga import SagaDecorator, SagaFunction
-from .definition.signature import InstanceRegistry, RecordedFunction, UserFunction
 from .definition.step import (
     ExactlyOnceStepDecorator,
     PlainStepDecorator,
@@ -66,34 +38,37 @@ from .definition.step import (
     Unknown,
 )
 from .django_connections import warn_if_in_atomic
-from .handles import BlockingHandle, Handle
-from .journal import codec, envelopes, starts
+from .handles import BlockingHandle, BlockingHandleAdapter, Handle
+from .journal import starts
 from .journal.listing import ListedSaga, TimeBound, list_summaries, parse_cursor, select_sagas
-from .journal.retention import read_start_record
 from .journal.schedules import Overlap, create_schedule
-from .journal.store import find_run
-from .replay.context_variables import ContextVariables, as_optional
-from .replay.loop import verify_asyncio
-from .serialization.exceptions import DeclaredErrorCodec
-from .worker import event_delivery, evictable_function, locks
+from .registry import SagaRegistry
+from .worker import event_delivery, locks
 from .worker.child_sagas.child_calls import ChildCall, RemoteCall
-from .worker.child_sagas.children import choose_remote_id
 from .worker.clock import WorkerClock
-from .worker.discovery.scheduler import bind_schedule
-from .worker.driver import SagaDriver
 from .worker.engine import SagaEngine
-from .worker.handle import BlockingHandleAdapter, LookupHandle, RemoteHandle, RunHandle
+from .worker.extension import SagaExtension
+from .worker.handle import LookupHandle
 from .worker.locks import SagaLock
+from .worker.runtime import SagaRuntime
+from .worker.starter import SagaStarter
 from .worker.steps import step_context
-from .worker.steps.executor import no_barriers_error
-from .worker.steps.step_context import StepContext, current_step
 
 P = ParamSpec("P")
 T = TypeVar("T")
-F = TypeVar("F", bound=RecordedFunction)
+
+StateName = Literal[
+    "running",
+    "completed",
+    "compensating",
+    "compensated",
+    "failed-to-compensate",
+    "parked",
+    "failing",
+]
 
 
-class Sagas:
+class Sagas(SagaExtension):
     """The sagas of one service, run on a coordinator.
 
     Define steps with `@sagas.step`, their compensations with `@STEP.compensation`, and sagas with
@@ -148,7 +123,6 @@ class Sagas:
         undeclared_errors: UndeclaredErrors = "compensate",
         run: bool = True,
     ) -> None:
-        self._runs = run
         defaults = StepOptions(
             attempts=attempts,
             exhausted=exhausted,
@@ -156,33 +130,27 @@ class Sagas:
             timeout=timeout,
             compensation_attempts=compensation_attempts,
         )
-        self._defaults = defaults.validate("Sagas(...)")
-        self._undeclared_errors = check_undeclared_errors(undeclared_errors, "Sagas(...)")
+        defaults = defaults.validate("Sagas(...)")
+        undeclared_errors = check_undeclared_errors(undeclared_errors, "Sagas(...)")
         if not isinstance(coordinator, Coordinator):
             raise ConfigurationError(
                 f"Sagas({coordinator!r:.80}): give the Coordinator that your transactions use"
             )
         self._coordinator = coordinator
-        self._services = ServiceResolver(
+        services = ServiceResolver(
             coordinator._share_service(service),
             formerly,
             lambda: [participant.name for participant in coordinator.participants],
         )
-        self.steps: dict[str, StepFunction[..., Any, Any]] = {}
-        self.functions: dict[str, SagaFunction[..., Any, Any]] = {}
-        """The saga functions."""
-        self._instances = InstanceRegistry()
-        self._has_remote_sagas = False
-        self._engine: SagaEngine | None = None
-        self.context_variables = ContextVariables()
-        self._clock = self._system_clock = WorkerClock()
-        self.blocking = BlockingSagas(self, self.wait)
+        self._registry = SagaRegistry(services, defaults, undeclared_errors, runs_sagas=run)
+        super().__init__(SagaRuntime(coordinator, self._registry))
+        self._starter = SagaStarter(self._runtime)
+        self.blocking = BlockingSagas(self, self._starter.wait)
         """The same methods for synchronous code."""
-        coordinator.companions.append(self)
 
         @self.step(harmless=True, errors=(LockTimeout,), name=LOCK_STEP, timeout=MAX_STEP_SECONDS)
         async def take_lock(names: list[str], wait: float) -> SagaLock:
-            host = self.engine()
+            host = self._runtime.engine()
             run = step_context.current_run()
             return await locks.acquire_locks(
                 host.engine, run, names, wait, host.drivers[run].is_leaving
@@ -191,12 +159,7 @@ class Sagas:
         self._take_lock = take_lock
 
     def __repr__(self) -> str:
-        return f"<Sagas {', '.join(self.functions) or 'none yet'}>"
-
-    @property
-    def services(self) -> ServiceResolver:
-        """The rules that decide which sagas of a log belong to this service."""
-        return self._services
+        return f"<Sagas {', '.join(self._registry.functions) or 'none yet'}>"
 
     # Definitions.
 
@@ -281,15 +244,7 @@ class Sagas:
         """
 
         def decorate(target: Any) -> StepFunction[..., Any, Any]:
-            step_options = StepOptions(**options).with_defaults(self._defaults, options)
-            definition: StepFunction[..., Any, Any] = StepFunction(
-                target,
-                step_options,
-                self._instances,
-                name,
-                self._get_error_codecs,
-            )
-            return self._add(self.steps, definition)
+            return self._registry.define_step(target, name, options)
 
         return decorate if function is None else decorate(function)
 
@@ -371,15 +326,15 @@ class Sagas:
         """
 
         def decorate(target: Any) -> SagaFunction[..., Any, Any]:
-            action = self._undeclared_errors if undeclared_errors is None else undeclared_errors
+            default = self._registry.undeclared_errors
+            action = default if undeclared_errors is None else undeclared_errors
             definition: SagaFunction[..., Any, Any] = SagaFunction(
-                target, self._instances, self, name, timeout, errors, action
+                target, self._registry.instances, self._starter, name, timeout, errors, action
             )
             definition._schedule = create_schedule(
                 definition.display_name, cron, timezone=timezone, catch_up=catch_up, overlap=overlap
             )
-            self._add(self.functions, definition)
-            definition._child_call = self._add(self.steps, ChildCall(definition, target, self))
+            self._registry.add_saga(definition, ChildCall(definition, target, self._starter))
             return definition
 
         return decorate if function is None else decorate(function)
@@ -419,9 +374,11 @@ class Sagas:
             )
 
         def decorate(target: Any) -> Any:
-            saga = RemoteSaga(target, self._instances, self, service, name, errors)
-            saga._child_call = self._add(self.steps, RemoteCall(saga, target, self, pivot=pivot))
-            self._has_remote_sagas = True
+            saga = RemoteSaga(
+                target, self._registry.instances, self._starter, service, name, errors
+            )
+            call = RemoteCall(saga, target, self._starter, pivot=pivot)
+            self._registry.add_remote_saga(saga, call)
             return saga
 
         return decorate
@@ -452,33 +409,6 @@ class Sagas:
         """
         return Limit(name, concurrency, per_second)
 
-    def _get_error_codecs(self) -> dict[str, DeclaredErrorCodec]:
-        steps = {key: step.errors for key, step in self.steps.items()}
-        return steps | {f"saga {key}": saga.errors for key, saga in self.functions.items()}
-
-    def _add(self, defined: dict[str, F], definition: F) -> F:
-        other = defined.get(definition.name)
-        if other is not None:
-            # A nested function is redefined whenever its enclosing function runs, perhaps in every
-            # test. The last definition wins, and calling an earlier one raises an error.
-            if (
-                other.qualified_name != definition.qualified_name
-                and "<locals>" not in definition.qualified_name
-            ):
-                if isinstance(definition, RemoteCall):  # another name would call another saga
-                    raise ConfigurationError(
-                        f"{other.qualified_name} and {definition.qualified_name} declare the same "
-                        "remote saga: keep one declaration, and import it where it is called"
-                    )
-                raise ConfigurationError(
-                    f"two functions are named {definition.name}, in {other.qualified_name} and "
-                    f"{definition.qualified_name}: the journal would take one for the other; "
-                    "give one of them another name=..."
-                )
-            other.replaced_by = definition
-        defined[definition.name] = definition
-        return definition
-
     def register(self, each: object) -> None:
         """Register the object on which steps and sagas that are methods run in this process.
 
@@ -487,21 +417,7 @@ class Sagas:
         Args:
             each: The object. It is used for the methods of its class and of its base classes.
         """
-        self._instances.register(each)
-
-    def check(self) -> None:
-        """Validate all steps and saga functions.
-
-        Raises:
-            ConfigurationError: A definition is invalid. The message names the first one and the
-                fix.
-        """
-        for step in self.steps.values():
-            step.check()
-        for function in self.functions.values():
-            function.resolve_hints()
-            if function._schedule is not None:
-                bind_schedule(function, function._schedule)
+        self._registry.instances.register(each)
 
     # For use in saga functions.
 
@@ -583,7 +499,7 @@ class Sagas:
         Raises:
             ConfigurationError: The type cannot be recorded, or another variable has this name.
         """
-        self.context_variables.declare(variable, kind, compare)
+        self._registry.context_variables.declare(variable, kind, compare)
         return variable
 
     def ignore_context_variable(self, variable: ContextVar[Any] | str) -> None:
@@ -599,83 +515,7 @@ class Sagas:
         Raises:
             ConfigurationError: The argument is neither a `ContextVar` nor a string.
         """
-        self.context_variables.ignore(variable)
-
-    # Lifecycle callbacks from the coordinator.
-
-    async def opened(self) -> None:
-        """Validate the definitions and start the saga engine. Called when the coordinator opens.
-
-        Raises:
-            ConfigurationError: A definition is invalid.
-        """
-        self.check()
-        check_unique_saga_names(self._coordinator.companions)
-        participants = self._coordinator.participants
-        with_barriers = {
-            participant.name
-            for participant in participants
-            if isinstance(participant, BarrierProvider)
-        }
-        for step in self.steps.values():
-            barrier = step.options.barrier
-            if barrier is not None and barrier.name not in with_barriers:
-                raise ConfigurationError(f"{step.display_name}: {no_barriers_error(barrier.name)}")
-        if self.functions:
-            with suppress(LogUnavailable):  # the keys of the first steps depend on the members
-                await self._coordinator.engine().cluster.live_member_ids()
-            self.engine()
-
-    async def closing(self) -> None:
-        """Drain and stop the saga engines. Called when the coordinator is about to close.
-
-        All `Sagas` of the coordinator stop together, because a step of one may use another.
-        """
-        group = [other for other in self._coordinator.companions if isinstance(other, Sagas)]
-        try:
-            await asyncio.gather(*(sagas._engine.drain() for sagas in group if sagas._engine))
-        finally:
-            for sagas in group:
-                sagas.died(CoordinatorClosed("the coordinator is closing"))
-                sagas._engine = None
-
-    @property
-    def running(self) -> SagaEngine | None:
-        """The saga engine, or None if it has not been created."""
-        return self._engine
-
-    def died(self, error: BaseException) -> None:
-        """Stop the engine immediately, and raise `error` in every caller that waits for a saga.
-
-        Called when the coordinator has failed.
-        """
-        if self._engine is not None:
-            self._engine.abort(error)
-
-    def engine(self) -> SagaEngine:
-        """Return the saga engine, creating and starting it if necessary.
-
-        Raises:
-            TransactionError: The coordinator cannot be used here, for example because it is not
-                open.
-        """
-        coordinator_engine = self._coordinator.engine()
-        if self._engine is None or self._engine.engine is not coordinator_engine:
-            verify_asyncio()
-            evictable_function.close_abandoned()
-            self._system_clock.source = coordinator_engine.clock.now_ms
-            self._engine = SagaEngine(self._coordinator, self, self._clock)
-        if self.functions and self._runs:  # without saga functions this process only queries sagas
-            self._engine.start()
-        return self._engine
-
-    def go_by(self, clock: WorkerClock) -> WorkerClock:
-        """Replace the clock for timers and backoff, and return the previous one."""
-        previous = self._clock
-        self._clock = clock
-        if self._engine is not None:
-            self._engine.clock = self._engine.executor.clock = clock
-        return previous
+        self._registry.context_variables.ignore(variable)
 
     # Access to sagas by id.
 
@@ -684,7 +524,7 @@ class Sagas:
         *,
         function: str | None = None,
         service: str | None = None,
-        state: SagaState | str | None = None,
+        state: SagaState | StateName | str | None = None,
         prefix: str | None = None,
         containing: str | int | None = None,
         since: TimeBound | None = None,
@@ -727,7 +567,7 @@ class Sagas:
             containing=containing,
         )  # fmt: skip
         threshold = FailureThreshold.from_settings(self._coordinator.settings)
-        return await list_summaries(self.engine().journal, selection, limit, threshold)
+        return await list_summaries(self._runtime.engine().journal, selection, limit, threshold)
 
     def handle(self, saga_id: str) -> Handle[Any]:
         """Get a handle for a saga by id, in any process, without its arguments or definitions.
@@ -742,7 +582,7 @@ class Sagas:
         Raises:
             ConfigurationError: The id is invalid.
         """
-        return LookupHandle(self, starts.validate_saga_id(saga_id))
+        return LookupHandle(self._runtime, starts.validate_saga_id(saga_id))
 
     async def send(
         self, saga_id: str, event: str, value: object = None, *, key: str | None = None
@@ -768,7 +608,9 @@ class Sagas:
             ConfigurationError: The transaction was begun by another service or coordinator.
             LogUnavailable: The event may have been sent. Send it again with the same key.
         """
-        await event_delivery.send(self, starts.validate_saga_id(saga_id), event, value, key)
+        await event_delivery.send(
+            self._runtime, starts.validate_saga_id(saga_id), event, value, key
+        )
 
     async def enqueue(
         self,
@@ -800,180 +642,42 @@ class Sagas:
             TransactionError: An argument is invalid, or the id belongs to a different saga.
             LogUnavailable: The saga may be enqueued. Enqueue it again with the same id.
         """
-        is_own = service is None or self._services.has_name(service)
-        service = self._services.name if service is None else service
-        at_ms = starts.to_start_ms(at, self.engine().clock.now_ms())
-        ahead_ms = _choose_ahead_ms(self._coordinator, ahead)
-        body = starts.build_input_record(name, arguments, service, at_ms, ahead_ms)
-        saga = self.functions.get(name) if is_own else None
-        variables = self.context_variables.record(name)
-        if saga is None and not (is_own and service):
-            variables = as_optional(variables)
-        return await self._submit(name, saga, id, replace(body, context=variables))
+        return await self._starter.enqueue(
+            name, arguments, saga_id=id, service=service, at=at, ahead=ahead
+        )
 
-    # Starting sagas, for `SagaInvocation`.
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        steps = property(attrgetter("_registry.steps"))
+        functions = property(attrgetter("_registry.functions"))
+        services = _services = property(attrgetter("_registry.services"))
+        context_variables = property(attrgetter("_registry.context_variables"))
+        running = property(attrgetter("_runtime.current_engine"))
 
-    async def start(
-        self,
-        saga: SagaFunction[..., Any, Any],
-        saga_id: str | None,
-        arguments: bytes,
-        digest: str,
-        *,
-        detached: bool = False,
-        at: datetime | timedelta | None = None,
-        ahead: timedelta | None = None,
-    ) -> Handle[Any]:
-        """Start a saga, or find the existing one with this id. Called by saga functions' wrappers.
+        def check(self) -> None:
+            self._registry.check()
 
-        Args:
-            saga: The saga function.
-            saga_id: The saga's id, or None to generate one.
-            arguments: The encoded arguments.
-            digest: The digest of the arguments.
-            detached: If called in a step, start a child that its parent never cancels or waits for.
-            at: Enqueue the saga for this time, instead of running it here.
-            ahead: The head start. Default: that of the saga whose step starts this one.
+        def engine(self) -> SagaEngine:
+            return self._runtime.engine()
 
-        Returns:
-            The saga's handle.
+        def go_by(self, clock: WorkerClock) -> WorkerClock:
+            return self._runtime.replace_clock(clock)
 
-        Raises:
-            TransactionError: A saga with this id has different arguments or belongs to another
-                service.
-            LogUnavailable: The saga may have started. Start it again with the same id.
-        """
-        at_ms = starts.to_start_ms(at, self.engine().clock.now_ms())
-        variables = self.context_variables.record(saga.name)
-        ahead_ms = _choose_ahead_ms(self._coordinator, ahead)
-        body = codec.SagaStartRecord(arguments, digest, context=variables, ahead_ms=ahead_ms)
-        if isinstance(saga, RemoteSaga):
-            return await self._start_remote(saga, saga_id, body, at_ms, detached=detached)
-        enqueued = codec.Enqueued(at_ms) if at is not None or not self._runs else None
-        body = replace(body, service=self._services.identity_for(saga), enqueued=enqueued)
-        return await self._submit(saga.name, saga, saga_id, body, detached=detached)
+        def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+            return self._starter.wait(coroutine)
 
-    async def _start_remote(
-        self,
-        remote: RemoteSaga,
-        saga_id: str | None,
-        body: codec.SagaStartRecord,
-        at_ms: int,
-        *,
-        detached: bool,
-    ) -> Handle[Any]:
-        """Enqueue another service's saga, or start the substitute that a test has given it."""
-        step = current_step()
-        if saga_id is None and step is not None and active_transaction() is None:
-            call = f"{remote.full_name}:{body.digest}"
-            prefix = f"{step.key(step.operation)}{REMOTE_ID_MARK}{call}:{step.number_child(call)}"
-            saga_id = await choose_remote_id(self.engine().journal, remote, prefix)
-        if (saga := remote.substitute) is not None:
-            enqueued = codec.Enqueued(at_ms) if at_ms else None
-            body = replace(body, service=self._services.identity_for(saga), enqueued=enqueued)
-        else:
-            body = replace(
-                body,
-                arguments=remote.export_arguments(body.arguments),
-                service=ServiceIdentity(remote.service),
-                context=as_optional(body.context),
-                enqueued=codec.Enqueued(at_ms, is_input=True),
-                optional_arguments=remote.optional_parameters,
+        async def start(
+            self,
+            saga: SagaFunction[..., Any, Any],
+            saga_id: str | None,
+            arguments: bytes,
+            digest: str,
+            *,
+            detached: bool = False,
+            at: datetime | timedelta | None = None,
+        ) -> Handle[Any]:
+            return await self._starter.start(
+                saga, saga_id, arguments, digest, detached=detached, at=at
             )
-        name = (saga or remote).name
-        handle = await self._submit(name, saga, saga_id, body, detached=detached, remote=remote)
-        if saga is not None and at_ms and not self._runs:  # a client does not poll the queue
-            engine = self.engine()
-            engine.clock.call_at(at_ms, lambda: engine.drive_when_started(handle.id))
-        return handle
-
-    async def _submit(
-        self,
-        name: str,
-        saga: SagaFunction[..., Any, Any] | None,
-        saga_id: str | None,
-        body: codec.SagaStartRecord,
-        *,
-        detached: bool = False,
-        remote: RemoteSaga | None = None,
-    ) -> Handle[Any]:
-        ensure_no_snapshot(f"saga {name} was started")
-        transaction = active_transaction()
-        if saga_id is None and transaction is None:
-            step_context.reject_unnamed_saga_in_step(name)
-        engine = self.engine()
-        service = body.service.name if body.service else ""
-        if transaction is None and body.enqueued is None:
-            engine.engine.cluster.drain_state.ensure_not_drained(f"saga {name}")
-        requested_id = None if saga_id is None else starts.validate_saga_id(saga_id)
-        key_base = _derive_key_base(self._coordinator, name, service, requested_id, body.digest)
-        # A parent that waits for another service is unloaded, and its trace must outlast that.
-        trace = tracing.get_saga_headers(name) if self._has_remote_sagas else {}
-        # Ids are scoped by service. The plain id is tried first, because other processes of the
-        # service may run an older release or have no name yet.
-        for candidate in (requested_id, f"{requested_id}@{service}"):
-            run = engine.clock.dated(RunId(engine.engine.generate_id()))
-            await engine.engine.retention.record(*SAGA_SETTINGS)
-            # The link comes first, so that no child can exist that its parent's journal omits.
-            parent = await link_to_parent(
-                self._coordinator, candidate or run, run, name, detached=detached
-            )
-            linked = replace(body, parent=parent, key_base=key_base, trace=trace)
-            start = starts.build_start(name, candidate, run, linked)
-            if transaction is not None:
-                existing = None if candidate is None else await find_run(engine.journal, start.saga)
-                recorded = existing.start if existing else self._begin_on_commit(transaction, start)
-            elif saga is not None and body.enqueued is None:
-                recorded = await engine.begin(saga, start, linked)
-            else:
-                recorded = await engine.enqueue(start)
-            if recorded.run == run:
-                break
-            if saga is None:
-                foreign = starts.explain_other_service(recorded, service)
-            else:
-                foreign = self._services.explain_foreign(read_start_record(recorded).service, saga)
-            if not (foreign and service and candidate == requested_id):
-                starts.check_same_saga(recorded, start, foreign)
-                break
-        if remote is not None:
-            return RemoteHandle(self, remote, requested_id, start.saga, recorded.run, transaction)
-        return RunHandle(self, saga, requested_id, start.saga, recorded.run, transaction)
-
-    def _begin_on_commit(self, transaction: GlobalTransaction, start: SagaStart) -> SagaStart:
-        """Attach the start to a transaction: the saga starts if and only if that commits."""
-        if not transaction.belongs_to(self._coordinator.engine()):
-            raise ConfigurationError(
-                "a saga was started inside a transaction of another coordinator, which could not "
-                "begin it with its commit: start it outside"
-            )
-        loop = transaction.loop
-
-        def begin(outcome: Outcome) -> None:
-            if outcome is not Outcome.COMMITTED or self._engine is None:
-                return
-            if start.due_ms:
-                loop.call_soon_threadsafe(self._engine.queue.on_committed, start)
-            else:
-                loop.call_soon_threadsafe(self._engine.drive_when_started, start.saga)
-
-        transaction.after_end(begin)
-        payloads = self._coordinator.payloads
-        encoded = transaction.start_saga(envelopes.encode_start(payloads, start))
-        return envelopes.decode_start(payloads, encoded)
-
-    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the coordinator's event loop, and return its result.
-
-        Raises:
-            ConfigurationError: The calling thread has a running event loop.
-        """
-        try:
-            ensure_no_running_loop("a synchronous saga function")
-        except ConfigurationError:
-            coroutine.close()
-            raise
-        return self._coordinator.blocking.run(coroutine)
 
 
 class BlockingSagas:
@@ -1024,7 +728,7 @@ class BlockingSagas:
         *,
         function: str | None = None,
         service: str | None = None,
-        state: SagaState | str | None = None,
+        state: SagaState | StateName | str | None = None,
         prefix: str | None = None,
         containing: str | int | None = None,
         since: TimeBound | None = None,
@@ -1069,97 +773,3 @@ class BlockingSagas:
         Raises `TransactionError` anywhere else.
         """
         return context.wait_for_version(name, newest)
-
-
-def check_unique_saga_names(companions: Iterable[object]) -> None:
-    """Raise `ConfigurationError` if two `Sagas` of one coordinator define the same saga name.
-
-    After a crash both would take the saga over, each with its own function.
-    """
-    by_name: dict[str, UserFunction] = {}
-    for sagas in companions:
-        for name, definition in sagas.functions.items() if isinstance(sagas, Sagas) else ():
-            if name in by_name:
-                raise ConfigurationError(
-                    f"two Sagas objects of one coordinator have a saga {name}, in "
-                    f"{by_name[name].qualified_name} and {definition.qualified_name}: make one "
-                    "`Sagas(coordinator)` and import it everywhere, or give one of the two another "
-                    "name=..."
-                )
-            by_name[name] = definition
-
-
-async def link_to_parent(
-    coordinator: Coordinator, saga_id: str, run: RunId, function: str, *, detached: bool
-) -> ParentLink | None:
-    """Record a saga as a child of the running step, before the saga starts.
-
-    The link is written to the parent's journal first, so any process that takes over the parent
-    knows the child. If the parent is undone between the link and the start, the child is recorded
-    as `COMPENSATED` and does not run.
-
-    Returns:
-        The parent to name in the child's start record, or None if the saga is not a child.
-
-    Raises:
-        TransactionError: The step is being undone, or this process no longer runs its saga.
-        LogUnavailable: The link may or may not be recorded. The child must not start.
-    """
-    step = current_step()
-    if step is None or step.coordinator is not coordinator:
-        return None
-    # Nothing undoes a compensation, so nothing cancels the sagas that it starts.
-    detached = detached or step.operation is OperationKind.COMPENSATION
-    link = ChildLinked(step.step, saga_id, run, function, _get_start_mode(step), detached)
-    driver = _find_driver(coordinator, step.run)
-    if driver is not None and await driver.children.link(link):
-        return ParentLink(driver.children.parent.saga, step.run, step.step, detached)
-    # A background task can inherit the context of a step and outlive the whole saga.
-    if detached or (step.has_returned and (driver is None or driver.is_stopped)):
-        return None
-    raise TransactionError(
-        f"child saga {saga_id} was not started: {step.name} is being undone, or this process no "
-        f"longer runs its saga. Use {function}.detached() for a saga that must start regardless"
-    )
-
-
-def _choose_ahead_ms(coordinator: Coordinator, ahead: timedelta | None) -> int:
-    """Return the head start of a new saga: the given one, or else its parent's."""
-    if ahead is not None:
-        return starts.to_ahead_ms(ahead)
-    step = current_step()
-    driver = None if step is None else _find_driver(coordinator, step.run)
-    return 0 if driver is None else driver.ahead_ms
-
-
-def _derive_key_base(
-    coordinator: Coordinator, function: str, service: str, saga_id: str | None, digest: str
-) -> str:
-    """Return the `key_base` of a new saga. It is empty unless a step would start the saga again."""
-    step = current_step()
-    driver = None if step is None else _find_driver(coordinator, step.run)
-    if step is None or driver is None:
-        return ""
-    if saga_id is not None:
-        return driver.keys.derive_child_base(step, service, function, saga_id)
-    if _get_start_mode(step) is not ChildStart.WITH_STEP:
-        return ""  # each attempt of the step can start another saga
-    number = step.number_child(f"{function}:{digest}")
-    return driver.keys.derive_child_base(step, service, function, digest, str(number))
-
-
-def _get_start_mode(step: StepContext) -> ChildStart:
-    transaction = active_transaction()
-    if transaction is None:
-        return ChildStart.DIRECT
-    is_own = transaction is step.timeout.transaction
-    return ChildStart.WITH_STEP if is_own else ChildStart.WITH_TRANSACTION
-
-
-def _find_driver(coordinator: Coordinator, run: RunId) -> SagaDriver | None:
-    """Search every `Sagas` of the coordinator, since parent and child may belong to two."""
-    for companion in coordinator.companions:
-        engine = companion.running if isinstance(companion, Sagas) else None
-        if engine is not None and run in engine.drivers:
-            return engine.drivers[run]
-    return None

@@ -8,9 +8,10 @@ from collections.abc import Callable
 from datetime import timedelta
 from heapq import heappop, heappush
 
-from syncpoint.saga.sagas import Sagas
 from syncpoint.saga.worker.clock import WorkerClock
 from syncpoint.saga.worker.engine import SagaEngine
+from syncpoint.saga.worker.extension import list_runtimes
+from syncpoint.saga.worker.runtime import SagaRuntime
 
 from ..coordinator import Coordinator
 from ..errors import ConfigurationError
@@ -34,7 +35,7 @@ class SagaClock(WorkerClock):
 
     def __init__(self, coordinators: tuple[Coordinator, ...]) -> None:
         self._coordinators = coordinators
-        self._replaced_clocks: list[tuple[Sagas, WorkerClock]] = []
+        self._replaced_clocks: list[tuple[SagaRuntime, WorkerClock]] = []
         self._now_ms = now_ms()
         self._timers: list[tuple[int, int, _FakeTimer]] = []
         self._paused: set[asyncio.Task[None]] = set()
@@ -45,16 +46,15 @@ class SagaClock(WorkerClock):
 
     def __enter__(self) -> SagaClock:
         for coordinator in self._coordinators:
-            for companion in coordinator.companions:
-                if isinstance(companion, Sagas):
-                    self._replaced_clocks.append((companion, companion.go_by(self)))
+            for runtime in list_runtimes(coordinator):
+                self._replaced_clocks.append((runtime, runtime.replace_clock(self)))
         if not self._replaced_clocks:
             raise ConfigurationError("saga_clock(): this coordinator has no `Sagas`")
         return self
 
     def __exit__(self, *_: object) -> None:
-        for sagas, clock in self._replaced_clocks:
-            sagas.go_by(clock)
+        for runtime, clock in self._replaced_clocks:
+            runtime.replace_clock(clock)
         self._replaced_clocks.clear()
 
     async def advance(self, time: timedelta | float) -> None:
@@ -162,7 +162,8 @@ class SagaClock(WorkerClock):
         return any(driver.is_busy(self._paused) for driver in engine.drivers.values())
 
     def _engines(self) -> list[SagaEngine]:
-        return [sagas.running for sagas, _ in self._replaced_clocks if sagas.running is not None]
+        engines = (runtime.current_engine for runtime, _ in self._replaced_clocks)
+        return [engine for engine in engines if engine is not None]
 
 
 class _FakeTimer:

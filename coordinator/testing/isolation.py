@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any
 
 from syncpoint.participants.memory import Memory
-from syncpoint.saga.sagas import Sagas
+from syncpoint.saga.worker.extension import list_runtimes
 
 from ..barrier import Barrier, BarrierRow, BarrierStore
 from ..coordinator import Coordinator
@@ -307,9 +307,8 @@ class _LogSwitch:
     def recover(self) -> None:
         """Complete prepared branches, which would keep their row locks once the log is gone."""
         has_lost_loop = self._coordinator._is_in_use and self._coordinator.loop is None
-        for companion in self._coordinator.companions if has_lost_loop else ():
-            if isinstance(companion, Sagas):
-                companion._engine = None  # its tasks ended with the loop, and cannot be awaited
+        for runtime in list_runtimes(self._coordinator) if has_lost_loop else ():
+            runtime.current_engine = None  # its tasks ended with the loop, and cannot be awaited
         if self._has_crashed or has_lost_loop or any(engine.drivers for engine in self._engines):
             _run_in_new_loop(self._recover())
 
@@ -331,9 +330,8 @@ class _LogSwitch:
             _run_on(loop, coordinator.open(sweep=self._runs_recovery))
 
     async def _drop_sagas(self) -> None:
-        for companion in self._coordinator.companions:
-            if isinstance(companion, Sagas):
-                companion.died(TransactionError("the test has ended, and its sagas were dropped"))
+        for runtime in list_runtimes(self._coordinator):
+            runtime.abort(TransactionError("the test has ended, and its sagas were dropped"))
 
     async def _recover(self) -> None:
         await self._coordinator.open(sweep=False)

@@ -16,9 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from syncpoint.saga.definition.remote import RemoteSaga
+from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.definition.signature import UserFunction
 from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.replay_check import ReplayReport, check_unfinished
+from syncpoint.saga.worker.child_sagas.child_calls import ChildCall
 from syncpoint.saga.worker.steps.step_context import NULL_RESULT, current_coordinator, current_step
 
 from ..coordinator import Coordinator
@@ -97,10 +99,11 @@ def _substitute(remote: RemoteSaga) -> Iterator[StepFunction[..., Any, Any]]:
 
     Calls, handles, transactions and cancellation then work as they do with the other service.
     """
-    sagas = remote._sagas
+    starter = remote._starter
+    registry = starter.runtime.registry
     name = remote.full_name
     if remote.substitute is not None:  # an enclosing block has defined it
-        yield sagas.steps[name]
+        yield registry.steps[name]
         return
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
@@ -112,14 +115,18 @@ def _substitute(remote: RemoteSaga) -> Iterator[StepFunction[..., Any, Any]]:
     function: Any = call_async if remote.is_coroutine else call_sync
     function.__signature__ = remote.signature
     function.__annotations__ = remote.resolve_hints()
-    define_step = sagas.step(name=name, harmless=True, attempts=1, errors=remote.errors.classes)
-    step: StepFunction[..., Any, Any] = define_step(function)
-    remote.substitute = saga = sagas.saga(name=name)(function)
+    options = {"harmless": True, "attempts": 1, "errors": remote.errors.classes}
+    step = registry.define_step(function, name, options)
+    saga: SagaFunction[..., Any, Any] = SagaFunction(
+        function, registry.instances, starter, name, undeclared_errors=registry.undeclared_errors
+    )
+    registry.add_saga(saga, ChildCall(saga, function, starter))
+    remote.substitute = saga
     try:
         yield step
     finally:
         remote.substitute = None
-        del sagas.functions[name], sagas.steps[name], sagas.steps[saga._child_call.name]
+        del registry.functions[name], registry.steps[name], registry.steps[saga._child_call.name]
 
 
 @contextmanager

@@ -11,9 +11,10 @@ from contextlib import AbstractContextManager, contextmanager
 from syncpoint.saga.core.events import CallStep, FenceStep
 from syncpoint.saga.core.model import OperationKind, StepId
 from syncpoint.saga.definition.options import NETWORK_ATTEMPTS
-from syncpoint.saga.sagas import Sagas
 from syncpoint.saga.serialization.exceptions import ErrorKind, classify_error
 from syncpoint.saga.worker.driver import SagaDriver
+from syncpoint.saga.worker.engine import SagaEngine
+from syncpoint.saga.worker.extension import list_runtimes
 from syncpoint.saga.worker.steps.executor import PERMANENT_ERRORS, RetryObserver
 
 from ..coordinator import Coordinator
@@ -102,14 +103,14 @@ class _RetryLimiter(RetryObserver):
         self._is_stopping = False
 
     def adjust_backoff(self, run: RunId, call: CallStep, seconds: float) -> float:
-        sagas, driver = self._find_saga(run)
-        if self._max_attempts is None or sagas is None or driver is None:
+        engine, driver = self._find_saga(run)
+        if self._max_attempts is None or engine is None or driver is None:
             return seconds
-        if sagas.running is not None and isinstance(sagas.running.clock, SagaClock):
+        if isinstance(engine.clock, SagaClock):
             return seconds
         has_default_attempts = (
             call.operation is OperationKind.STEP
-            and sagas.steps[call.started.name].options.attempts is None
+            and engine.registry.steps[call.started.name].options.attempts is None
         )
         own_limit = _get_attempt_limit(call, driver)
         if has_default_attempts or not own_limit or call.failures >= own_limit:
@@ -164,14 +165,14 @@ class _RetryLimiter(RetryObserver):
 
     def _stop_sagas(self, error: RetryLimitExceeded) -> None:
         self._is_stopping = False
-        for companion in self.coordinator.companions:
-            if isinstance(companion, Sagas):
-                companion.died(error)
+        for runtime in list_runtimes(self.coordinator):
+            runtime.abort(error)
 
-    def _find_saga(self, run: RunId) -> tuple[Sagas | None, SagaDriver | None]:
-        for sagas in self.coordinator.companions:
-            if isinstance(sagas, Sagas) and sagas.running and run in sagas.running.drivers:
-                return sagas, sagas.running.drivers[run]
+    def _find_saga(self, run: RunId) -> tuple[SagaEngine | None, SagaDriver | None]:
+        for runtime in list_runtimes(self.coordinator):
+            engine = runtime.current_engine
+            if engine is not None and run in engine.drivers:
+                return engine, engine.drivers[run]
         return None, None
 
     # `CoordinatorExtension`: the limiter has no resources.
@@ -211,8 +212,7 @@ class _LenientRetryLimiter(_RetryLimiter):
         return max(MAX_BACKOFF_SECONDS, REAL_BACKOFF_SECONDS - self._measure_failing(run, call))
 
     def _appears_to_hang(self, run: RunId, call: CallStep | FenceStep) -> bool:
-        sagas, _ = self._find_saga(run)
-        engine = None if sagas is None else sagas.running
+        engine, _ = self._find_saga(run)
         if engine is not None and isinstance(engine.clock, SagaClock) and not engine.has_waiters:
             # The test moves the clock itself, so these retries end with its `advance`.
             self._first_failures.pop((run, call.started.step, call.operation), None)

@@ -35,7 +35,7 @@ from syncpoint.coordinator.participant import (
     Participant,
     ParticipantBinding,
 )
-from syncpoint.saga import Sagas
+from syncpoint.saga.worker.extension import list_runtimes
 
 _ALWAYS_AVAILABLE = (
     "transactions that write only here, reads in any transaction, barrier steps, fenced locks, the "
@@ -278,8 +278,8 @@ async def _read_identity(
 
 def _barrier_participants(coordinator: Coordinator) -> set[str]:
     """Return the names of the participants that saga steps use as a barrier."""
-    sagas = [item for item in coordinator.companions if isinstance(item, Sagas)]
-    barriers = [step.options.barrier for item in sagas for step in item.steps.values()]
+    registries = [runtime.registry for runtime in list_runtimes(coordinator)]
+    barriers = [step.options.barrier for item in registries for step in item.steps.values()]
     return {item.name for item in barriers if item is not None}
 
 

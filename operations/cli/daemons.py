@@ -15,7 +15,7 @@ from syncpoint._console import ExitCode, notify
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.posix import require_posix
-from syncpoint.saga import Sagas
+from syncpoint.saga.worker.extension import list_runtimes
 
 from .identity import terminal_principal
 from .loader import ConfigOptions, open_service, requires_extra
@@ -103,9 +103,9 @@ def worker(options: ConfigOptions, listen: Listen = None) -> int:
     Exits 0 after a clean stop.
     """
     coordinator = options.load_coordinator()
-    defined = [each for each in coordinator.companions if isinstance(each, Sagas)]
-    names = [name for sagas in defined if sagas._runs for name in sagas.functions]
-    if not names and any(sagas.functions for sagas in defined):
+    registries = [runtime.registry for runtime in list_runtimes(coordinator)]
+    names = [name for each in registries if each.runs_sagas for name in each.functions]
+    if not names and any(each.functions for each in registries):
         raise ConfigurationError(
             "the application has Sagas(run=False), so this worker would run nothing: pass "
             "run=True in the worker's process, for example depending on an environment variable"

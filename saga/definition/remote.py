@@ -24,7 +24,7 @@ from .saga import SagaFunction
 from .signature import InstanceRegistry
 
 if TYPE_CHECKING:
-    from ..sagas import Sagas
+    from ..worker.starter import SagaStarter
 
 
 class RemoteSaga(SagaFunction[..., Any, Any]):
@@ -41,7 +41,7 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
         self,
         function: Any,
         instances: InstanceRegistry,
-        sagas: Sagas,
+        sagas: SagaStarter,
         service: str,
         name: str | None,
         errors: tuple[type[Exception], ...],

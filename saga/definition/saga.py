@@ -23,7 +23,7 @@ from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.transaction.context import active_transaction
 
 from ..django_connections import warn_if_in_atomic
-from ..handles import BlockingHandle, Handle
+from ..handles import BlockingHandle, BlockingHandleAdapter, Handle
 from ..replay.runner import FunctionRunner
 from ..replay.static_check import check_deterministic
 from ..serialization.exceptions import DeclaredErrorCodec
@@ -32,7 +32,7 @@ from .signature import InstanceRegistry, RecordedFunction
 
 if TYPE_CHECKING:
     from ..journal.schedules import Schedule
-    from ..sagas import Sagas
+    from ..worker.starter import SagaStarter
     from .step import StepFunction
 
 P = ParamSpec("P")
@@ -53,14 +53,14 @@ class SagaInvocation(Generic[P, R, H]):
         self,
         saga: SagaFunction[P, R, H],
         saga_id: str | None,
-        sagas: Sagas,
+        sagas: SagaStarter,
         *,
         detached: bool = False,
         at: datetime | timedelta | None = None,
     ) -> None:
         self._saga = saga
         self._id = saga_id
-        self._sagas = sagas
+        self._starter = sagas
         self._detached = detached
         self._at = at
         self._ahead: timedelta | None = None
@@ -112,7 +112,7 @@ class SagaInvocation(Generic[P, R, H]):
                 )
             return await (await start()).result()
 
-        return result() if self._saga.is_coroutine else self._sagas.wait(result())  # type: ignore
+        return result() if self._saga.is_coroutine else self._starter.wait(result())  # type: ignore
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start the saga without waiting for it to end.
@@ -126,7 +126,8 @@ class SagaInvocation(Generic[P, R, H]):
         start = self._bind_start(args, kwargs)
         if self._saga.is_coroutine:
             return start()  # type: ignore[return-value]
-        return self._sagas.blocking(self._sagas.wait(start()))  # type: ignore[return-value]
+        wait = self._starter.wait
+        return BlockingHandleAdapter(wait(start()), wait)  # type: ignore[return-value]
 
     def _bind_start(self, args: Any, kwargs: Any) -> Callable[[], Coroutine[Any, Any, Handle[Any]]]:
         """Encode the arguments and return a function that starts the saga."""
@@ -141,7 +142,7 @@ class SagaInvocation(Generic[P, R, H]):
         if self._at is not None:
             warn_if_in_atomic(self._saga.name)
         return partial(
-            self._sagas.start,
+            self._starter.start,
             self._saga,
             self._id,
             *arguments,
@@ -164,7 +165,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         self,
         function: Any,
         instances: InstanceRegistry,
-        sagas: Sagas,
+        sagas: SagaStarter,
         name: str | None = None,
         timeout: float | None = None,
         errors: tuple[type[Exception], ...] = (),
@@ -185,11 +186,11 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         self.errors = DeclaredErrorCodec(errors, self.display_name, is_saga=True)
         self.undeclared_errors = check_undeclared_errors(undeclared_errors, self.display_name)
         check_deterministic(self.function, self.display_name)
-        self._sagas = sagas
+        self._starter = sagas
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the saga under a generated id, as a child if a saga function calls it, and wait."""
-        return SagaInvocation(self, None, self._sagas)(*args, **kwargs)
+        return SagaInvocation(self, None, self._starter)(*args, **kwargs)
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start the saga under a generated id, without waiting for it to end.
@@ -201,7 +202,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         Returns:
             The saga's handle.
         """
-        return SagaInvocation(self, None, self._sagas).start(*args, **kwargs)
+        return SagaInvocation(self, None, self._starter).start(*args, **kwargs)
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Record the saga for any process of the service to run, when that has room for it.
@@ -216,7 +217,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         Returns:
             The saga's handle.
         """
-        return SagaInvocation(self, None, self._sagas).enqueue(*args, **kwargs)
+        return SagaInvocation(self, None, self._starter).enqueue(*args, **kwargs)
 
     def at(self, time: datetime | timedelta) -> SagaInvocation[P, R, H]:
         """Bind the saga function to a start time. A repeat under the same id keeps the first time.
@@ -227,7 +228,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         Returns:
             The bound function, to `enqueue()`. Calling or starting it enqueues it too.
         """
-        return SagaInvocation(self, None, self._sagas, at=time)
+        return SagaInvocation(self, None, self._starter, at=time)
 
     def ahead(self, head_start: timedelta) -> SagaInvocation[P, R, H]:
         """Give the saga priority: it is served as if it had already waited for `head_start`.
@@ -242,7 +243,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         Returns:
             The bound function, to `enqueue()`, call or `start()`.
         """
-        return SagaInvocation(self, None, self._sagas).ahead(head_start)
+        return SagaInvocation(self, None, self._starter).ahead(head_start)
 
     def with_id(self, saga_id: str) -> SagaInvocation[P, R, H]:
         """Bind the saga function to an id, under which the saga runs only once.
@@ -266,7 +267,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         """
         if saga_id is None:
             raise ConfigurationError(f"{self.name}.with_id(None): give text, or leave with_id out")
-        return SagaInvocation(self, saga_id, self._sagas)
+        return SagaInvocation(self, saga_id, self._starter)
 
     def detached(self) -> SagaInvocation[P, R, H]:
         """Start this saga from a step as a child that its parent never cancels or waits for.
@@ -276,7 +277,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         Returns:
             The saga function, to call, `start()` or give an id with `with_id()`.
         """
-        return SagaInvocation(self, None, self._sagas, detached=True)
+        return SagaInvocation(self, None, self._starter, detached=True)
 
     @overload
     def compensation(

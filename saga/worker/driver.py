@@ -145,7 +145,7 @@ class SagaDriver:
         self.ahead_ms = body.ahead_ms
         self.token = WriterToken(secrets.token_hex(8))
         started_ms = max(id_time_ms(TransactionId(run)), body.at_ms)
-        self.keys = StepKeys(run, body, saga, host._sagas, host.engine)
+        self.keys = StepKeys(run, body, saga, host.registry, host.engine)
         self.machine = SagaStateMachine(
             self.token, host.engine.member, started_ms, saga.timeout, self.keys.assign
         )

@@ -17,7 +17,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
@@ -44,6 +44,7 @@ from ..journal.starts import get_arguments, unconfirmed_start_error, write_start
 from ..journal.store import append_events, choose_idle_mark
 from ..journal.workers import describe_worker
 from ..log_records import log_saga
+from ..registry import SagaRegistry
 from ..replay.context_variables import SagaContext
 from .child_sagas.child_calls import ChildWaits
 from .clock import WorkerClock
@@ -60,10 +61,6 @@ from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
 from .stats import SagaCensusJob
 from .steps.executor import StepExecutor, logger
-
-if TYPE_CHECKING:
-    from ..sagas import Sagas
-
 
 START_CONCURRENCY = 256
 """Starts that are sent to the log at a time, so that its requests do not time out in a burst."""
@@ -91,27 +88,29 @@ MIN_UNLOADED_MS = 60_000
 class SagaEngine:
     """Drives, takes over and purges the sagas of one process, on the coordinator's event loop."""
 
-    def __init__(self, coordinator: Coordinator, sagas: Sagas, clock: WorkerClock) -> None:
+    def __init__(
+        self, coordinator: Coordinator, registry: SagaRegistry, clock: WorkerClock
+    ) -> None:
         self.engine = coordinator.engine()
         log = self.engine.log
         self.journal = with_payload_codec(log, coordinator.payloads)
         self.threads = SagaThreadPool(self.engine.settings.saga_threads)
-        self.executor = StepExecutor(coordinator, sagas, clock, self._saga_id)
+        self.executor = StepExecutor(self, coordinator, registry, clock)
         self.clock = clock
         self.drivers: dict[RunId, SagaDriver] = {}
         self._has_new_driver = asyncio.Event()
         self.watched = WatchList()
-        self.scanner = SagaScanner(self, sagas)
-        self.takeovers = SagaTakeovers(self, sagas)
-        self.scheduler = Scheduler(self, sagas, coordinator.payloads)
+        self.scanner = SagaScanner(self, registry)
+        self.takeovers = SagaTakeovers(self, registry)
+        self.scheduler = Scheduler(self, registry, coordinator.payloads)
         self.child_waits = ChildWaits(self)
         self.fitness = WorkerFitness(self)
-        self.queue = WorkQueue(self, sagas)
+        self.queue = WorkQueue(self, registry)
         self.capacity = SagaCapacity(self.engine.settings.saga_concurrency, self.queue.on_room)
         self._purge_sagas = partial(purge_sagas, coordinator, cursors={})
-        self._sagas = sagas
-        self._services = sagas.services
-        self._variables = sagas.context_variables
+        self.registry = registry
+        self._services = registry.services
+        self._variables = registry.context_variables
         self.waiters: dict[RunId, list[asyncio.Future[SagaFinished | None]]] = {}
         self._event_poll_delay = EVENT_POLL_INTERVAL
         self._lock_rounds_to_skip = 0
@@ -140,7 +139,7 @@ class SagaEngine:
             self.scanner.run(),
             self.queue.run(),
             self.queue.head_starts.run(),
-            ParkedTimers(self, self._sagas.functions.keys()).run(),
+            ParkedTimers(self, self.registry.functions.keys()).run(),
             run_job("saga-events", self._poll_events, self._wait_for_event_poll),
             *(run_job(name, work, partial(sleep, seconds)) for name, work, seconds in periodic),
             self.create_job("saga-purge").run_costly(
@@ -148,7 +147,7 @@ class SagaEngine:
                 lambda: PURGE_INTERVAL * random.uniform(0.5, 1.5),
                 report_outage=_report_failed_purge,
             ),
-            SagaCensusJob(self, self._sagas.functions).run(),
+            SagaCensusJob(self, self.registry.functions).run(),
         ]
         self._background = [*map(asyncio.create_task, jobs), self.scheduler.start()]
 
@@ -238,7 +237,7 @@ class SagaEngine:
     def drive(self, saga_run: SagaRun, entries: list[JournalEntry]) -> None:
         """Continue a saga in this process, given its complete journal."""
         run = saga_run.start.run
-        saga = self._sagas.functions.get(saga_run.start.definition)
+        saga = self.registry.functions.get(saga_run.start.definition)
         if saga is None or run in self.drivers:
             return
         body = codec.decode_start(saga_run.start.body, run=run)
@@ -303,7 +302,8 @@ class SagaEngine:
         """Let the next scan take the saga over again, after a temporary shortage."""
         self.watched.watch(run).should_retake = True
 
-    def _saga_id(self, run: RunId) -> str:
+    def get_saga_id(self, run: RunId) -> str:
+        """Return the id of a saga that runs in this process, or else its run."""
         return self.drivers[run].saga_id if run in self.drivers else run
 
     def mark_blocked(
@@ -424,8 +424,7 @@ class SagaEngine:
 
     def name_duty(self, job: str) -> str:
         """Return the duty of doing a job for the processes with the same sagas."""
-        sagas = self._sagas
-        definitions = [*sagas.functions.values(), *sagas.steps.values()]
+        definitions = [*self.registry.functions.values(), *self.registry.steps.values()]
         if definitions != self._definitions:
             self._code = self._services.digest_code(definitions)
             self._definitions = definitions
@@ -461,7 +460,7 @@ class SagaEngine:
             if (record.block is not None and record.block.reason != PARKED_REASON)
             or (record.inactivity is not None and record.inactivity.has_warned)
         ]
-        return describe_worker(self._services.names, list(self._sagas.functions), rejected)
+        return describe_worker(self._services.names, list(self.registry.functions), rejected)
 
     async def _purge(self) -> None:
         result = await self._purge_sagas(self.journal, build_tombstone)

@@ -42,8 +42,8 @@ from ..log_records import log_saga
 from .steps.step_context import check_can_send
 
 if TYPE_CHECKING:
-    from ..sagas import Sagas
     from .engine import SagaEngine
+    from .runtime import SagaRuntime
 
 DELIVERY_WAIT = 5.0
 """Seconds for which a committed transaction waits for its delivery, before leaving it to scans."""
@@ -64,13 +64,19 @@ _outboxes = WeakKeyDictionary[GlobalTransaction, _Outbox]()
 
 
 async def send(
-    sagas: Sagas, saga_id: str, event: str, value: object, key: str | None, *, exact: bool = False
+    runtime: SagaRuntime,
+    saga_id: str,
+    event: str,
+    value: object,
+    key: str | None,
+    *,
+    exact: bool = False,
 ) -> None:
     """Implement `Sagas.send`. `exact` means that `saga_id` is already the id in the log."""
     check_can_send(event, key)
-    sent = store.create_event(event, value, key, sagas.services.name)
-    engine = sagas.engine()
-    service = "" if exact else sagas.services.name
+    sent = store.create_event(event, value, key, runtime.registry.services.name)
+    engine = runtime.engine()
+    service = "" if exact else runtime.registry.services.name
     if (transaction := active_transaction()) is not None:
         await _send_on_commit(engine, transaction, saga_id, service, sent)
         return

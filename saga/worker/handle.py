@@ -11,7 +11,7 @@ other processes run, they first get time to continue a saga that needs their cod
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -42,15 +42,15 @@ from ..core.state import SagaJournalState
 from ..core.timeline import Timeline, read_timeline
 from ..definition.remote import RemoteSaga
 from ..definition.saga import SagaFunction
-from ..handles import Handle
 from ..journal.retention import get_purged_outcome, read_start_record
 from ..journal.store import catch_up, intervene, read_entries, resolve_saga_id
 from ..serialization.exceptions import format_declared_error
 from . import event_delivery
+from .extension import list_runtimes
 from .steps.step_context import NULL_RESULT, current_step
 
 if TYPE_CHECKING:
-    from ..sagas import Sagas
+    from .runtime import SagaRuntime
 
 INITIAL_POLL_INTERVAL = 0.05
 MAX_POLL_INTERVAL = 1.0
@@ -75,10 +75,10 @@ def _can_share_poll() -> bool:
     return step is not None and not step.has_returned and step.timeout.seconds is None
 
 
-async def _read_when_available(sagas: Sagas, read: Callable[[], Awaitable[_T]]) -> _T:
+async def _read_when_available(runtime: SagaRuntime, read: Callable[[], Awaitable[_T]]) -> _T:
     """Repeat a read until the log responds or the coordinator closes."""
     backoff = Backoff(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL)
-    engine = sagas.engine()
+    engine = runtime.engine()
     while True:
         try:
             return await read()
@@ -102,15 +102,15 @@ class RunHandle:
 
     def __init__(
         self,
-        sagas: Sagas,
+        runtime: SagaRuntime,
         saga: SagaFunction[..., Any, Any] | None,
         caller_id: str | None,
         saga_id: str,
         run: RunId,
         transaction: GlobalTransaction | None = None,
     ) -> None:
-        self._engine = sagas.engine
-        self._sagas = sagas
+        self._engine = runtime.engine
+        self._runtime = runtime
         self._saga = saga
         self._caller_id = caller_id or saga_id
         self._id = saga_id
@@ -130,8 +130,8 @@ class RunHandle:
         if step is None:
             return await self._wait_for_result()
         with ExitStack() as stack:
-            for sagas in step.coordinator.companions:  # the parent may belong to any of them
-                if (engine := getattr(sagas, "running", None)) is not None:
+            for runtime in list_runtimes(step.coordinator):  # the parent may belong to any of them
+                if (engine := runtime.current_engine) is not None:
                     stack.enter_context(engine.queue.waiting(step.run))
             async with nullcontext() if step.worker is None else step.worker.without_slot():
                 return await self._wait_for_result()
@@ -154,7 +154,7 @@ class RunHandle:
             driver = engine.drivers.get(self._run)
             # A driver may not yet have read that an operator has resumed its parked step.
             if driver is None or (driver.machine.journal_state.parked_steps and not _is_in_step()):
-                state = await _read_when_available(self._sagas, partial(self._read_state, polled))
+                state = await _read_when_available(self._runtime, partial(self._read_state, polled))
                 polled = state
             else:
                 state = driver.machine.journal_state
@@ -195,7 +195,7 @@ class RunHandle:
 
     @property
     def _runs_elsewhere(self) -> bool:
-        return self._saga is None or not self._sagas._runs
+        return self._saga is None or not self._runtime.registry.runs_sagas
 
     async def status(self) -> SagaState:
         self._check_outside_start_transaction()
@@ -215,7 +215,7 @@ class RunHandle:
         return read_timeline(await read_entries(self._engine().journal, self._run))
 
     async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
-        await event_delivery.send(self._sagas, self._id, event, value, key, exact=True)
+        await event_delivery.send(self._runtime, self._id, event, value, key, exact=True)
 
     async def cancel(self, reason: str) -> None:
         if not isinstance(reason, str) or not reason.strip():
@@ -319,7 +319,7 @@ class RunHandle:
         """Return the exception that caused compensation, as its own class if it is declared."""
         if cause is None:
             return None
-        step = self._sagas.steps.get(cause.step)
+        step = self._runtime.registry.steps.get(cause.step)
         if step is not None:
             return step.errors.decode(cause.value)
         if cause.value and not cause.step and self._saga is not None:
@@ -364,47 +364,11 @@ def _format_cause(cause: CompensationCause | None) -> str:
     return f"{cause.error}: {cause.message}" if cause.message else cause.error
 
 
-class BlockingHandleAdapter:
-    """A `BlockingHandle` that runs a handle's methods on the coordinator's loop through `wait`."""
-
-    def __init__(
-        self, handle: Handle[Any], wait: Callable[[Coroutine[Any, Any, Any]], Any]
-    ) -> None:
-        self._handle = handle
-        self._wait = wait
-
-    def __repr__(self) -> str:
-        return repr(self._handle)
-
-    @property
-    def id(self) -> str:
-        return self._handle.id
-
-    def result(self) -> Any:
-        return self._wait(self._handle.result())
-
-    def status(self) -> SagaState:
-        status: SagaState = self._wait(self._handle.status())
-        return status
-
-    def doing(self) -> list[str]:
-        return self._wait(self._handle.doing())  # type: ignore[no-any-return]
-
-    def progress(self) -> Any:
-        return self._wait(self._handle.progress())
-
-    def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
-        self._wait(self._handle.send(event, value, key=key))
-
-    def cancel(self, reason: str) -> None:
-        self._wait(self._handle.cancel(reason))
-
-
 class LookupHandle:
     """A `Handle` for a saga known only by its id. Each call looks the run up in the log."""
 
-    def __init__(self, sagas: Sagas, saga_id: str) -> None:
-        self._sagas = sagas
+    def __init__(self, runtime: SagaRuntime, saga_id: str) -> None:
+        self._runtime = runtime
         self._id = saga_id
 
     def __repr__(self) -> str:
@@ -415,7 +379,7 @@ class LookupHandle:
         return self._id
 
     async def result(self) -> Any:
-        return await (await _read_when_available(self._sagas, self._resolve)).result()
+        return await (await _read_when_available(self._runtime, self._resolve)).result()
 
     async def status(self) -> SagaState:
         return await (await self._resolve()).status()
@@ -427,17 +391,17 @@ class LookupHandle:
         return await (await self._resolve()).progress()
 
     async def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
-        await self._sagas.send(self._id, event, value, key=key)
+        await event_delivery.send(self._runtime, self._id, event, value, key)
 
     async def cancel(self, reason: str) -> None:
         await (await self._resolve()).cancel(reason)
 
     async def _resolve(self) -> RunHandle:
         """Return the handle of the run that has this id. Raises `NoSuchSaga`."""
-        journal = self._sagas.engine().journal
-        services = self._sagas.services
+        journal = self._runtime.engine().journal
+        services = self._runtime.registry.services
         start = (await resolve_saga_id(journal, self._id, services.name)).start
-        saga = self._sagas.functions.get(start.definition)
+        saga = self._runtime.registry.functions.get(start.definition)
         if saga is not None and services.explain_foreign(read_start_record(start).service, saga):
             saga = None  # another service's function with the same name
-        return RunHandle(self._sagas, saga, self._id, start.saga, start.run)
+        return RunHandle(self._runtime, saga, self._id, start.saga, start.run)

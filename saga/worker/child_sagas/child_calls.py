@@ -63,9 +63,9 @@ from ..polling import next_poll_delay
 from ..steps.step_context import NULL_RESULT, current_run, current_step, step_key
 
 if TYPE_CHECKING:
-    from ...sagas import Sagas
     from ..driver import SagaDriver
     from ..engine import SagaEngine
+    from ..starter import SagaStarter
 
 POLL_INTERVAL = 0.3
 """Seconds between the polls for all awaited children that do not run in this process."""
@@ -82,16 +82,18 @@ class ChildCall(StepFunction[..., Any, Any]):
     _handle_class = RunHandle
 
     def __init__(
-        self, saga: SagaFunction[..., Any, Any], function: Any, sagas: Sagas, name: str = ""
+        self, saga: SagaFunction[..., Any, Any], function: Any, starter: SagaStarter, name: str = ""
     ) -> None:
         self._saga = saga
-        self._sagas = sagas
-        options = StepOptions().with_defaults(sagas._defaults, {})
+        self._starter = starter
+        self._runtime = starter.runtime
+        registry = starter.runtime.registry
+        options = StepOptions().with_defaults(registry.step_defaults, {})
         super().__init__(function, options, saga.instances, name or CHILD_STEP_PREFIX + saga.name)
         self.is_coroutine = True
         # Both errors are final for the child's id, so calling the step again would change nothing.
         errors = SagaCompensated, CompensationFailed
-        self.errors = DeclaredErrorCodec(errors, self.name, sagas._get_error_codecs, is_saga=True)
+        self.errors = DeclaredErrorCodec(errors, self.name, registry.get_error_codecs, is_saga=True)
         limit = options.to_policy(compensatable=True).compensation_attempts
         self.policy = StepPolicy(compensatable=True, attempts=0, compensation_attempts=limit)
 
@@ -130,13 +132,13 @@ class ChildCall(StepFunction[..., Any, Any]):
             return None if found is None else await bind(found, arguments)()
 
         def undo_blocking() -> Any:
-            found = self._sagas.wait(self._find_result(step_key()))
+            found = self._starter.wait(self._find_result(step_key()))
             return None if found is None else bind(found, arguments)()
 
         return undo if self.compensator.is_coroutine else undo_blocking
 
     async def _run(self, arguments: bytes) -> StepResult:
-        engine = self._sagas.engine()
+        engine = self._runtime.engine()
         step = current_step()
         child = step_key()
         assert step is not None
@@ -144,15 +146,15 @@ class ChildCall(StepFunction[..., Any, Any]):
         link = parent.machine.journal_state.children.attached.get(step.step, {}).get(child)
         if link is None or await self._is_unstarted(link):
             digest = step.step.rpartition(":")[0].rpartition(":")[2]
-            await self._sagas.start(self._saga, child, arguments, digest)
+            await self._starter.start(self._saga, child, arguments, digest)
         run, done = await engine.child_waits.wait(parent, child)
         if done.state is not SagaState.COMPLETED:
-            self._handle_class(self._sagas, self._saga, child, child, run)._return_or_raise(done)
+            self._handle_class(self._runtime, self._saga, child, child, run)._return_or_raise(done)
         return StepResult(self._get_result(child, done))
 
     async def _is_unstarted(self, link: ChildLinked) -> bool:
         """Return whether a linked child has yet to start; raise `ConfigurationError` if unknown."""
-        engine = self._sagas.engine()
+        engine = self._runtime.engine()
         if await _find_run(engine.journal, link.saga) is not None:
             return False
         settings = engine.engine.settings
@@ -169,7 +171,7 @@ class ChildCall(StepFunction[..., Any, Any]):
         return None if done is None else self._get_result(child, done)
 
     async def _find_completion(self, child: str) -> SagaFinished | None:
-        _, done = await _read_end(self._sagas.engine().journal, child)
+        _, done = await _read_end(self._runtime.engine().journal, child)
         return done if done is not None and done.state is SagaState.COMPLETED else None
 
     def _get_result(self, child: str, done: SagaFinished) -> bytes:
@@ -185,7 +187,7 @@ class ChildCall(StepFunction[..., Any, Any]):
         child = step_key()
         if result is not None or await self._find_completion(child):
             message = "its child saga %s stays completed: to undo it, use @%s.compensation"
-            saga = self._sagas.engine().drivers[run].saga_id
+            saga = self._runtime.engine().drivers[run].saga_id
             fields = {"child": child, "function": self._saga.name}
             log_saga(logging.WARNING, "child-kept", saga, run, message, **fields)
 
@@ -195,9 +197,11 @@ class RemoteCall(ChildCall):
 
     _handle_class = RemoteHandle
 
-    def __init__(self, saga: RemoteSaga, function: Any, sagas: Sagas, *, pivot: bool) -> None:
+    def __init__(
+        self, saga: RemoteSaga, function: Any, starter: SagaStarter, *, pivot: bool
+    ) -> None:
         StepOptions(pivot=pivot).validate(saga.display_name)
-        super().__init__(saga, function, sagas, REMOTE_STEP_PREFIX + saga.full_name)
+        super().__init__(saga, function, starter, REMOTE_STEP_PREFIX + saga.full_name)
         self.errors.classes += saga.errors.classes
         if pivot:
             self.policy = StepPolicy(pivot=True, attempts=0)

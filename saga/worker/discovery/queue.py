@@ -57,13 +57,13 @@ from ...journal.store import (
     read_entries,
 )
 from ...log_records import log_saga
+from ...registry import SagaRegistry
 from ...serialization.values import InputArguments
 from ..concurrency.backlog import MAX_KEY_WAITERS, MAX_UNCOUNTED_WAITERS, LimitBacklogs
 from ..concurrency.priority import HeadStartSearch, choose_search_delay
 from ..steps.executor import logger
 
 if TYPE_CHECKING:
-    from ...sagas import Sagas
     from ..engine import SagaEngine
 
 LOAD_AHEAD_MS = 2_000
@@ -98,15 +98,15 @@ _PASSED_MARKS = PASSED_ON, WOKEN_AHEAD
 class WorkQueue:
     """Claims due sagas for one engine, and decides whether it has room for more."""
 
-    def __init__(self, host: SagaEngine, sagas: Sagas) -> None:
+    def __init__(self, host: SagaEngine, registry: SagaRegistry) -> None:
         self._host = host
-        self._sagas = sagas
+        self._registry = registry
         self._engine = host.engine
         self._job = ElectedJob(host.engine.duties, "saga-queue", self._list_duties)
         self._starting: set[RunId] = set()
         """Claimed sagas that have no driver yet."""
         self.backlogs = LimitBacklogs()
-        self.head_starts = HeadStartSearch(host, sagas.functions.keys())
+        self.head_starts = HeadStartSearch(host, registry.functions.keys())
         self.has_backlog = False
         """The last poll had no room to spare, so due sagas may be waiting."""
         self._has_seen_head_start = False
@@ -193,7 +193,7 @@ class WorkQueue:
     def can_run(self, saga_run: SagaRun) -> bool:
         """Return whether this process has the saga's code and key, and has not failed at it."""
         start = saga_run.start
-        saga = self._sagas.functions.get(start.definition)
+        saga = self._registry.functions.get(start.definition)
         if saga is None or self._host.explain_blocked(start.run, saga_run.entries):
             return False
         try:
@@ -203,7 +203,7 @@ class WorkQueue:
             if self._host.clock.now_ms() - saga_run.due_ms < 1000 * HELP_SECONDS:
                 self._host.ask_for_help()
             return False
-        return not (service and self._sagas.services.explain_foreign(service, saga))
+        return not (service and self._registry.services.explain_foreign(service, saga))
 
     def find_due_ms(self, saga_run: SagaRun, entries: Sequence[JournalEntry]) -> int:
         """Return the start time of a saga that lost its mark too early, as to an event, or 0."""
@@ -367,7 +367,7 @@ class WorkQueue:
     async def _choose_older(self, ahead_ms: int, room: int) -> list[SagaRun]:
         """Return the sagas that have waited beyond a head start, which woken ones would starve."""
         last_ms = self._host.clock.now_ms() - ahead_ms
-        names = self._sagas.functions.keys()
+        names = self._registry.functions.keys()
         async for page in iter_due_pages(self._host.journal, WOKEN_AHEAD + 1, last_ms, names):
             if older := [*islice(filter(self._is_ready, page), room)]:
                 return older
@@ -385,7 +385,7 @@ class WorkQueue:
         first_ms = max(unlisted_ms, now_ms - MAX_NEWEST_AGE_MS, after_ms + 1)
         self._newest_listed_ms = now_ms
         newest = deque[SagaRun](maxlen=min(room, MAX_NEWEST))
-        names = self._sagas.functions.keys()
+        names = self._registry.functions.keys()
         async for page in iter_due_pages(self._host.journal, first_ms, now_ms, names):
             newest.extend(page)
         return [*filter(self._is_ready, newest)]
@@ -409,7 +409,7 @@ class WorkQueue:
             elif self._cursor.is_recent(now_ms) and not self._has_seen_head_start:
                 epoch = self._engine.duties.changes
         until_ms = now_ms + LOAD_AHEAD_MS if host.clock.source else DUE_AT_EVENT - 1
-        names = self._sagas.functions.keys()
+        names = self._registry.functions.keys()
         pages = (
             rest
             for span in self.backlogs.iter_ranges(first_ms, until_ms)
@@ -428,8 +428,8 @@ class WorkQueue:
 
     def _is_foreign(self, saga_run: SagaRun) -> bool:
         """Return whether a saga is another service's, although a function here has its name."""
-        saga = self._sagas.functions.get(saga_run.start.definition)
-        return bool(saga and self._sagas.services.explain_foreign(get_service(saga_run), saga))
+        saga = self._registry.functions.get(saga_run.start.definition)
+        return bool(saga and self._registry.services.explain_foreign(get_service(saga_run), saga))
 
     def _is_ready(self, saga_run: SagaRun) -> bool:
         host = self._host
@@ -443,7 +443,7 @@ class WorkQueue:
         self._has_seen_head_start |= body.ahead_ms > 0
         if body.at_ms <= host.clock.now_ms() or saga_run.due_ms in _PASSED_MARKS:  # or cancelled
             return True
-        if host.clock.source is None and self._sagas._runs and run not in self._timed:
+        if host.clock.source is None and self._registry.runs_sagas and run not in self._timed:
             self._timed.add(run)  # a test's clock skips only to timers in memory
             host.clock.call_at(body.at_ms, partial(host.drive, saga_run, []))
         return False
@@ -490,7 +490,7 @@ class WorkQueue:
         given = get_arguments(codec.decode_start(start.body, run=start.run), entries)
         if isinstance(given, InputArguments):
             with suppress(TransactionError):  # the driver parks the saga with the reason
-                valid = self._sagas.functions[start.definition].parameters.encode_input(given)
+                valid = self._registry.functions[start.definition].parameters.encode_input(given)
                 self._report_ignored(start, stored.parse(given))
                 # A secret always differs, so the journal tells operators' tools to mask it.
                 if stored.to_plain(valid) != stored.parse(given):
@@ -499,7 +499,7 @@ class WorkQueue:
 
     def _report_ignored(self, start: SagaStart, arguments: Iterable[str]) -> None:
         """Warn once about each optional argument that the function lacks: it may be misspelled."""
-        parameters = self._sagas.functions[start.definition].signature.parameters
+        parameters = self._registry.functions[start.definition].signature.parameters
         for name in arguments:
             if name not in parameters and (start.definition, name) not in self._ignored:
                 self._ignored.add((start.definition, name))

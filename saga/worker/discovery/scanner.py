@@ -42,6 +42,7 @@ from ...journal.retention import read_start_record
 from ...journal.scan import ScanListing
 from ...journal.store import DUE_AT_DEPLOY, append_events, read_entries, read_outline
 from ...log_records import log_saga
+from ...registry import SagaRegistry
 from ..event_delivery import deliver
 from ..ownership import (
     MAX_STALLED_CALLS,
@@ -59,7 +60,6 @@ from .takeover_rules import compute_grace_period, compute_takeover_timeout, is_a
 from .watch_list import Block, Handover, JournalInactivity
 
 if TYPE_CHECKING:
-    from ...sagas import Sagas
     from ..engine import SagaEngine
 
 ORPHAN_WARNING_DELAY = 60.0
@@ -86,12 +86,14 @@ MAX_RECONCILE_DELAY = 600.0
 class SagaScanner:
     """Finds the abandoned sagas for one engine, and reports those that it cannot continue."""
 
-    def __init__(self, host: SagaEngine, sagas: Sagas) -> None:
+    def __init__(self, host: SagaEngine, registry: SagaRegistry) -> None:
         self._host = host
-        self._sagas = sagas
+        self._registry = registry
         self._engine = host.engine
         self._watched = host.watched
-        self._listing = ScanListing(host.journal, sagas.functions, sagas.services.explain_foreign)
+        self._listing = ScanListing(
+            host.journal, registry.functions, registry.services.explain_foreign
+        )
         self._liveness_wait = 0.0
         """Seconds that the current scan has waited to learn which members are alive."""
         self.alive: set[MemberId] = set()
@@ -230,7 +232,7 @@ class SagaScanner:
             await self._unlist_if_parked(saga_run)
             return  # still blocked, since the journal is unchanged
         try:
-            saga = self._sagas.functions.get(saga_run.start.definition)
+            saga = self._registry.functions.get(saga_run.start.definition)
             if saga_run.start.definition == codec.DELIVERY_FUNCTION:
                 if await self._should_take_over(saga_run, alive, member_died=False):
                     await deliver(self._host, run)
@@ -239,7 +241,7 @@ class SagaScanner:
                 await self._check_unknown_saga(saga_run, alive)
             elif await self._should_take_over(saga_run, alive, member_died=member_died):
                 service = read_start_record(saga_run.start).service
-                if service and (reason := self._sagas.services.explain_foreign(service, saga)):
+                if service and (reason := self._registry.services.explain_foreign(service, saga)):
                     self._warn_if_foreign(service, saga_run, reason)
                     return
                 entries = await read_entries(self._host.journal, run)

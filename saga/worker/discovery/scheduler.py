@@ -18,14 +18,13 @@ import logging
 import math
 import secrets
 import zlib
-from datetime import datetime
 from itertools import chain, count
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
 
-from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
+from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.base import BelowHorizon, LockNotHeld, Proposal, Recorded
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue, RegisterVersion
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
@@ -46,10 +45,10 @@ from ...journal.schedules import (
     write_record,
 )
 from ...log_records import logger
+from ...registry import SagaRegistry, bind_schedule
 from ..steps.step_keys import derive_id
 
 if TYPE_CHECKING:
-    from ...sagas import Sagas
     from ..engine import SagaEngine
 
 CHECK_INTERVAL = 1.0
@@ -68,10 +67,10 @@ A later one cannot, because deadlines and the purge of barrier rows count from t
 class Scheduler:
     """Runs the schedules of one saga engine."""
 
-    def __init__(self, host: SagaEngine, sagas: Sagas, payloads: Payloads) -> None:
+    def __init__(self, host: SagaEngine, registry: SagaRegistry, payloads: Payloads) -> None:
         self._host = host
         self._engine = host.engine
-        self._sagas = sagas
+        self._registry = registry
         self._payloads = payloads
         self._registers = RegisterSpace(host.engine.log, SPACE)
         self._schedules: dict[str, LocalSchedule] = {}
@@ -138,7 +137,7 @@ class Scheduler:
         """Return the declared schedules. A module may define one at any time."""
         known = self._schedules
         self._schedules = {}
-        for name, saga in sorted(self._sagas.functions.items()):
+        for name, saga in sorted(self._registry.functions.items()):
             if name in known and known[name].saga is saga:
                 self._schedules[name] = known[name]
             elif saga._schedule is not None:
@@ -198,14 +197,14 @@ class Scheduler:
     def _is_own(self, record: ScheduleRecord, saga: SagaFunction[..., Any, Any]) -> bool:
         services = filter(None, (record.service, record.former_service))
         return record.function == saga.name and not all(
-            self._sagas.services.explain_foreign(service, saga) for service in services
+            self._registry.services.explain_foreign(service, saga) for service in services
         )
 
     async def _find_name(self, saga: SagaFunction[..., Any, Any]) -> str:
         """Return the function's name, with a suffix if another service's schedule has that."""
         records = await list_schedules(self._engine.log, with_removed=True)
         own = (name for name, record in records.items() if self._is_own(record, saga))
-        suffixes = chain(filter(None, [self._sagas.services.name]), map(str, count(2)))
+        suffixes = chain(filter(None, [self._registry.services.name]), map(str, count(2)))
         names = chain([saga.name], (f"{saga.name}@{suffix}" for suffix in suffixes))
         return next(chain(own, (name for name in names if name not in records)))
 
@@ -214,7 +213,7 @@ class Scheduler:
         engine = self._engine
         schedule = local.schedule
         since_ms = local.since_ms
-        service = self._sagas.services.identity_for(local.saga)
+        service = self._registry.services.identity_for(local.saga)
         if stored is None:
             name = local.saga.name
             return ScheduleRecord(name, service, schedule, engine.member, since_ms, since_ms)
@@ -301,20 +300,6 @@ class Scheduler:
             if isinstance(result, Recorded):
                 await self._host.takeovers.load(saga)
         await write_record(engine.log, name, replace(record, claimed=()), value)
-
-
-def bind_schedule(saga: SagaFunction[..., Any, Any], schedule: Schedule) -> Schedule:
-    """Add the parameter that receives an occurrence's time. Raises `ConfigurationError`."""
-    hints = saga.resolve_hints()
-    parameters = saga.signature.parameters
-    due = next((name for name in parameters if hints[name] is datetime), "")
-    for name, parameter in parameters.items():
-        if name != due and parameter.default is parameter.empty:
-            raise ConfigurationError(
-                f"{saga.display_name} has a schedule, which passes only a datetime: give the "
-                f"parameter {name!r} a default"
-            )
-    return replace(schedule, parameter=due)
 
 
 def _derive_run_id(salt: str, saga: str, due_ms: int) -> RunId:

@@ -33,6 +33,7 @@ from ...journal.store import (
     read_entries,
 )
 from ...log_records import log_saga
+from ...registry import SagaRegistry
 from ..driver import PARKED_REASON
 from ..ownership import Crashes, explain_newer_step, find_crashes, find_owner
 from ..polling import EVENT_POLL_INTERVAL, run_in_batches
@@ -40,7 +41,6 @@ from .takeover_rules import Takeover, decide_takeover
 from .watch_list import Block
 
 if TYPE_CHECKING:
-    from ...sagas import Sagas
     from ..engine import SagaEngine
 
 CLOSE_NOTE_TIMEOUT = 3.0
@@ -85,9 +85,9 @@ class ParkedTimers:
 class SagaTakeovers:
     """Takes over sagas for one engine."""
 
-    def __init__(self, host: SagaEngine, sagas: Sagas) -> None:
+    def __init__(self, host: SagaEngine, registry: SagaRegistry) -> None:
         self._host = host
-        self._sagas = sagas
+        self._registry = registry
         self._engine = host.engine
         self._watched = host.watched
         self._suspects = _suspects.setdefault(host.engine, {})
@@ -155,7 +155,7 @@ class SagaTakeovers:
     ) -> bool:
         """Note and return whether a saga needs a step or a value that this process lacks."""
         steps = {step.started.name for step in state.steps_to_undo()}
-        missing = steps - self._sagas.steps.keys()
+        missing = steps - self._registry.steps.keys()
         last = entries[-1].events[-1:] if entries else ()
         block = self._watched.get_block(saga_run.start.run)
         was_parked_here = block is not None and block.reason == PARKED_REASON
@@ -165,7 +165,7 @@ class SagaTakeovers:
         elif missing:
             reason = f"this process has no step {', '.join(sorted(missing))}"
             self._host.mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
-        elif reason := explain_newer_step(state, self._sagas.steps):
+        elif reason := explain_newer_step(state, self._registry.steps):
             self._host.mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
         else:
             return False
@@ -173,7 +173,7 @@ class SagaTakeovers:
 
     async def load(self, saga: str) -> None:
         """Continue a saga here if it has no owner and this process can."""
-        if not self._sagas._runs:
+        if not self._registry.runs_sagas:
             return
         with suppress(LogUnavailable):  # the next scan finds it
             if (saga_run := await self._host.journal.find_saga(saga)) is not None:
@@ -181,12 +181,12 @@ class SagaTakeovers:
 
     async def _load(self, saga_run: SagaRun) -> None:
         run = saga_run.start.run
-        saga = self._sagas.functions.get(saga_run.start.definition)
+        saga = self._registry.functions.get(saga_run.start.definition)
         if saga is None or saga_run.ended_ms or self._host.explain_blocked(run, saga_run.entries):
             return
         with suppress(ValueError):  # scans report an unreadable journal
             service = read_start_record(saga_run.start).service
-            if service and self._sagas.services.explain_foreign(service, saga):
+            if service and self._registry.services.explain_foreign(service, saga):
                 return
             entries = await read_entries(self._host.journal, run)
             # Checked after the read, during which a scan or the queue may have taken the saga.
@@ -201,7 +201,7 @@ class SagaTakeovers:
 
     async def retry_parked(self, tried: set[str]) -> None:
         """Replay the parked sagas that scans do not list, since this process may have the fix."""
-        names = self._sagas.functions.keys() - tried  # a module may be imported at any time
+        names = self._registry.functions.keys() - tried  # a module may be imported at any time
         if names and not self._engine.cluster.is_drained:
             async for page in iter_due_pages(
                 self._host.journal, DUE_AT_DEPLOY, DUE_AT_DEPLOY, names

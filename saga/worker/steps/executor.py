@@ -65,6 +65,7 @@ from ...definition.signature import UserFunction
 from ...definition.step import StepFunction
 from ...journal.store import read_entries
 from ...log_records import log_saga
+from ...registry import SagaRegistry
 from ...replay.runner import to_step_failure
 from ...serialization.exceptions import ErrorKind, classify_error, safe_str
 from ...serialization.tracebacks import capture_traceback
@@ -84,7 +85,7 @@ from .step_context import (
 from .transactional import TransactionalOperation
 
 if TYPE_CHECKING:
-    from ...sagas import Sagas
+    from ..engine import SagaEngine
 
 
 logger = logging.getLogger("syncpoint.sagas")
@@ -115,15 +116,15 @@ class StepExecutor:
 
     def __init__(
         self,
+        host: SagaEngine,
         coordinator: Coordinator,
-        sagas: Sagas,
+        registry: SagaRegistry,
         clock: WorkerClock,
-        get_saga_id: Callable[[RunId], str],
     ) -> None:
-        self._get_saga_id = get_saga_id
+        self._host = host
         self._coordinator = coordinator
         self._engine = coordinator.engine()
-        self._sagas = sagas
+        self._registry = registry
         self.clock = clock
         self.limiter = StepLimiter(coordinator.engine(), lambda: self.clock)
         self._stalls = StallMonitor(
@@ -180,13 +181,12 @@ class StepExecutor:
 
     def renew(self, run: RunId, call: CallStep) -> None:
         """Pass a heartbeat of `call` to its saga's driver, if that still runs here."""
-        engine = self._sagas.running
-        if engine is not None and (driver := engine.drivers.get(run)) is not None:
+        if (driver := self._host.drivers.get(run)) is not None:
             driver.renew(call)
 
     def is_coroutine(self, call: CallStep) -> bool:
         """Return whether the step is a coroutine, which can be cancelled, and has no limit."""
-        step = self._sagas.steps.get(call.started.name)
+        step = self._registry.steps.get(call.started.name)
         return step is not None and step.is_coroutine and step.options.limit is None
 
     def check_mark(self, action: CheckMark) -> MarkValidated:
@@ -194,7 +194,7 @@ class StepExecutor:
         mark = action.mark
         assert mark.result is not None
         try:
-            result = self._sagas.steps[action.started.name].result.encode_input(mark.result)
+            result = self._registry.steps[action.started.name].result.encode_input(mark.result)
         except Exception as error:  # the application's validators may raise anything
             return MarkValidated(
                 mark.step, mark.number, None, safe_str(error) or type(error).__name__
@@ -214,7 +214,7 @@ class StepExecutor:
         context.worker = admission.thread
         context.guard_writer = guard_writer
         context.clock = self.clock
-        context.saga_id = self._get_saga_id(run)
+        context.saga_id = self._host.get_saga_id(run)
         context.attempt = call.failures + 1
         context.renew = partial(self.renew, run, call)
         context.take_slot = admission.take_slot
@@ -309,8 +309,8 @@ class StepExecutor:
 
     async def _explain_stall(self, run: RunId, call: CallStep, monitored: MonitoredCall) -> str:
         """Return why a call that ran out of time must not be repeated, or an empty string."""
-        host = self._sagas.running
-        if host is None or (driver := host.drivers.get(run)) is None:
+        host = self._host
+        if (driver := host.drivers.get(run)) is None:
             return ""
         operation = call.started.step, call.operation
         if not (monitored.has_blocked or monitored.is_suspect):
@@ -338,7 +338,7 @@ class StepExecutor:
 
     def report_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
         """Log a failed attempt, and pass it to the retry observer if there is one."""
-        log_step_failure(self._get_saga_id(run), run, call, error)
+        log_step_failure(self._host.get_saga_id(run), run, call, error)
         if (observer := self.find_observer()) is not None:
             observer.on_failure(run, call, error)
 
@@ -385,7 +385,9 @@ class StepExecutor:
         if action.operation is OperationKind.COMPENSATION:
             name = f"compensation of {name}"
         claim = step_claim(run, step, action.operation)
-        return TransactionalOperation(self._coordinator, claim, name, self._get_saga_id(run), step)
+        return TransactionalOperation(
+            self._coordinator, claim, name, self._host.get_saga_id(run), step
+        )
 
     def _decode_barrier_result(self, stored: bytes) -> bytes:
         return (
@@ -393,7 +395,7 @@ class StepExecutor:
         )
 
     def _get_step(self, call: CallStep) -> StepFunction[..., Any, Any]:
-        step = self._sagas.steps.get(call.started.name)
+        step = self._registry.steps.get(call.started.name)
         if step is None:
             raise StepUnavailable(f"this process has no step {call.started.name}")
         return step

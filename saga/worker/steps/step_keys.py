@@ -26,7 +26,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import TYPE_CHECKING
 from uuid import UUID
 
 from msgspec.structs import replace
@@ -40,11 +39,9 @@ from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, JournalEntry, StepId, St
 from ...core.state import SagaJournalState
 from ...definition.signature import RecordedFunction
 from ...journal.codec import SagaStartRecord
+from ...registry import SagaRegistry
 from ...serialization.values import DIGEST_BYTES
 from .step_context import StepContext
-
-if TYPE_CHECKING:
-    from ...sagas import Sagas
 
 _NO_DIGEST = "00" * DIGEST_BYTES
 
@@ -88,7 +85,7 @@ class StepKeys:
         run: RunId,
         record: SagaStartRecord,
         saga: RecordedFunction,
-        sagas: Sagas,
+        registry: SagaRegistry,
         engine: TransactionEngine,
     ) -> None:
         self._run = run
@@ -96,7 +93,7 @@ class StepKeys:
         self._is_enabled = record.key_base is not None
         self._is_child = record.parent is not None
         self._saga = saga
-        self._steps = sagas.steps
+        self._steps = registry.steps
         self._engine = engine
         self._arguments = b""
         self._pivot_counts = Counter[str]()

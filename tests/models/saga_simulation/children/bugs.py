@@ -6,18 +6,18 @@ import secrets
 from typing import Any
 
 from syncpoint import Sagas, TransactionError
-from syncpoint.saga import sagas
 from syncpoint.saga.core import protocol
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.core.protocol import SagaStateMachine
 from syncpoint.saga.core.state import ChildSagaState
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
-from syncpoint.saga.worker import handle
+from syncpoint.saga.worker import handle, starter
 from syncpoint.saga.worker.child_sagas import child_calls, children
+from syncpoint.saga.worker.runtime import SagaRuntime
 from syncpoint.saga.worker.steps.step_context import StepContext
 from tests.models.saga_simulation.planting import Bug
 
-_abandon, _apply, _link = SagaStateMachine._abandon, ChildSagaState.apply, sagas.link_to_parent
+_abandon, _apply, _link = SagaStateMachine._abandon, ChildSagaState.apply, starter.link_to_parent
 _remote = Sagas.remote
 
 
@@ -28,10 +28,10 @@ def _abandon_without_deferring(self: Any, *args: Any) -> Any:
 
 
 async def _close_alone(self: Any) -> None:
-    if self._engine is not None:
-        await self._engine.drain()
-        self.died(TransactionError("the coordinator is closing"))
-        self._engine = None
+    if self.current_engine is not None:
+        await self.current_engine.drain()
+        self.abort(TransactionError("the coordinator is closing"))
+        self.current_engine = None
 
 
 def _apply_without_skips(self: Any, *args: Any, **options: Any) -> None:
@@ -77,7 +77,7 @@ REMOTE_BUGS = {
     Bug(
         "remote-failure-is-final",
         "a repeated compensation replaces a remote saga that has failed",
-        ((sagas, "choose_remote_id", _keep_first_id),),
+        ((starter, "choose_remote_id", _keep_first_id),),
         first_seed=26,
     ): "termination",
     Bug(
@@ -116,7 +116,7 @@ BUGS = {
     Bug(
         "shutdown-fails-step",
         "closing one `Sagas` object does not fail the steps of another",
-        ((Sagas, "closing", _close_alone),),
+        ((SagaRuntime, "close", _close_alone),),
         first_seed=11,
     ): "health",
     Bug(
@@ -134,7 +134,7 @@ BUGS = {
     Bug(
         "detached-child-is-cancelled",
         "a parent does not cancel a detached child",
-        ((sagas, "link_to_parent", _link_as_attached),),
+        ((starter, "link_to_parent", _link_as_attached),),
     ): "health",
     Bug(
         "parent-compensates-first",

@@ -9,7 +9,7 @@ import pytest
 from syncpoint import Sagas
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.saga.core.model import LOCK_STEP
-from syncpoint.saga.sagas import check_unique_saga_names
+from syncpoint.saga.registry import check_unique_saga_names
 from tests.support.saga.manual_run import ManualRun, new_sagas
 
 
@@ -73,7 +73,7 @@ def test_duplicate_saga_name_across_registries_is_rejected(sagas: Sagas) -> None
     others = new_sagas()
     sagas.saga(order)
     others.saga(name="another order")(order)
-    check_unique_saga_names([sagas, others, "another companion"])
+    check_unique_saga_names([sagas._registry, others._registry])
     others.saga(order)
     with pytest.raises(ConfigurationError, match=r"have a saga order, .*make one `Sagas\("):
-        check_unique_saga_names([sagas, others])
+        check_unique_saga_names([sagas._registry, others._registry])

@@ -1,0 +1,38 @@
+"""Attach a saga runtime to its coordinator, and find the runtimes of a coordinator."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, cast
+
+from syncpoint.coordinator.coordinator import Coordinator, CoordinatorExtension
+
+if TYPE_CHECKING:
+    from .runtime import SagaRuntime
+
+
+class SagaExtension:
+    """The base class of `Sagas`, which passes the coordinator's callbacks on to a runtime.
+
+    The runtime is not an extension itself, because applications may look for their `Sagas` object
+    among the coordinator's extensions, or remove it from them.
+    """
+
+    def __init__(self, runtime: SagaRuntime) -> None:
+        self._runtime = runtime
+        runtime.coordinator.companions.append(cast(CoordinatorExtension, self))
+
+    if not TYPE_CHECKING:  # only the coordinator calls these, so editors should not offer them
+
+        async def opened(self) -> None:
+            await self._runtime.open()
+
+        async def closing(self) -> None:
+            await self._runtime.close()
+
+        def died(self, error: BaseException) -> None:
+            self._runtime.abort(error)
+
+
+def list_runtimes(coordinator: Coordinator) -> list[SagaRuntime]:
+    """Return the runtime of every `Sagas` object of a coordinator."""
+    return [each._runtime for each in coordinator.companions if isinstance(each, SagaExtension)]
