@@ -7,6 +7,7 @@ it fail. A public path never gets an alias: its loss is a break.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Collection
 from pathlib import Path
@@ -49,6 +50,13 @@ def __getattr__(name, fallback=globals().get("__getattr__")):
     return pkgutil.resolve_name(_FORWARDED[name]) if _FORWARDED[name] else Removed()
 """
 
+# The module itself takes the old path, so that a patch of its constants has an effect.
+_MODULE_ALIAS = """
+import importlib, sys
+
+sys.modules[__name__] = importlib.import_module({target!r})
+"""
+
 
 def forward_moved_names(tree: Path, public: Collection[str]) -> None:
     """Add aliases to `tree/syncpoint` for the internal names that `tree/tests` imports."""
@@ -61,12 +69,22 @@ def forward_moved_names(tree: Path, public: Collection[str]) -> None:
 
     imports = {each for path in (tree / "tests").rglob("*.py") for each in find_imports(path)}
     public_modules = {each.partition(":")[0] for each in public}
+    moved = {}
+    for module in _find_patched_modules(tree) - files.keys() - public_modules:
+        candidates = locations[module.rpartition(".")[2]] & files.keys()
+        if target := _closest(module, candidates):
+            moved[module] = target
+            path = tree.joinpath(*module.split(".")).with_suffix(".py")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(_MODULE_ALIAS.format(target=target), "utf-8")
+
     aliases: dict[str, dict[str, str | None]] = defaultdict(dict)
-    for module, name, _ in imports:
+    for old_module, name, _ in imports:
+        module = moved.get(old_module, old_module)
         is_public = f"{module}:{name}" in public or f"{module}.{name}" in public_modules
         is_in_place = locations[name] & {f"{module}:{name}", f"{module}.{name}"}
         if not is_public and not is_in_place:
-            current = RENAMED.get(f"{module}:{name}", name)
+            current = RENAMED.get(f"{old_module}:{name}", name)
             aliases[module][name] = _closest(module, locations[current])
 
     for module, targets in aliases.items():
@@ -74,6 +92,13 @@ def forward_moved_names(tree: Path, public: Collection[str]) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("a", encoding="utf-8") as file:
             file.write(f"\n_FORWARDED = {targets!r}\n{_ALIASES}")
+
+
+def _find_patched_modules(tree: Path) -> set[str]:
+    """Return the modules whose constants the tests name in strings, as for `monkeypatch`."""
+    constant = re.compile(r'"(syncpoint(?:\.[a-z_]+)+)\.[A-Z_]+"')
+    sources = (path.read_text("utf-8") for path in (tree / "tests").rglob("*.py"))
+    return {module for source in sources for module in constant.findall(source)}
 
 
 def _closest(module: str, locations: Collection[str]) -> str | None:

@@ -23,6 +23,14 @@ def _fail(*args, **kwargs):
 
 Coordinator.__init__ = _fail
 """
+PATCH_BY_OLD_PATH = """
+from unittest.mock import patch
+from syncpoint import moved
+from syncpoint.old.moved import LIMIT
+
+with patch("syncpoint.old.moved.LIMIT", 6 * 7):
+    print(moved.LIMIT)
+"""
 MIXED_MODULE = """
 from syncpoint.moved import Coordinator, Engine as Internal
 
@@ -124,11 +132,19 @@ def test_selection_leaves_out_users_of_internal_names(tmp_path):
     [
         ("from syncpoint.old.module import LIMIT; print(LIMIT)", "seven"),
         ("from syncpoint.old import moved; print(moved.LIMIT)", "seven"),
+        (PATCH_BY_OLD_PATH, "42\n"),
         ("from syncpoint.moved import gone; gone.DELAY = gone.DELAY; print(6 * 7)", "42\n"),
         ("from syncpoint.moved import gone; gone()", "moved.gone was renamed or removed"),
         ("from syncpoint import LIMIT", "cannot import name 'LIMIT'"),
     ],
-    ids=["moved name", "moved module", "removed and patched", "removed and used", "public"],
+    ids=[
+        "moved name",
+        "moved module",
+        "moved and patched",
+        "removed and patched",
+        "removed and used",
+        "public",
+    ],
 )
 def test_forwarding_covers_only_internal_names(tmp_path, program, output):
     package = {"syncpoint/__init__.py": "", "syncpoint/moved.py": "LIMIT = 'seven'"}
