@@ -60,7 +60,6 @@ from ...core.model import (
     StepMode,
     StepResult,
 )
-from ...definition.options import NETWORK_ATTEMPTS
 from ...definition.signature import UserFunction
 from ...definition.step import StepFunction
 from ...journal.store import read_entries
@@ -74,6 +73,7 @@ from ..concurrency.admission import Admission
 from ..concurrency.limits import StepLimiter, derive_key
 from ..concurrency.thread_pool import StepThread
 from ..ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
+from .failure_rules import FailedAttempt, classify_failure, has_attempt_limit
 from .stalls import MonitoredCall, StallMonitor
 from .step_context import (
     NULL_RESULT,
@@ -261,48 +261,47 @@ class StepExecutor:
             ):
                 return CallDeferred(call.started.step, call.operation)
             kind = classify_error(error)
-            parks = kind is ErrorKind.CONFIGURATION and call.operation is OperationKind.STEP
+            is_misconfigured = (
+                kind is ErrorKind.CONFIGURATION and call.operation is OperationKind.STEP
+            )
             is_condition = kind is ErrorKind.CONDITION or await self._is_outage(
                 call, step, error, start
             )
             participants = await self._find_needed_participants(
-                call, error, frozenset(used), is_condition=is_condition and not parks
+                call, error, frozenset(used), is_condition=is_condition and not is_misconfigured
             )
-            if participants:
-                is_condition |= parks or not _has_attempt_limit(call, step)
-                parks = False  # another worker may have a valid login
-            is_temporary = context.not_before_ms > 0 or is_network_error(error)
-            counts = not (parks or is_condition or (is_temporary and _has_free_retry(call, step)))
-            is_aborted = call.started.kind.mode is not StepMode.PLAIN and (
-                is_condition or isinstance(error, TransactionAborted | TimeoutError)
+            attempt = FailedAttempt(
+                error,
+                is_misconfigured=is_misconfigured,
+                is_outage=is_condition,
+                lacks_participant=bool(participants),
+                has_requested_retry=context.not_before_ms > 0,
+                has_timed_out=context.timeout.has_expired,
+                was_stalled=has_failure_timeout and monitored.is_victim,
             )
+            verdict = classify_failure(call, step.options, attempt)
             stall = ""
-            is_out_of_time = context.timeout.has_expired or is_aborted
-            is_limited = counts and _has_attempt_limit(call, step)
-            if has_failure_timeout and is_out_of_time and not is_limited:
+            if has_failure_timeout and verdict.needs_stall_check:
                 stall = await self._explain_stall(run, call, monitored)
-            if has_failure_timeout and monitored.is_victim and not context.timeout.has_expired:
-                # Its transaction or its own timeouts have expired during the stall.
-                counts &= not (is_aborted or (isinstance(error, TimeoutError) and not is_limited))
             is_final = isinstance(error, PERMANENT_ERRORS)
             failures = call.failures + 1
             delay = backoff_delay(step.options.backoff, failures)
             not_before_ms = context.not_before_ms
-            if step.options.backoff > MAX_BACKOFF and not (parks or is_condition):
+            if step.options.backoff > MAX_BACKOFF and not (verdict.parks or verdict.is_outage):
                 # Recorded as a time, so that a takeover does not start the wait again.
                 backoff_ms = round(1000 * step.options.backoff)
                 not_before_ms = max(not_before_ms, self.clock.now_ms() + backoff_ms)
             return completed(
                 to_step_failure(error),
                 self.clock.now_ms(),
-                counts,
+                verdict.counts,
                 is_final,
                 backoff_ms=round(1000 * delay * _jitter_factor(run, call, failures)),
                 traceback=capture_traceback(error, call.started.arguments),
                 result_schema=step.result.schema if call.operation is OperationKind.STEP else b"",
-                parks=parks,
+                parks=verdict.parks,
                 not_before_ms=not_before_ms,
-                is_outage=is_condition,
+                is_outage=verdict.is_outage,
                 stall=stall,
                 participants=participants,
             )
@@ -543,7 +542,7 @@ class StepExecutor:
             if isinstance(participant, BarrierProvider)
         ):
             return True
-        if _has_attempt_limit(call, step):
+        if has_attempt_limit(call, step.options):
             return False
         if faults & RETRIED_BY_STEPS or (is_transactional and FaultKind.REFUSAL in faults):
             return True
@@ -581,19 +580,6 @@ def _may_have_failed_to_connect(
     if is_condition or classify(error) & (FaultKind.DISCONNECT | FaultKind.REFUSAL):
         return True
     return is_rejected_connection(error) or (bool(used) and is_network_error(error))
-
-
-def _has_attempt_limit(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:
-    """Return whether the application has set the number of attempts of this operation."""
-    if call.operation is OperationKind.STEP:
-        return step.options.attempts is not None
-    return step.options.compensation_attempts is not None
-
-
-def _has_free_retry(call: CallStep, step: StepFunction[..., Any, Any]) -> bool:
-    """Return whether a temporary error is retried for free, as for steps without `attempts`."""
-    uses_default_retries = call.operation is OperationKind.STEP and step.options.attempts is None
-    return uses_default_retries and call.failures - call.outages + 1 < NETWORK_ATTEMPTS
 
 
 def backoff_delay(backoff: float, failures: int) -> float:
