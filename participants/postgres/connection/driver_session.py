@@ -24,6 +24,7 @@ import re
 import sys
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
+from enum import Enum, IntEnum, auto
 from typing import Any
 
 import msgspec
@@ -85,6 +86,30 @@ _enlisted: dict[int, DriverSession] = {}
 """Sessions by the id of their connection, which cannot be referenced weakly."""
 
 
+class CommitGuard(IntEnum):
+    """The mechanism that keeps the application from committing a branch. Only `NONE` is false."""
+
+    NONE = 0
+    CURSOR = auto()
+    """The guard cursor is expected to be open."""
+    INTERCEPTION = auto()
+    """Each statement is seen before it is sent, so the server needs no guards yet."""
+
+
+class SessionLifetime(Enum):
+    """Whether a connection is still enlisted, and whether Syncpoint has disconnected it."""
+
+    ENLISTED = auto()
+    DISCONNECTED = auto()
+    """Disconnected, but not yet returned to its owner."""
+    RETURNED = auto()
+    RETURNED_DISCONNECTED = auto()
+
+
+_DISCONNECTED = (SessionLifetime.DISCONNECTED, SessionLifetime.RETURNED_DISCONNECTED)
+_RETURNED = (SessionLifetime.RETURNED, SessionLifetime.RETURNED_DISCONNECTED)
+
+
 def explain_foreign_loop(error: Exception) -> str:
     """Return the cause and the fix if asyncpg failed in another event loop, and otherwise ""."""
     if isinstance(error, RuntimeError) and re.search("different loop|loop is closed", str(error)):
@@ -110,13 +135,11 @@ class DriverSession:
         self.found_dead = False
         self.participant = ""
         self.user = ""
-        self.has_guard = False
-        """True while the guard cursor is expected to be open."""
+        self.guard = CommitGuard.NONE
+        self.lifetime = SessionLifetime.ENLISTED
         self._has_unpreparable_statement = False
         self.has_sent_write = False
         """True if a statement was seen to change rows, so that the branch probably has an xid."""
-        self.is_intercepted = False
-        """True while `_before_send` makes the server's guards unnecessary."""
         self.verified_log: LogLocation | None = None
         """The log that an earlier branch could write, until a statement casts doubt on it."""
         self.is_aborted = False
@@ -135,16 +158,14 @@ class DriverSession:
         self.needs_termination = False
         """True if it was disconnected while its backend may be running an abortable statement."""
         self.is_pooled = False
-        self.is_lost = False
         self._is_committing = False
-        self.is_restored = False
         self._run_lock = asyncio.Lock()
         self._released = asyncio.Event()
         self._released.set()
 
     @property
     def closed(self) -> bool:
-        return self.is_lost or self.driver.state is ConnectionState.CLOSED
+        return self.lifetime in _DISCONNECTED or self.driver.state is ConnectionState.CLOSED
 
     def claim(self) -> bool:
         """Mark the connection as enlisted; return False if it already is."""
@@ -216,15 +237,19 @@ class DriverSession:
         restart = self.driver.restart_sql
         if self.is_pooled:
             return restart
-        self.is_intercepted = self.driver.intercept(self._before_send)
-        return restart if self.is_intercepted else f"{restart}; {_SET_READ_ONLY}"
+        if self.driver.intercept(self._before_send):
+            self.guard = CommitGuard.INTERCEPTION
+            return restart
+        return f"{restart}; {_SET_READ_ONLY}"
 
     def _before_send(self, text: str) -> Awaitable[None] | None:
         """Set up the server's guards if a statement would end the branch or follow its end."""
-        if not self.is_intercepted:
+        if self.guard is not CommitGuard.INTERCEPTION:
             return None
         if self.driver.state is ConnectionState.IDLE:
-            return self._set_up_guards(f"BEGIN NOT DEFERRABLE; {_SET_READ_ONLY}; END")
+            return self._set_up_guards(
+                f"BEGIN NOT DEFERRABLE; {_SET_READ_ONLY}; END", CommitGuard.NONE
+            )
         if not self.statement:  # it bypasses SQLAlchemy, so its failure would go unnoticed
             self.verified_log = None
         if may_control_transaction(text):
@@ -246,14 +271,14 @@ class DriverSession:
             if getattr(error, "sqlstate", "") != IN_FAILED_TRANSACTION:
                 raise
             has_failed = True
-        if self.is_intercepted:  # unless another task was faster
-            self.has_guard = True
-            await self._set_up_guards(f"ROLLBACK; BEGIN; {_SET_READ_ONLY}; {_FORBID_COMMIT}")
+        if self.guard is CommitGuard.INTERCEPTION:  # unless another task was faster
+            message = f"ROLLBACK; BEGIN; {_SET_READ_ONLY}; {_FORBID_COMMIT}"
+            await self._set_up_guards(message, CommitGuard.CURSOR)
             if has_failed:
                 await self.execute(_FAIL.encode())
 
-    async def _set_up_guards(self, message: str) -> None:
-        self.is_intercepted = False
+    async def _set_up_guards(self, message: str, guard: CommitGuard) -> None:
+        self.guard = guard
         if not (await self.execute(message.encode())).succeeded:
             self.close()
             self.check_usable()
@@ -266,13 +291,15 @@ class DriverSession:
         """Append the declaration of the guard to a message, unless that is deferred."""
         if self.defers_guard:
             return message
-        self.has_guard = True
+        self.guard = CommitGuard.CURSOR
         return message + f"; {DECLARE_GUARD}".encode()
 
     def without_guard(self, message: bytes) -> bytes:
         """Prefix a message with the statement that closes the guard, if that is open."""
-        had_guard, self.has_guard = self.has_guard, False
-        return CLOSE_GUARD + message if had_guard else message
+        if self.guard is not CommitGuard.CURSOR:
+            return message
+        self.guard = CommitGuard.NONE
+        return CLOSE_GUARD + message
 
     async def prepare_writer(
         self, statement: bytes, has_marker: str, seconds: float
@@ -281,21 +308,25 @@ class DriverSession:
 
         Returns None, with the branch as it was, if it is not intact or has not written.
         """
-        had_guard = self.has_guard
+        guard = self.guard
         check = _REQUIRE_WRITER.format(has_marker)
         reply = await self.execute(statement, seconds, check=check)
         if reply.connected and _NEEDS_CHECK in reply.message:
             await self.execute(b"ROLLBACK TO syncpoint_check")  # or the separate check fails too
         elif reply.sqlstate != IN_FAILED_TRANSACTION:
             return reply
-        self.has_guard = had_guard
+        if guard is CommitGuard.CURSOR:  # the message failed before it closed the cursor
+            self.guard = guard
         return None
 
     async def execute(
         self, statement: bytes, seconds: float = RESPONSE_TIMEOUT, *, check: str = ""
     ) -> PostgresReply:
         """Send a protocol statement. A timeout or a cancellation closes the connection."""
-        if self.closed or self.is_restored:
+        if (
+            self.lifetime is not SessionLifetime.ENLISTED
+            or self.driver.state is ConnectionState.CLOSED
+        ):
             return PostgresReply(message="the connection is closed", connected=False)
         ends = statements.ends_transaction(statement)
         self._is_committing = ends and statement != statements.ROLLBACK
@@ -306,19 +337,21 @@ class DriverSession:
             statement = time_limits.with_unlock(statement)
         reply = PostgresReply(message=f"no answer within {seconds:.3g} s", connected=False)
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    if ends:
-                        text = check + statement.decode()
-                        reply = await self.driver.execute(text, seconds, rows=bool(check))
-                    else:
-                        reply = await self._send(statement.decode(), seconds)
+            async with asyncio.timeout(seconds):
+                if ends:
+                    text = check + statement.decode()
+                    reply = await self.driver.execute(text, seconds, rows=bool(check))
+                else:
+                    reply = await self._send(statement.decode(), seconds)
+        except TimeoutError:
+            pass  # the initial reply reports it
         finally:
             self.statement = ""
             if not reply.connected:
                 self.close()
             self._is_committing = False
-        self.is_aborted |= reply.sqlstate == IN_FAILED_TRANSACTION
+        if reply.sqlstate == IN_FAILED_TRANSACTION:
+            self.is_aborted = True
         return reply
 
     async def _send(self, message: str, seconds: float) -> PostgresReply:
@@ -360,13 +393,15 @@ class DriverSession:
 
     def check_usable(self) -> None:
         """Raise `TransactionError` if a statement would no longer be part of the branch."""
-        reason = self.end_reason
-        if not reason and (self.is_lost or self.driver.state not in _OPEN_STATES):
+        if self.end_reason:
+            reason = self.end_reason
+        elif self.lifetime in _DISCONNECTED or self.driver.state not in _OPEN_STATES:
             reason = "it was lost" if self.closed else "a COMMIT or ROLLBACK was sent as text"
-        if reason:
-            raise TransactionError(
-                f"this connection to {self.participant} cannot be used any more: {reason}"
-            )
+        else:
+            return
+        raise TransactionError(
+            f"this connection to {self.participant} cannot be used any more: {reason}"
+        )
 
     def mark_rollback_only(self, reason: str, *, retryable: bool = False) -> None:
         """Make the branch vote no. Only the first reason is kept."""
@@ -376,16 +411,16 @@ class DriverSession:
 
     def close(self) -> None:
         """Disconnect immediately; the server rolls back unprepared work. Idempotent."""
-        if self.is_lost or self.is_restored:
+        if self.lifetime is not SessionLifetime.ENLISTED:
             return
         is_open = self.driver.state in _OPEN_STATES
         self.needs_termination = is_open and not self._is_committing
-        self.is_lost = True
+        self.lifetime = SessionLifetime.DISCONNECTED
         self.driver.disconnect()
 
     async def restore(self) -> None:
         """Return the connection to its owner as it was, or closed if that is not possible."""
-        if self.is_restored:
+        if self.lifetime in _RETURNED:
             return
         is_clean = False
         try:
@@ -406,15 +441,17 @@ class DriverSession:
     def is_as_found(self) -> bool:
         """True if `restore` has nothing to send or to wait for."""
         is_idle = self._released.is_set() and self.driver.state is ConnectionState.IDLE
-        return is_idle and self.is_intercepted
+        return is_idle and self.guard is CommitGuard.INTERCEPTION
 
     def finish_restore(self, *, is_clean: bool) -> None:
         """End the enlistment without I/O, and disconnect unless `is_clean`. Idempotent."""
-        if self.is_restored:
+        if self.lifetime in _RETURNED:
             return
-        if not is_clean:
+        if is_clean and self.lifetime is SessionLifetime.ENLISTED:
+            self.lifetime = SessionLifetime.RETURNED
+        else:
             self.close()
-        self.is_restored = True
+            self.lifetime = SessionLifetime.RETURNED_DISCONNECTED
         self.driver.stop_intercepting()
         if _enlisted.get(id(self.driver.raw)) is self:
             del _enlisted[id(self.driver.raw)]
@@ -440,7 +477,7 @@ AnySession = ServerConnection | DriverSession
 
 async def restore_sessions(sessions: Sequence[DriverSession], _: object = None) -> None:
     """Return the connections of one transaction to their owners, all in the same round trips."""
-    pending = [session for session in sessions if not session.is_restored]
+    pending = [session for session in sessions if session.lifetime not in _RETURNED]
     try:
         busy = []
         for session in pending:
@@ -461,14 +498,14 @@ def restore_sessions_blocking(
     sessions: Sequence[DriverSession], loop: asyncio.AbstractEventLoop, _: object = None
 ) -> None:
     """Like `restore_sessions`, in the thread of a synchronous transaction."""
-    pending = [session for session in sessions if not session.is_restored]
+    pending = [session for session in sessions if session.lifetime not in _RETURNED]
     try:
         if pending:
             run_on_loop(loop, restore_sessions(pending), RELEASE_TIMEOUT + RESTORE_TIMEOUT + 1.0)
     finally:
         for session in pending:
             session.finish_restore(is_clean=False)
-            if session.is_lost:
+            if session.lifetime in _DISCONNECTED:
                 session.driver.close()
 
 

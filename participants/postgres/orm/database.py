@@ -42,6 +42,7 @@ from ..connection.driver_session import (
     DECLARE_GUARD,
     OTHER_DRIVERS,
     BlockingDriverExecutor,
+    CommitGuard,
     DriverExecutor,
     DriverSession,
     find_driver,
@@ -588,11 +589,8 @@ class _DriverBranch(ORMBranch):
         session.statement = statement
         session.statement_number += 1
         session._has_unpreparable_statement |= prevents_prepare(statement)
-        if (
-            not (session.has_guard or session.is_intercepted)
-            and scan(statement, "postgresql").commands not in _TAKES_NO_SNAPSHOT
-        ):
-            session.has_guard = True  # first, since other tasks run while it is declared
+        if not session.guard and scan(statement, "postgresql").commands not in _TAKES_NO_SNAPSHOT:
+            session.guard = CommitGuard.CURSOR  # first, since other tasks run while it is declared
             with closing(self._connection.cursor()) as cursor:
                 cursor.execute(DECLARE_GUARD)
 

@@ -36,7 +36,7 @@ from syncpoint.coordinator.participant import SendRequest
 from syncpoint.coordinator.runtime.scheduling import Mutex, get_deadline_timer
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ..connection.driver_session import AnySession, DriverSession
+from ..connection.driver_session import AnySession, CommitGuard, DriverSession
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
 from ..managed.external import AnyManagedConnection
@@ -605,7 +605,9 @@ class PostgresBranch:
         """Like `_send_as_login_role`. A message that closes a guard cannot be tried first."""
         role = self._leave_role(session)
         is_cheap = role == self._connection.login_role
-        can_repeat = isinstance(session, DriverSession) and session.is_intercepted
+        can_repeat = (
+            isinstance(session, DriverSession) and session.guard is CommitGuard.INTERCEPTION
+        )
         if can_repeat and not (is_cheap or self._checker.has_seen_other_role):
             reply = await execute(statements.REQUIRE_LOGIN_ROLE)
             if reply is None or not reply.connected or statements.ROLE_CHANGED not in reply.message:

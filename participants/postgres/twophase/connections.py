@@ -30,7 +30,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..connection import capacity
 from ..connection.driver import ConnectionState
-from ..connection.driver_session import AnySession, DriverSession
+from ..connection.driver_session import AnySession, CommitGuard, DriverSession
 from ..connection.psycopg_compat import begin_statement
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
@@ -430,7 +430,7 @@ class DriverConnection:
             self.session = session
             limit_ms = _idle_limit_ms(context.seconds_left)
             begin = session.acquire()
-            if session.is_intercepted and begin in _DEFAULT_BEGINS:
+            if session.guard is CommitGuard.INTERCEPTION and begin in _DEFAULT_BEGINS:
                 session.verified_log = log
             text = options.statement(begin, context.xid, session.server_info, limit_ms)
             reply = await session.execute(session.with_guard(text))
@@ -492,7 +492,7 @@ class DriverConnection:
         """Explain that the user ended the branch, and whether writes may have escaped it."""
         session = self._session
         reason = f"{RAW_COMMIT} or by {session.driver.name} to {self._name}"
-        if not (session.has_guard or session.is_intercepted):
+        if not session.guard:
             reason += ", where work that bypassed SQLAlchemy may have been committed"
         elif session.is_pooled and not session.defers_guard:
             reason += ", and behind its pooler any later statements may have been committed"
