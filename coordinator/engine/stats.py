@@ -335,15 +335,15 @@ class CoordinatorStats:
 
     def heartbeat_counters(self) -> MemberCounters:
         """Return the counters to publish in heartbeats."""
-        took, took_long = split_counts(self.durations.counts)
+        durations, long_durations = split_counts(self.durations.counts)
         return MemberCounters(
             self.ended[Outcome.COMMITTED],
             self.ended[Outcome.ABORTED],
             self.ended[Outcome.UNKNOWN],
-            took,
+            durations,
             self.recovered.total(),
             self.sagas.heartbeat_counters(),
-            took_long,
+            long_durations,
             self.failed,
             self.deadlocks,
         )

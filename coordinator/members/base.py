@@ -4,7 +4,8 @@ Membership avoids duplicate work and speeds up recovery, but never decides an ou
 that acts on it proposes to the log and follows the recorded decision, so wrong membership
 information only costs time.
 
-The field names of the structs here are stored in heartbeats and must not change.
+The field names of the structs here are stored in heartbeats. To rename a field, pin its stored
+name with `msgspec.field(name=...)`.
 
 A drain order travels in its issuer's heartbeats until the drained member's heartbeat confirms it.
 Orders are numbered consecutively, so no clock matters and one of two concurrent orders wins. A
@@ -74,18 +75,18 @@ class MemberCounters(msgspec.Struct, frozen=True):
     """A member's cumulative counters, which never decrease.
 
     `committed`, `aborted` and `unknown` count the transactions that the member started, by outcome.
-    `took` and `took_long` are a histogram of their times until all branches completed; see
-    `coordinator.engine.stats.split_counts`. `recovered` counts the transactions that its sweep
+    `durations` and `long_durations` are a histogram of their times until all branches completed;
+    see `coordinator.engine.stats.split_counts`. `recovered` counts the transactions that its sweep
     completed. `failed` and `deadlocks` are described in `CoordinatorStats`.
     """
 
     committed: int = 0
     aborted: int = 0
     unknown: int = 0
-    took: tuple[int, ...] = ()
+    durations: tuple[int, ...] = msgspec.field(name="took", default=())
     recovered: int = 0
     sagas: SagaCounters | None = None
-    took_long: tuple[int, ...] = ()
+    long_durations: tuple[int, ...] = msgspec.field(name="took_long", default=())
     failed: int = 0
     deadlocks: int = 0
 
@@ -126,29 +127,30 @@ class Heartbeat(msgspec.Struct, frozen=True):
         count: A sequence number that increases with each heartbeat.
         in_flight: The transactions that it is driving.
         sweeps: The participants whose in-doubt branches its recovery sweep resolves.
-        tally: Its cumulative counters. `stalled` and `slot_wait` are gauges of `CoordinatorStats`.
-        obeys: The drain order in effect for it; see `DrainOrder`.
+        counters: Its cumulative counters. `stalled` and `slot_wait` are gauges of
+            `CoordinatorStats`.
+        drain_order: The drain order in effect for it; see `DrainOrder`.
         orders: The drain orders that it sends to other members.
-        working: The number of its unfinished transactions of any age. For display only, like
-            `host`, `process` and `is_daemon`.
+        transaction_count: The number of its unfinished transactions of any age. For display only,
+            like `host`, `process` and `is_daemon`.
     """
 
     clock_ms: int
     count: int
     in_flight: Sequence[InFlightTransaction] = ()
     sweeps: Sequence[str] = ()
-    tally: MemberCounters = MemberCounters()
-    obeys: DrainOrder = DrainOrder()
+    counters: MemberCounters = msgspec.field(name="tally", default=MemberCounters())
+    drain_order: DrainOrder = msgspec.field(name="obeys", default=DrainOrder())
     orders: Mapping[MemberId, DrainOrder] = msgspec.field(default_factory=dict)
-    working: int = 0
+    transaction_count: int = msgspec.field(name="working", default=0)
     host: str = ""
     process: int = 0
     is_daemon: bool = False
-    reads_notes: bool = False
+    reads_metadata: bool = msgspec.field(name="reads_notes", default=False)
     """True if the member supports participant metadata (`SharedMetadata`), as releases from 0.2.0
     do.
     """
-    awaits: Mapping[str, float] = msgspec.field(default_factory=dict)
+    awaited_locks: Mapping[str, float] = msgspec.field(name="awaits", default_factory=dict)
     """The locks that it is waiting for, with the seconds waited so far."""
     failure_detection_timeout: float = 1.0
     """The seconds of silence after which other members of a shared log may take over its work."""
@@ -160,7 +162,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """True if it publishes its lock waits for deadlock detection, as releases from 0.4.0 can."""
     newest_id: TransactionId = TransactionId("")
     """The id of its latest transaction, up to which sweepers may raise the horizon."""
-    keeps_marks: bool = False
+    keeps_due_times: bool = msgspec.field(name="keeps_marks", default=False)
     """True if its writes keep the due times of sagas up to date, as releases from 0.4.0 do."""
     offers: tuple[str, ...] = ()
     """The duties for which it is a candidate; see `duties`. Empty before release 0.4.0."""
@@ -180,7 +182,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     is_disconnected: bool = False
     """Set by the reader if its `connections` have closed; see `drop_disconnected`."""
     counts_since_ms: int = 0
-    """When its `tally` was zero. 0 if that is unknown, as for releases before 0.5.0."""
+    """When its `counters` were zero. 0 if that is unknown, as for releases before 0.5.0."""
     saga_slots: int = 0
     """The sagas that it may run concurrently. For display only, like `saga_slots_used`."""
     saga_slots_used: int = 0

@@ -37,7 +37,7 @@ class DrainState:
         self.issued_orders = {
             member: order
             for member, order in self.issued_orders.items()
-            if member in alive and alive[member].obeys.number < order.number
+            if member in alive and alive[member].drain_order.number < order.number
         }
         orders = (
             heartbeat.orders.get(self._member, self.current_order) for heartbeat in alive.values()

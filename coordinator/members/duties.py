@@ -72,7 +72,9 @@ def elect(candidates: Mapping[MemberId, Heartbeat]) -> Election:
     drained: dict[str, list[MemberId]] = {}
     for member, heartbeat in candidates.items():
         for duty in heartbeat.offers:
-            (drained if heartbeat.obeys.drains else active).setdefault(duty, []).append(member)
+            (drained if heartbeat.drain_order.drains else active).setdefault(duty, []).append(
+                member
+            )
     return {duty: members[:HOLDERS] for duty, members in (drained | active).items()}
 
 

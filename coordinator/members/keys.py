@@ -27,7 +27,7 @@ import math
 from collections.abc import Sequence
 
 import msgspec
-from msgspec.structs import asdict, replace
+from msgspec.structs import astuple, replace
 
 from ..config import DEFAULT_FAILURE_TIMEOUT
 from ..model import MemberId
@@ -66,12 +66,14 @@ _VOLATILE_FIELDS = (
     "count",
     "clock_ms",
 )
+"""The stored names of the fields that change between most heartbeats."""
+_STORED_NAMES = tuple(field.encode_name for field in msgspec.structs.fields(Heartbeat))
 _decoder = msgspec.msgpack.Decoder(Heartbeat)
 
 
 def encode_heartbeat(heartbeat: Heartbeat) -> bytes:
     """Encode the volatile fields last, since PostgreSQL omits an unchanged prefix from the WAL."""
-    fields = asdict(heartbeat)
+    fields = dict(zip(_STORED_NAMES, astuple(heartbeat), strict=True))
     for name in _VOLATILE_FIELDS:
         fields[name] = fields.pop(name)
     return msgspec.msgpack.encode(fields)
@@ -91,11 +93,11 @@ def encode_status(heartbeat: Heartbeat) -> bytes:
         heartbeat,
         clock_ms=0,
         count=0,
-        tally=MemberCounters(),
+        counters=MemberCounters(),
         newest_id="",
         slot_wait=0.0,
         saga_slots_used=0,
-        working=heartbeat.working if heartbeat.obeys.drains else 0,
+        transaction_count=heartbeat.transaction_count if heartbeat.drain_order.drains else 0,
     )
     return msgspec.msgpack.encode(status)
 

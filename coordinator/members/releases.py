@@ -129,8 +129,8 @@ _MISSING_FEATURES = {
 _LAST_UNNAMED_RELEASE = "0.3.0"
 
 _ANNOUNCED_FEATURES: dict[Feature, Callable[[Heartbeat], bool]] = {
-    Feature.SHARED_METADATA: lambda member: member.reads_notes,
-    Feature.DUE_TIMES: lambda member: member.keeps_marks,
+    Feature.SHARED_METADATA: lambda member: member.reads_metadata,
+    Feature.DUE_TIMES: lambda member: member.keeps_due_times,
     Feature.WORKER_REPORTS: lambda member: member.saga_workers is not None,
     Feature.REACHABILITY_REPORTS: lambda member: member.unreachable is not None,
 }
@@ -168,4 +168,4 @@ def describe_release(member: Heartbeat) -> str:
         return member.release or "unknown"
     if member.service:
         return "0.3.0"
-    return "0.2.0 or 0.3.0" if member.reads_notes else "0.1.0"
+    return "0.2.0 or 0.3.0" if member.reads_metadata else "0.1.0"

@@ -237,7 +237,7 @@ def _list_step_choices(state: SagaJournalState) -> Iterator[SagaChoice]:
 def _list_participant_choices(lra: LongRunningAction) -> Iterator[SagaChoice]:
     if lra.has_pending_callbacks:
         yield SagaChoice("retry")
-    is_cancelled = lra.way == "cancel"
+    is_cancelled = lra.outcome == "cancel"
     operation = OperationKind.COMPENSATION if is_cancelled else OperationKind.STEP
     for number, participant in enumerate(lra.participants):
         if participant.why and lra.next_callback(number):

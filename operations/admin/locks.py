@@ -96,9 +96,11 @@ async def _build_view(
         else acquire.seconds_remaining(held, heartbeat.clock_ms),
         version=f"{held.transaction}+{held.timeout_ms}",
         waiting=[
-            LockWaiterView(member, _format_process(waiter_heartbeat), waiter_heartbeat.awaits[name])
+            LockWaiterView(
+                member, _format_process(waiter_heartbeat), waiter_heartbeat.awaited_locks[name]
+            )
             for member, waiter_heartbeat in alive.items()
-            if name in waiter_heartbeat.awaits
+            if name in waiter_heartbeat.awaited_locks
         ],
     )
 

@@ -39,7 +39,7 @@ def list_members(options: CommonOptions) -> int:
             "service": beat.service,
             "host": beat.host,
             "process": beat.process,
-            "working": beat.working,
+            "working": beat.transaction_count,
             "release": describe_release(beat),
             "saga_slots": beat.saga_slots,
             "saga_slots_used": beat.saga_slots_used,

@@ -197,8 +197,8 @@ class LRADriver:
 
     async def _run_nested(self, number: int, callback: CallbackType) -> bool:
         lra = self.state.lra
-        assert lra.way is not None
-        result = await self._manager.end_nested(lra, lra.participants[number].nested, lra.way)
+        assert lra.outcome is not None
+        result = await self._manager.end_nested(lra, lra.participants[number].nested, lra.outcome)
         if callback is CallbackType.FORGET and result.is_conclusive:
             await self._record_event(number, callback, ForgetDelivered(number))
             return True
@@ -207,7 +207,7 @@ class LRADriver:
     async def _complete_or_compensate(self, number: int, callback: CallbackType) -> bool:
         lra = self.state.lra
         participant = lra.participants[number]
-        outcome = lra.way
+        outcome = lra.outcome
         assert outcome is not None
         was_called = number in self._maybe_called or participant.status not in (
             ParticipantStatus.ACTIVE,

@@ -66,7 +66,7 @@ def evaluate(lra: LongRunningAction, verb: str, step: str, by: str, reason: str)
     if not events:
         return result, events
     skipped = events[0]
-    assert isinstance(skipped, ParticipantResponded) and lra.way is not None
+    assert isinstance(skipped, ParticipantResponded) and lra.outcome is not None
     number = skipped.number
     participant = lra.participants[skipped.number]
     if verb == "succeed" and not participant.has_failed:
@@ -108,12 +108,12 @@ def _terminate(lra: LongRunningAction, by: str, reason: str) -> Evaluation:
     events: list[LRAEvent] = []
     if not lra.is_settled:
         cause = f"terminated by {by}: {reason}"
-        events.append(OutcomeRequested(lra.way or LRAOutcome.CANCEL, settled=True, cause=cause))
+        events.append(OutcomeRequested(lra.outcome or LRAOutcome.CANCEL, settled=True, cause=cause))
     settled = lra.apply(events)
-    assert settled.way is not None
+    assert settled.outcome is not None
     unfinished = []
     for number, participant in enumerate(settled.participants):
-        if not participant.has_ended(settled.way):
+        if not participant.has_ended(settled.outcome):
             unfinished.append(number)
             events += _end_participant(settled, number, f"{rules.SKIPPED}{by}: {reason}")
         elif not participant.has_left:
@@ -124,7 +124,7 @@ def _terminate(lra: LongRunningAction, by: str, reason: str) -> Evaluation:
         "cannot be reversed."
     ]
     if unfinished:
-        work = "completed" if settled.way is LRAOutcome.CLOSE else "compensated"
+        work = "completed" if settled.outcome is LRAOutcome.CLOSE else "compensated"
         names = _name_participants(lra, unfinished)
         sentences += [f"These participants are not {work}: {names}.", _IN_FLIGHT]
     if any(lra.participants[number].nested for number in unfinished):
@@ -136,9 +136,9 @@ def _terminate(lra: LongRunningAction, by: str, reason: str) -> Evaluation:
 def _end_participant(
     lra: LongRunningAction, number: int, why: str, *, has_succeeded: bool = False
 ) -> list[LRAEvent]:
-    assert lra.way is not None
-    status = (SUCCESS_STATUS if has_succeeded else FAILURE_STATUS)[lra.way]
-    if lra.participants[number].has_ended(lra.way):
+    assert lra.outcome is not None
+    status = (SUCCESS_STATUS if has_succeeded else FAILURE_STATUS)[lra.outcome]
+    if lra.participants[number].has_ended(lra.outcome):
         status = lra.participants[number].status
     return [
         ParticipantResponded(number, status, why),

@@ -112,9 +112,9 @@ def to_saga_events(
 ) -> tuple[JournalEvent, ...]:
     """Return the saga events that mirror the LRA's state, except for types already `written`."""
     events: list[JournalEvent] = []
-    if lra.way is LRAOutcome.CANCEL and SagaCompensating not in written:
+    if lra.outcome is LRAOutcome.CANCEL and SagaCompensating not in written:
         events.append(SagaCompensating(CompensationCause("Cancelled", lra.cause)))
-    is_closing = lra.way is LRAOutcome.CLOSE and lra.is_settled
+    is_closing = lra.outcome is LRAOutcome.CLOSE and lra.is_settled
     if is_closing and StepStarted not in written:
         events.append(StepStarted(_CLOSE, _CLOSE, b"null", StepPolicy(pivot=True)))
     if lra.is_finished:

@@ -152,7 +152,7 @@ class LRAManager:
         changed = await self.actions.change(state, decide)
         if changed is None:
             raise _not_found(run)
-        if changed.lra.way is not None and changed.lra.has_pending_callbacks:
+        if changed.lra.outcome is not None and changed.lra.has_pending_callbacks:
             self._wakeup.set()  # there may be a new participant to call
         return changed.lra
 
@@ -164,7 +164,7 @@ class LRAManager:
         `data` is passed back in the callbacks of the participant with these `links`.
         """
         state = await self.find(run)
-        if state.lra.is_settled and state.lra.way is not outcome:
+        if state.lra.is_settled and state.lra.outcome is not outcome:
             return state.lra  # do not wait: the caller may be a participant inside its callback
         if _is_expired(state.lra):
             state = await self._request_outcome(state, LRAOutcome.CANCEL, cause=_TIMEOUT_CAUSE)
@@ -283,7 +283,7 @@ class LRAManager:
             current = await self.actions.change(state, decide)
             if current is None:
                 raise _not_found(state.run)
-            if current is not state and current.lra.owner == self.member and current.lra.way:
+            if current is not state and current.lra.owner == self.member and current.lra.outcome:
                 self._start_driver(current, maybe_called=False)
             return current
         finally:
@@ -401,7 +401,7 @@ class LRAManager:
         if _is_expired(lra):
             with suppress(LRARequestError):
                 await self._request_outcome(state, LRAOutcome.CANCEL, cause=_TIMEOUT_CAUSE)
-        elif lra.way is not None and (lra.has_pending_callbacks or lra.is_finished):
+        elif lra.outcome is not None and (lra.has_pending_callbacks or lra.is_finished):
             if lra.owner in alive and lra.owner != self.member:
                 return
             # Of several daemons that take over concurrently, only the first finds the old owner.
@@ -457,4 +457,4 @@ def _report_failed_purge(error: Exception, _failures: int) -> None:
 
 
 def _is_expired(lra: LongRunningAction) -> bool:
-    return lra.way is None and 0 < lra.due_ms <= now_ms()
+    return lra.outcome is None and 0 < lra.due_ms <= now_ms()

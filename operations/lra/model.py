@@ -91,7 +91,7 @@ class OutcomeRequested(msgspec.Struct, frozen=True, array_like=True, tag="told")
     `settled` means that the parent has the same final outcome. `cause` is for display.
     """
 
-    way: LRAOutcome
+    outcome: LRAOutcome
     settled: bool = False
     cause: str = ""
 
@@ -242,7 +242,7 @@ class ParticipantCounts(msgspec.Struct, frozen=True):
 
 
 class LongRunningAction(msgspec.Struct, frozen=True):
-    """The state of an LRA. `way` is the requested outcome, or None while it is active.
+    """The state of an LRA. `outcome` is the one that was requested, or None while it is active.
 
     A closed nested LRA can still be cancelled until its parent ends. It is *settled* once its
     outcome is final. `was_provisional` means that it was closed before being settled. `cause` is
@@ -253,14 +253,14 @@ class LongRunningAction(msgspec.Struct, frozen=True):
     client: str = ""
     parent: str = ""
     due_ms: int = 0
-    way: LRAOutcome | None = None
+    outcome: LRAOutcome | None = None
     is_settled: bool = False
     was_provisional: bool = False
     cause: str = ""
     owner: MemberId = MemberId("")
     acknowledged_by: str = ""
     participants: tuple[LRAParticipantState, ...] = ()
-    tally: ParticipantCounts = ParticipantCounts()
+    counts: ParticipantCounts = ParticipantCounts()
     numbers: Mapping[tuple[str, str], tuple[int, ...]] = {}
     """The numbers of the participants that have not left, by `LRAParticipantState.key`."""
 
@@ -279,7 +279,7 @@ class LongRunningAction(msgspec.Struct, frozen=True):
                 joined = LRAParticipantState(links, data, nested)
                 return self._replace(
                     participants=(*self.participants, joined),
-                    tally=self.tally.add(joined),
+                    counts=self.counts.add(joined),
                     numbers=self._reindex(len(self.participants), None, joined),
                 )
             case DeadlineSet(due_ms):
@@ -324,8 +324,8 @@ class LongRunningAction(msgspec.Struct, frozen=True):
         new = participants[event.number] = msgspec.structs.replace(old, **changed)
         if isinstance(event, ParticipantLeft | ParticipantMoved):
             numbers = self._reindex(event.number, old, new)
-        counts = self.tally.add(old, -1).add(new)
-        return self._replace(participants=tuple(participants), tally=counts, numbers=numbers)
+        counts = self.counts.add(old, -1).add(new)
+        return self._replace(participants=tuple(participants), counts=counts, numbers=numbers)
 
     def _reindex(
         self, number: int, old: LRAParticipantState | None, new: LRAParticipantState
@@ -340,9 +340,9 @@ class LongRunningAction(msgspec.Struct, frozen=True):
     def _apply_outcome(self, request: OutcomeRequested) -> LongRunningAction:
         if self.is_settled:
             return self
-        is_settled = request.settled or request.way is LRAOutcome.CANCEL or not self.parent
+        is_settled = request.settled or request.outcome is LRAOutcome.CANCEL or not self.parent
         return self._replace(
-            way=request.way,
+            outcome=request.outcome,
             cause=request.cause or self.cause,
             is_settled=is_settled,
             was_provisional=self.was_provisional or not is_settled,
@@ -353,12 +353,14 @@ class LongRunningAction(msgspec.Struct, frozen=True):
 
     @property
     def status(self) -> ActionStatus:
-        if self.way is None:
+        if self.outcome is None:
             return ActionStatus.ACTIVE
         pending = (
-            self.tally.not_closed if self.way is LRAOutcome.CLOSE else self.tally.not_cancelled
+            self.counts.not_closed
+            if self.outcome is LRAOutcome.CLOSE
+            else self.counts.not_cancelled
         )
-        return _STATUSES[self.way][0 if pending else 1 + bool(self.tally.failed)]
+        return _STATUSES[self.outcome][0 if pending else 1 + bool(self.counts.failed)]
 
     @property
     def is_ending(self) -> bool:
@@ -378,21 +380,23 @@ class LongRunningAction(msgspec.Struct, frozen=True):
     @property
     def has_pending_callbacks(self) -> bool:
         """True if some participant still has to be called."""
-        if self.way is None:
+        if self.outcome is None:
             return False
-        if self.is_ending or self.tally.failures_to_forget:
+        if self.is_ending or self.counts.failures_to_forget:
             return True
-        must_forget = self.was_provisional and self.tally.completions_to_forget
-        return self.is_settled and bool(must_forget or self.tally.to_notify)
+        must_forget = self.was_provisional and self.counts.completions_to_forget
+        return self.is_settled and bool(must_forget or self.counts.to_notify)
 
     def next_callback(self, number: int) -> CallbackType | None:
         """Return the callback that is due for a participant, if any."""
         participant = self.participants[number]
-        if self.way is None or participant.has_left:
+        if self.outcome is None or participant.has_left:
             return None
-        if not participant.has_ended(self.way):
+        if not participant.has_ended(self.outcome):
             return (
-                CallbackType.COMPLETE if self.way is LRAOutcome.CLOSE else CallbackType.COMPENSATE
+                CallbackType.COMPLETE
+                if self.outcome is LRAOutcome.CLOSE
+                else CallbackType.COMPENSATE
             )
         if participant.must_forget_failure:
             return CallbackType.FORGET

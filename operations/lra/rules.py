@@ -167,7 +167,7 @@ def join(lra: LongRunningAction, links: Links, data: str, due_ms: int) -> list[L
             _ensure_active(lra)
         _check_capacity(lra)
         return [ParticipantJoined(links, data), *_tighten_deadline(lra, due_ms)]
-    can_still_cancel = lra.way is LRAOutcome.CLOSE and not lra.is_settled
+    can_still_cancel = lra.outcome is LRAOutcome.CLOSE and not lra.is_settled
     if not can_still_cancel:
         _ensure_active(lra)
     return [
@@ -209,7 +209,7 @@ def end(
 
     The first request wins, except that a closed nested LRA can still be cancelled.
     """
-    if lra.way is None:
+    if lra.outcome is None:
         return [OutcomeRequested(outcome, settled, cause)]
     if lra.is_settled:
         return []
@@ -247,14 +247,16 @@ def skip(lra: LongRunningAction, number: int, by: str, reason: str) -> list[LRAE
     If that leaves only skipped failures, the operator has seen them all and the action ends.
     """
     participant = lra.participants[number]
-    if lra.way is None or lra.next_callback(number) is None:
+    if lra.outcome is None or lra.next_callback(number) is None:
         raise LRARequestError(412, f"is not waiting for participant {number}")
     if participant.nested:
         nested = participant.name.rpartition("/")[2]
         raise LRARequestError(
             412, f"is waiting for the nested action {nested}: skip its participant"
         )
-    status = participant.status if participant.has_ended(lra.way) else FAILURE_STATUS[lra.way]
+    status = (
+        participant.status if participant.has_ended(lra.outcome) else FAILURE_STATUS[lra.outcome]
+    )
     events: list[LRAEvent] = [
         ParticipantResponded(number, status, f"{SKIPPED}{by}: {reason}"),
         ForgetDelivered(number),
@@ -280,7 +282,7 @@ def _check_capacity(lra: LongRunningAction) -> None:
 def _tighten_deadline(lra: LongRunningAction, due_ms: int) -> list[LRAEvent]:
     """Apply a deadline if it is earlier than the current one."""
     is_earlier = due_ms and (lra.due_ms == 0 or due_ms < lra.due_ms)
-    return [DeadlineSet(due_ms)] if is_earlier and lra.way is None else []
+    return [DeadlineSet(due_ms)] if is_earlier and lra.outcome is None else []
 
 
 def _ensure_active(lra: LongRunningAction) -> None:

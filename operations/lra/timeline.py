@@ -113,13 +113,17 @@ def read_lra_timeline(entries: Sequence[LRAEntry]) -> Timeline:
                 work.failures.append(Failure(entry.clock_ms, event.why))
             elif isinstance(event, FailureAcknowledged) and not _is_resume(entry):
                 timeline.said.append(Said(entry.clock_ms, event.by, "acknowledge", ""))
-        if lra.way is not before.way:
+        if lra.outcome is not before.outcome:
             requested_ms = entry.clock_ms
             changed = list(range(len(steps)))
-        if lra.way is not None:
+        if lra.outcome is not None:
             for number in changed:
                 _update_step(
-                    steps[number], lra.participants[number], lra.way, requested_ms, entry.clock_ms
+                    steps[number],
+                    lra.participants[number],
+                    lra.outcome,
+                    requested_ms,
+                    entry.clock_ms,
                 )
     timeline.failing_operations = failures.list_operations(lra)
     timeline.said.sort(key=lambda action: action.at_ms)

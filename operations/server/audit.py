@@ -59,7 +59,7 @@ class AuditEntry(msgspec.Struct, frozen=True):
     at_ms: int
     by: str
     role: Role
-    way: AuthMethod
+    auth_method: AuthMethod = msgspec.field(name="way")
     action: str
     target: str
     reason: str
@@ -173,7 +173,7 @@ class AuditLog:
         self, entry: AuditEntry, outcome: str, targets: Sequence[str] = ()
     ) -> AuditEntry:
         """Record the outcome of an action, or raise `AuditUnavailable`."""
-        by = Principal(entry.by, entry.role, entry.way, entry.source)
+        by = Principal(entry.by, entry.role, entry.auth_method, entry.source)
         return await asyncio.to_thread(
             self.write, by, entry.action, entry.target, "", outcome, entry.number, targets
         )
@@ -344,7 +344,7 @@ def build_entry(
         at_ms=now_ms(),
         by=_truncate(principal.name),
         role=principal.role,
-        way=principal.way,
+        auth_method=principal.auth_method,
         action=_truncate(action),
         target=mask_passwords(target)[:MAX_TEXT_LENGTH],  # preserve whitespace in ids
         reason=_truncate(reason),

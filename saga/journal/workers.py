@@ -44,7 +44,7 @@ def has_function(worker: SagaWorker, function: str) -> bool:
 
 def list_workers(heartbeat: Heartbeat) -> Collection[SagaWorker]:
     """Return a member's saga workers; none if it is drained."""
-    if heartbeat.obeys.drains:
+    if heartbeat.drain_order.drains:
         return ()
     if supports(heartbeat, Feature.WORKER_REPORTS):
         return heartbeat.saga_workers or ()

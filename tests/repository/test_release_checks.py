@@ -26,7 +26,7 @@ def tells_releases_apart(node: ast.AST) -> bool:
     match node:
         case ast.Constant(value=str(text)):
             return re.fullmatch(r"0\.\d+\.\d+", text) is not None
-        case ast.Attribute(attr="reads_notes" | "keeps_marks"):
+        case ast.Attribute(attr="reads_metadata" | "keeps_due_times"):
             return True
         case ast.Compare() | ast.BoolOp() | ast.UnaryOp() | ast.Attribute() | ast.Match():
             return any(map(is_release, ast.iter_child_nodes(node)))
@@ -66,7 +66,7 @@ def test_releases_are_compared_only_in_their_table():
         "if member.release: pass",
         "member.release.startswith(prefix)",
         "describe_release(member) < name",
-        "member.keeps_marks",
+        "member.keeps_due_times",
     ],
 )
 def test_release_check_detects_a_planted_comparison(source):

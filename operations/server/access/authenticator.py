@@ -207,11 +207,13 @@ class AuthenticatedClient(msgspec.Struct, frozen=True):
 
     def to_principal(self, source: str) -> Principal:
         """Return the client's identity for a request that came from `source`."""
-        way: AuthMethod = "token" if self.session is None else "session"
+        auth_method: AuthMethod = "token" if self.session is None else "session"
         if isinstance(self.token, User):  # names can change, and need not be unique
             source += f", subject {self.token.id}"
-            return Principal(self.token.name, self.token.role, way, source)
-        return Principal(self.token.name, self.token.role, way, source, self.token.may_start)
+            return Principal(self.token.name, self.token.role, auth_method, source)
+        return Principal(
+            self.token.name, self.token.role, auth_method, source, self.token.may_start
+        )
 
 
 class _LoginLink(msgspec.Struct, frozen=True):

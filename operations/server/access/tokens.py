@@ -35,14 +35,14 @@ AuthMethod = Literal["token", "session", "terminal"]
 class Principal(msgspec.Struct, frozen=True):
     """An authenticated user or service.
 
-    `way` is the authentication method: a bearer `token`, a browser `session`, or the local
-    `terminal`. `source` is the interface and the machine, such as "API from 10.0.0.7".
+    `auth_method` is a bearer `token`, a browser `session`, or the local `terminal`.
+    `source` is the interface and the machine, such as "API from 10.0.0.7".
     `may_start` lists the saga functions that it may start, or is None for all.
     """
 
     name: str
     role: Role
-    way: AuthMethod
+    auth_method: AuthMethod
     source: str = ""
     may_start: tuple[str, ...] | None = None
 

@@ -190,7 +190,7 @@ class LRACoordinatorAPI:
         data = request.headers.get(protocol.DATA, "")
         links = parse_links(request.headers.get(protocol.LINKS, "")) if data else Links()
         lra = await manager.end(run, outcome, links, data)
-        if lra.is_ending and lra.way is not outcome:
+        if lra.is_ending and lra.outcome is not outcome:
             raise LRARequestError(412, f"{lra.id} cannot {outcome}: it is {lra.status}")
         if lra.is_ending:
             status = 202 if _supports_202(request) else 200
@@ -198,7 +198,7 @@ class LRACoordinatorAPI:
                 {"Location": f"{self._base_url(request)}/{run}/status"} if status == 202 else {}
             )
             return _value_response(request, "status", lra.status, status, headers)
-        if lra.way is not outcome:
+        if lra.outcome is not outcome:
             raise LRARequestError(404, f"{lra.id} has ended already: {lra.status}")
         return _value_response(request, "status", lra.status)
 
@@ -425,5 +425,5 @@ def _to_json(lra: LongRunningAction) -> dict[str, object]:
         "recovering": lra.has_pending_callbacks,
         "startTime": id_time_ms(TransactionId(parse_run_id(lra.id))),
         "finishTime": lra.due_ms,
-        "httpStatus": 204 if lra.way is None else 200,
+        "httpStatus": 204 if lra.outcome is None else 200,
     }

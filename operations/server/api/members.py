@@ -94,24 +94,24 @@ def _summarize_member(
     sagas = poll.sagas[member]
     return MemberSummary(
         member=member,
-        version=str(heartbeat.obeys.number),
+        version=str(heartbeat.drain_order.number),
         service=heartbeat.service,
         release=describe_release(heartbeat),
         host=heartbeat.host,
         process=heartbeat.process,
         work=_work_state(heartbeat, sagas),
-        working=heartbeat.working,
+        working=heartbeat.transaction_count,
         sagas=sagas,
         saga_slots=heartbeat.saga_slots,
         saga_slots_used=heartbeat.saga_slots_used,
-        order=heartbeat.obeys if heartbeat.obeys.number else None,
+        order=heartbeat.drain_order if heartbeat.drain_order.number else None,
         is_this=member == own_id,
         problems=heartbeat.problems,
         sweeps=heartbeat.sweeps,
         in_flight=len(heartbeat.in_flight),
-        committed=heartbeat.tally.committed,
-        aborted=heartbeat.tally.aborted,
-        recovered=heartbeat.tally.recovered,
+        committed=heartbeat.counters.committed,
+        aborted=heartbeat.counters.aborted,
+        recovered=heartbeat.counters.recovered,
         clock_seconds=(heartbeat.clock_ms - now_ms()) / 1000,
     )
 
@@ -119,9 +119,10 @@ def _summarize_member(
 def _work_state(heartbeat: Heartbeat, sagas: int) -> MemberWorkState:
     if heartbeat.is_daemon:
         return MemberWorkState.DAEMON
-    if not heartbeat.obeys.drains:
+    if not heartbeat.drain_order.drains:
         return MemberWorkState.SERVING
-    return MemberWorkState.DRAINING if heartbeat.working or sagas else MemberWorkState.DRAINED
+    has_work = heartbeat.transaction_count or sagas
+    return MemberWorkState.DRAINING if has_work else MemberWorkState.DRAINED
 
 
 def _available_actions(member: MemberSummary) -> list[AvailableAction]:
@@ -151,17 +152,17 @@ async def send_drain_order(
     heartbeat = alive.get(member)
     if heartbeat is None:
         raise HTTPProblem(404, f"member {member} is not alive", "check the list of members")
-    version = request.check_version(f"member {member}", str(heartbeat.obeys.number))
+    version = request.check_version(f"member {member}", str(heartbeat.drain_order.number))
     _check_order_has_effect(member, heartbeat, drains)
     if request.dry_run:
         others = [other for name, other in alive.items() if name != member]
         said = _describe_dry_run(member, heartbeat, others, drains)
         return ActionResult(dry_run=True, said=said, version=version)
-    order = DrainOrder(heartbeat.obeys.number + 1, drains, by, reason, now_ms())
+    order = DrainOrder(heartbeat.drain_order.number + 1, drains, by, reason, now_ms())
     engine.cluster.drain_state.issued_orders[member] = order
     try:
         async with asyncio.timeout(CONFIRM_TIMEOUT):
-            while heartbeat.obeys.number < order.number:
+            while heartbeat.drain_order.number < order.number:
                 await asyncio.sleep(POLL_INTERVAL)
                 heartbeat = (await engine.cluster.read_members()).get(member)
                 if heartbeat is None:
@@ -174,9 +175,9 @@ async def send_drain_order(
     except TimeoutError:
         pending = f"member {member} has not confirmed yet: the order stays active while both run"
         return ActionResult(dry_run=False, said="", left=pending)
-    if heartbeat.obeys != order:
-        raise version_conflict(f"member {member}", str(heartbeat.obeys.number))
-    message = f"is draining, with {heartbeat.working} transactions left to finish"
+    if heartbeat.drain_order != order:
+        raise version_conflict(f"member {member}", str(heartbeat.drain_order.number))
+    message = f"is draining, with {heartbeat.transaction_count} transactions left to finish"
     return ActionResult(
         dry_run=False, said=f"member {member} {message if drains else 'begins transactions again'}"
     )
@@ -189,7 +190,7 @@ def _check_order_has_effect(member: MemberId, heartbeat: Heartbeat, drains: bool
             f"member {member} is a daemon, which begins no transactions",
             "stop its process: others recover in its place",
         )
-    if heartbeat.obeys.drains == drains:
+    if heartbeat.drain_order.drains == drains:
         how = "is drained" if drains else "begins transactions"
         raise HTTPProblem(409, f"member {member} {how} already", "there is nothing to do")
 
@@ -199,8 +200,9 @@ def _describe_dry_run(
 ) -> str:
     if not drains:
         return f"member {member} would begin transactions again"
-    serving = sum(not (other.is_daemon or other.obeys.drains) for other in others)
+    serving = sum(not (other.is_daemon or other.drain_order.drains) for other in others)
     return (
-        f"member {member} would reject new transactions and finish its {heartbeat.working} running "
-        f"transactions. {serving or 'No'} other members would keep accepting new ones"
+        f"member {member} would reject new transactions and finish its "
+        f"{heartbeat.transaction_count} running transactions. "
+        f"{serving or 'No'} other members would keep accepting new ones"
     )

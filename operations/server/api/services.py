@@ -87,7 +87,7 @@ def list_service_summaries(poller: ClusterPoller, alerts: Sequence[Alert]) -> li
             ServiceSummary(
                 service=name,
                 processes=len(state.members),
-                drained=sum(heartbeat.obeys.drains for heartbeat in state.members.values()),
+                drained=sum(heartbeat.drain_order.drains for heartbeat in state.members.values()),
                 seen_ms=seen_ms.get(name),
                 releases=dict(releases),
                 due=sum(work.count or 0 for work in due),

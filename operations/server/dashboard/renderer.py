@@ -180,7 +180,7 @@ class Dashboard:
             root=root,
             path=path,
             status=status,
-            can_leave=principal.way == "session",
+            can_leave=principal.auth_method == "session",
             **values,
         )
         return HTMLResponse(text)

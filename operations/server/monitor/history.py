@@ -79,7 +79,7 @@ class TimeSeries:
         self, bucket: TimeBucket, member: MemberId, heartbeat: Heartbeat, now_ms: int
     ) -> None:
         """Add one delta. A member that is older than the series counts from its first sample."""
-        current = heartbeat.tally
+        current = heartbeat.counters
         if sample := self._samples.get(member):
             if heartbeat.count < sample.heartbeat_count:  # from a poll that took long
                 return
@@ -144,10 +144,13 @@ def _add_delta(
         delta = max(getattr(now, name) - getattr(before, name), 0)
         setattr(bucket, name, getattr(bucket, name) + delta)
         totals[name] += delta
-    if len(now.took) == len(before.took) == len(bucket.took):
-        bucket.took = _add_counts(bucket.took, before.took, now.took)
-        if len(now.took_long) == len(before.took_long) == len(BUCKET_BOUNDS) - SHORT_BUCKETS:
-            bucket.took_long = _add_counts(bucket.took_long, before.took_long, now.took_long)
+    if len(now.durations) == len(before.durations) == len(bucket.took):
+        bucket.took = _add_counts(bucket.took, before.durations, now.durations)
+        long_buckets = len(BUCKET_BOUNDS) - SHORT_BUCKETS
+        if len(now.long_durations) == len(before.long_durations) == long_buckets:
+            bucket.took_long = _add_counts(
+                bucket.took_long, before.long_durations, now.long_durations
+            )
 
 
 def _add_counts(totals: Sequence[int], before: Sequence[int], now: Sequence[int]) -> list[int]:

@@ -500,8 +500,8 @@ def _cluster_fingerprint(snapshot: ClusterSnapshot | None) -> object:
         return None
     members = {
         member: (
-            heartbeat.obeys,
-            heartbeat.working if heartbeat.obeys.drains else 0,
+            heartbeat.drain_order,
+            heartbeat.transaction_count if heartbeat.drain_order.drains else 0,
             heartbeat.problems,
         )
         for member, heartbeat in snapshot.members.items()

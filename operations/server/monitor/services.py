@@ -155,11 +155,11 @@ class ServiceHistory:
 
     def add(self, heartbeat: Heartbeat, previous: MemberCounters, now_ms: int) -> None:
         """Note a live member, and its failures since the `previous` counters."""
-        tally = heartbeat.tally
-        has_worked = tally.committed or tally.aborted or tally.unknown
+        counters = heartbeat.counters
+        has_worked = counters.committed or counters.aborted or counters.unknown
         if not (has_worked or heartbeat.saga_workers or heartbeat.sweeps):
             return  # a command, or a daemon that is starting, under the application's name
-        failures = _count_failures(tally) - _count_failures(previous)
+        failures = _count_failures(counters) - _count_failures(previous)
         for service in list_services(heartbeat):
             self.seen_ms[service] = now_ms
             self._failed_ms |= {(counter, label, service): now_ms for counter, label in failures}
@@ -178,9 +178,9 @@ class ServiceHistory:
         ]
 
 
-def _count_failures(tally: MemberCounters) -> Counter[tuple[str, str]]:
-    sagas = tally.sagas or SagaCounters()
-    counts = Counter({("failed", ""): tally.failed, ("unknown", ""): tally.unknown})
+def _count_failures(counters: MemberCounters) -> Counter[tuple[str, str]]:
+    sagas = counters.sagas or SagaCounters()
+    counts = Counter({("failed", ""): counters.failed, ("unknown", ""): counters.unknown})
     counts.update({("undeclared", label): count for label, count in sagas.undeclared.items()})
     counts.update({("undone", label): count for label, count in sagas.undone.items()})
     return counts

@@ -457,7 +457,7 @@ class WorkQueue:
         return [
             member
             for member, beat in self._engine.cluster.known_members.items()
-            if duty in beat.offers and member != self._engine.member and not beat.obeys.drains
+            if duty in beat.offers and member != self._engine.member and not beat.drain_order.drains
         ]
 
     async def _start(self, saga_run: SagaRun) -> None:

@@ -39,7 +39,9 @@ async def test_locks_command_lists_holder_and_frees_lock(
             async with coordinator.lock("stock/17") as lock:
                 waiting = asyncio.create_task(_hold(coordinator))
                 await until(
-                    lambda: "stock/17" in coordinator.engine().cluster.build_heartbeat().awaits
+                    lambda: (
+                        "stock/17" in coordinator.engine().cluster.build_heartbeat().awaited_locks
+                    )
                 )
                 await coordinator.engine().members.send_heartbeat(
                     coordinator.engine().cluster.build_heartbeat()

@@ -165,7 +165,7 @@ async def test_saga_list_pagination(house: ServerHarness) -> None:
 
 
 async def test_member_with_sagas_is_not_drained(house: ServerHarness) -> None:
-    drained = Heartbeat(now_ms() - 60_000, 1, obeys=DrainOrder(1, drains=True))
+    drained = Heartbeat(now_ms() - 60_000, 1, drain_order=DrainOrder(1, drains=True))
     snapshot = ClusterSnapshot(members={OWNER: drained})
     poller = house.desk.poller
     poll_result = msgspec.structs.replace(await poller._poll(), snapshot=snapshot)

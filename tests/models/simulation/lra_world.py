@@ -222,7 +222,7 @@ class LRASimulation:
 
 def _has_ended(lra: LongRunningAction) -> bool:
     """Return whether the action finished, or its daemon crashed before returning its id."""
-    return lra.is_finished or (lra.way is None and not lra.participants)
+    return lra.is_finished or (lra.outcome is None and not lra.participants)
 
 
 def _links(name: str) -> Links:

@@ -36,7 +36,9 @@ def _treat_any_response_as_success(way: Any, answer: Any) -> CallbackResult:
 
 
 def _last_request_wins(lra: Any, way: Any, **options: Any) -> Any:
-    return [] if lra.way is way else [model.OutcomeRequested(way, options.get("settled", False))]
+    return (
+        [] if lra.outcome is way else [model.OutcomeRequested(way, options.get("settled", False))]
+    )
 
 
 def _skip_status_check_after_takeover(make: Callable[..., Any]) -> Callable[..., Any]:

@@ -199,7 +199,7 @@ class IdSimulation:
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         await self.broker.pause()
         return {
-            member: Heartbeat(0, 1, reads_notes=True)
+            member: Heartbeat(0, 1, reads_metadata=True)
             for member, process in self.processes.items()
             if process.lives and self.random.random() > 0.3
         }

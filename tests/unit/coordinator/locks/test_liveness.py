@@ -228,10 +228,10 @@ async def test_local_waiter_that_overtakes_a_release_causes_no_lock_lost(pair, m
 async def test_long_failure_detection_timeout_does_not_stall_a_restarted_process():
     shelf, clock = MemoryStoreState(), asyncio.get_running_loop().time
     crashed = await join(
-        shelf, HOLDER, Heartbeat(1, 1, reads_notes=True, failure_detection_timeout=60)
+        shelf, HOLDER, Heartbeat(1, 1, reads_metadata=True, failure_detection_timeout=60)
     )
     crashed._keepalive_task.cancel()
-    restarted = await join(shelf, WATCHER, Heartbeat(1, 1, reads_notes=True))
+    restarted = await join(shelf, WATCHER, Heartbeat(1, 1, reads_metadata=True))
     started = clock()
     for _ in range(3):
         assert HOLDER in await LogBackedMetadata(None, restarted).living()

@@ -220,7 +220,7 @@ async def test_closed_connection_proves_nothing_after(cluster, doubt, monkeypatc
 
 async def test_drained_member_hands_over_unless_it_is_the_only_candidate(cluster) -> None:
     first, second = await cluster.start(2, "orders")
-    await first.publish(obeys=DrainOrder(1, True))
+    await first.publish(drain_order=DrainOrder(1, True))
     await asyncio.sleep(2)
     assert cluster.holders("orders") == [second]
     await second.membership.leave()
@@ -356,11 +356,11 @@ async def test_counters_are_written_slowly_and_transactions_immediately(cluster)
     watcher, _, member = await cluster.start(3)
     cluster.versions.clear()
     for count in range(2, 50):
-        await member.publish(count=count, clock_ms=count, tally=MemberCounters(committed=count))
+        await member.publish(count=count, clock_ms=count, counters=MemberCounters(committed=count))
         await asyncio.sleep(0.5)
     writes = sum(key.endswith(member.id.encode()) for key in cluster.versions)
     seen = (await watcher.membership.peek())[member.id]
-    assert writes == 10 and seen.tally.committed >= 44
+    assert writes == 10 and seen.counters.committed >= 44
     assert seen.count == 1 + writes, "recovery must not count heartbeats that it could not see"
     await member.publish(count=50, in_flight=[InFlightTransaction("id", 1.0, "active")])
     assert (await watcher.membership.peek())[member.id].in_flight

@@ -39,8 +39,8 @@ def test_member_lacks_a_feature_only_if_its_release_is_missing_or_known_to(featu
 @pytest.mark.parametrize(
     ("feature", "fields"),
     [
-        (Feature.SHARED_METADATA, {"reads_notes": True}),
-        (Feature.DUE_TIMES, {"keeps_marks": True}),
+        (Feature.SHARED_METADATA, {"reads_metadata": True}),
+        (Feature.DUE_TIMES, {"keeps_due_times": True}),
         (Feature.WORKER_REPORTS, {"saga_workers": ()}),
         (Feature.REACHABILITY_REPORTS, {"unreachable": ()}),
     ],
@@ -72,8 +72,8 @@ def test_table_has_every_recorded_release():
     ("member", "described"),
     [
         (Heartbeat(1, 1), "0.1.0"),
-        (Heartbeat(1, 1, reads_notes=True), "0.2.0 or 0.3.0"),
-        (Heartbeat(1, 1, reads_notes=True, service="shop"), "0.3.0"),
+        (Heartbeat(1, 1, reads_metadata=True), "0.2.0 or 0.3.0"),
+        (Heartbeat(1, 1, reads_metadata=True, service="shop"), "0.3.0"),
         (Heartbeat(1, 1, service="shop", release="99.0.0"), "99.0.0"),
     ],
 )

@@ -339,7 +339,9 @@ def test_counters_agree_with_participants_in_random_histories(seed: int) -> None
         lra = lra.apply(rng.choices(events, [4, 8, 3, 3, 2, 3, 1, 1]))
         assert lra.has_pending_callbacks == any(map(lra.next_callback, range(4)))
         members = [(n, p) for n, p in enumerate(lra.participants) if not p.has_left]
-        assert lra.is_ending == bool(lra.way and not all(p.has_ended(lra.way) for _, p in members))
+        assert lra.is_ending == bool(
+            lra.outcome and not all(p.has_ended(lra.outcome) for _, p in members)
+        )
         same = (
             n for n, p in members if not p.nested and p.links.compensate == ALL_LINKS.compensate
         )

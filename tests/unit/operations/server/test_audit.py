@@ -42,7 +42,11 @@ async def test_action_is_recorded_before_and_after_it_runs(audit: AuditLog) -> N
             "t1",
             "it blocks",
         )
-        assert (announced.by, announced.role, announced.way) == ("ann", Role.RESOLVER, "token")
+        assert (announced.by, announced.role, announced.auth_method) == (
+            "ann",
+            Role.RESOLVER,
+            "token",
+        )
         assert announced.outcome == "" and announced.of is None
         outcome.text = "aborted"
     completed, first = audit.read().entries

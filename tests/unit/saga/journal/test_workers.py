@@ -38,7 +38,7 @@ def build_heartbeat(services=("shop",), functions=("ship",), rejected=()):
         (build_heartbeat(functions=("pack",)), True),
         (build_heartbeat(rejected=("run",)), True),
         (build_heartbeat(rejected=("another",)), False),
-        (replace(build_heartbeat(), obeys=DrainOrder(1, drains=True)), True),
+        (replace(build_heartbeat(), drain_order=DrainOrder(1, drains=True)), True),
         (Heartbeat(1, 1, service="shop", offers=("sagas/1",)), False),
         (Heartbeat(1, 1, service="billing", offers=("sagas/1",)), True),
         (Heartbeat(1, 1, service="shop"), True),
@@ -73,7 +73,7 @@ def test_heartbeat_of_a_large_service_stays_below_the_toast_threshold():
     stats = CoordinatorStats()
     stats.sagas.totals.finished["completed"] = len(names)
     stats.sagas.totals.completed.update(dict.fromkeys(names, 1))
-    heartbeat = replace(build_heartbeat(functions=names), tally=stats.heartbeat_counters())
+    heartbeat = replace(build_heartbeat(functions=names), counters=stats.heartbeat_counters())
     assert len(encode_heartbeat(heartbeat)) < 1500
     workers = WorkerDirectory()
     workers.update({"member": heartbeat}, NOW_MS, 300)

@@ -26,7 +26,7 @@ HTML_HEADERS = {"Accept": "text/html"}
 
 async def whoami(request: Request) -> Response:
     principal = require_principal(request)
-    return PlainTextResponse(f"{principal.name} {principal.way} {get_csrf_token(request)}")
+    return PlainTextResponse(f"{principal.name} {principal.auth_method} {get_csrf_token(request)}")
 
 
 async def change(request: Request) -> Response:

@@ -127,8 +127,8 @@ async def test_only_aborts_that_the_application_did_not_choose_count(place, how,
     ],
 )
 async def test_outcomes_must_be_frequent_and_recent(place, counters, minutes_ago, expected):
-    for tally in (MemberCounters(), counters):
-        members = {"other": Heartbeat(0, 1, tally=tally)}
+    for sample in (MemberCounters(), counters):
+        members = {"other": Heartbeat(0, 1, counters=sample)}
         place.house.desk.poller.history.add(members, 0, now_ms() - minutes_ago * 60_000)
     assert await read_alerts(place) == expected
 

@@ -45,7 +45,7 @@ def test_concurrent_drain_orders_apply_one_and_confirm_both() -> None:
             "it has not answered yet"
         )
         assert (
-            not order.update({HERE: Heartbeat(0, 2, obeys=duty.current_order)})
+            not order.update({HERE: Heartbeat(0, 2, drain_order=duty.current_order)})
             and not order.issued_orders
         )
 

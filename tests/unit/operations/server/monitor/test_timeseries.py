@@ -25,7 +25,9 @@ def heartbeat(committed: int, *, seconds: float = 0.02, aborted: int = 0) -> Hea
     for _ in range(committed):
         times.add(seconds)
     took, long = split_counts(times.counts)
-    return Heartbeat(0, 1, tally=MemberCounters(committed, aborted, took=took, took_long=long))
+    return Heartbeat(
+        0, 1, counters=MemberCounters(committed, aborted, durations=took, long_durations=long)
+    )
 
 
 def test_member_counters_are_summed_from_first_observation() -> None:
@@ -49,8 +51,8 @@ def test_returning_member_is_not_counted_twice() -> None:
 def test_member_that_starts_after_the_first_sample_is_counted_from_zero() -> None:
     history = TimeSeries()
     history.add({}, 0, NOON_MS)
-    short = Heartbeat(0, 1, tally=MemberCounters(deadlocks=6), counts_since_ms=NOON_MS + 1)
-    older = Heartbeat(0, 1, tally=MemberCounters(deadlocks=90), counts_since_ms=NOON_MS - 1)
+    short = Heartbeat(0, 1, counters=MemberCounters(deadlocks=6), counts_since_ms=NOON_MS + 1)
+    older = Heartbeat(0, 1, counters=MemberCounters(deadlocks=90), counts_since_ms=NOON_MS - 1)
     for at_ms in (NOON_MS + 2, NOON_MS + 3, NOON_MS + 2 * BUCKET_COUNT * BUCKET_MS):
         history.add({}, 0, at_ms)
         history.add({ONE: short, TWO: older}, 0, at_ms)
@@ -60,7 +62,7 @@ def test_member_that_starts_after_the_first_sample_is_counted_from_zero() -> Non
 def test_outdated_heartbeat_of_a_slow_poll_is_ignored() -> None:
     history = TimeSeries()
     for count in (1, 5, 2, 6):
-        history.add({ONE: Heartbeat(0, count, tally=MemberCounters(10 * count))}, 0, NOON_MS)
+        history.add({ONE: Heartbeat(0, count, counters=MemberCounters(10 * count))}, 0, NOON_MS)
     assert history.totals["committed"] == 50
 
 
@@ -99,7 +101,7 @@ def test_latency_chart_shows_long_transactions(seconds: float, median: float) ->
 def test_histograms_of_earlier_releases_are_merged() -> None:
     history = TimeSeries()
     for count in (0, 4):
-        earlier = Heartbeat(0, 1, tally=MemberCounters(count, took=(*[0] * 14, count)))
+        earlier = Heartbeat(0, 1, counters=MemberCounters(count, durations=(*[0] * 14, count)))
         history.add({ONE: earlier, TWO: heartbeat(count, seconds=100)}, 0, NOON_MS)
     assert [history.spans[0].quantile(part) for part in (0.25, 0.75)] == [15, 90]
 
