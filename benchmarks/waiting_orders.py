@@ -139,7 +139,7 @@ class Orders:
 
     async def reconcile(self) -> None:
         after = None
-        while after := await self.sagas.engine().journal.reconcile_marks(after, PAGE_SIZE):
+        while after := await self.sagas.engine().journal.reconcile_due_times(after, PAGE_SIZE):
             pass
 
     async def have_ended(self) -> bool:

@@ -255,7 +255,7 @@ class SagaStart(msgspec.Struct, frozen=True, gc=False):
         run: The id of this run.
         definition: The name of the saga function, by which workers find the runs they can execute.
         body: The writer's version, the arguments and a checksum. Opaque to the log.
-        due_ms: Marks the new run as waiting until then, unless it starts with an entry or through a
+        due_ms: The due time of the new run, unless it starts with an entry or through a
             delegated decision. It is not part of the record, so a start that is read has 0.
     """
 

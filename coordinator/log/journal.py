@@ -16,8 +16,8 @@ Every implementation guarantees the following, and `tests/integration/conformanc
 * Bodies and entries are opaque bytes. Their encoder must add a checksum to detect corruption, as
   `coordinator.log.codec` does.
 
-A run can be *marked* as waiting until a due time, so that workers need not look at it. The next
-entry removes the mark. A mark is only a hint: without it, a worker reads the journal.
+A run can have a *due time* until which it waits, so that workers need not look at it. The next
+entry removes the due time. It is only a hint: without it, a worker reads the journal.
 
 A transaction can also start sagas, through `Proposal.sagas`. They start with its commit or, for a
 delegated decision, once the last resource has committed.
@@ -185,7 +185,7 @@ class SagaRun(msgspec.Struct, frozen=True):
     Attributes:
         entries: The number of entries, which is also the number of the next one.
         ended_ms: When the run ended, by the clock of the last writer. None while it is in progress.
-        due_ms: The time until which it is marked as waiting, or 0.
+        due_ms: The time until which it waits, or 0.
     """
 
     start: SagaStart
@@ -289,14 +289,14 @@ class Journal(Protocol):
         that still awaits its transaction may be included.
         """
 
-    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
-        """Mark a run as waiting until `due_ms`, which may be `INDEFINITELY`; 0 removes the mark.
+    async def set_due_time(self, run: RunId, entries: int, due_ms: int) -> bool:
+        """Set a run's due time to `due_ms`, which may be `INDEFINITELY`; 0 removes it.
 
         Returns False, and changes nothing, unless the run is in progress with that many entries.
         """
 
     async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
-        """Remove the marks of the runs that are unchanged since they were read, and return those.
+        """Remove the due times of the runs that are unchanged since their read; return those.
 
         Of concurrent callers, at most one gets a run. This may take several transactions.
         """
@@ -309,17 +309,17 @@ class Journal(Protocol):
         *,
         definitions: Collection[str] | None = None,
     ) -> Sequence[SagaRun]:
-        """Return runs in progress that are unmarked or due; fewer than `limit` only at the end.
+        """Return runs in progress that need not wait; fewer than `limit` only at the end.
 
         They are ordered by `SagaRun.position`, and follow `after`. The cost does not depend on the
         runs that still wait. This may take several transactions.
         """
 
     async def count_waiting(self, now_ms: int) -> int:
-        """Return the number of runs that are marked as waiting beyond `now_ms`."""
+        """Return the number of runs whose due time is after `now_ms`."""
 
-    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
-        """Bring the marks of about `limit` runs up to date with what releases before 0.4.0 wrote.
+    async def reconcile_due_times(self, after: RunId | None, limit: int) -> RunId | None:
+        """Update the due times of about `limit` runs to match what releases before 0.4.0 wrote.
 
         Until then, `runnable_sagas` may omit a run that such a release started or appended to.
         Returns the next value of `after`, or None when the pass is complete.

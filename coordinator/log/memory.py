@@ -213,8 +213,8 @@ class MemoryLog:
     async def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
         yield self._require_open().sagas.list_starts(search)
 
-    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
-        return self._require_open().sagas.mark_waiting(run, entries, due_ms)
+    async def set_due_time(self, run: RunId, entries: int, due_ms: int) -> bool:
+        return self._require_open().sagas.set_due_time(run, entries, due_ms)
 
     async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
         return [*filter(self._require_open().sagas.claim, runs)]
@@ -232,7 +232,7 @@ class MemoryLog:
     async def count_waiting(self, now_ms: int) -> int:
         return self._require_open().sagas.count_waiting(now_ms)
 
-    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
+    async def reconcile_due_times(self, after: RunId | None, limit: int) -> RunId | None:
         self._require_open()
         return None
 

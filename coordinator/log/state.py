@@ -400,10 +400,10 @@ class JournalState:
 
     def claim(self, run: SagaRun) -> bool:
         stored = self._runs.get(run.start.run)
-        is_marked = stored is not None and stored.due_ms == run.due_ms > 0
-        return is_marked and self.mark_waiting(run.start.run, run.entries, 0)
+        is_unchanged = stored is not None and stored.due_ms == run.due_ms > 0
+        return is_unchanged and self.set_due_time(run.start.run, run.entries, 0)
 
-    def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
+    def set_due_time(self, run: RunId, entries: int, due_ms: int) -> bool:
         stored = self._get_started(run)
         if stored is None or stored.ended_ms is not None or len(stored.entries) != entries:
             return False

@@ -18,7 +18,7 @@ from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_age
 from syncpoint.saga.core.status import SagaStatus
 from syncpoint.saga.journal import schedules
-from syncpoint.saga.journal.store import BACKLOG_MARKS
+from syncpoint.saga.journal.store import BACKLOG_DUE_TIMES
 
 if TYPE_CHECKING:
     from syncpoint.participants.kafka.outbox import Outbox
@@ -59,7 +59,9 @@ def measure_sagas(
     for status in statuses:
         kind: DueKind = "queued" if status.is_queued else "woken"
         since_ms = status.queued_since(at_ms, alive)
-        if status.mark_ms in BACKLOG_MARKS or (status.awaits_limit and status.owner in alive):
+        if status.stored_due_ms in BACKLOG_DUE_TIMES or (
+            status.awaits_limit and status.owner in alive
+        ):
             kind = "limited"
             since_ms = min(status.due_ms or at_ms, at_ms)  # of a backlog, only the first has a time
         if since_ms is not None:

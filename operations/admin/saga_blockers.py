@@ -18,7 +18,7 @@ from syncpoint.saga.core.status import QUEUED, SagaStatus
 from syncpoint.saga.core.timeline import Timeline
 from syncpoint.saga.journal.monitor import create_status
 from syncpoint.saga.journal.relatives import get_parent_link
-from syncpoint.saga.journal.store import BACKLOG_MARKS
+from syncpoint.saga.journal.store import BACKLOG_DUE_TIMES
 from syncpoint.saga.journal.workers import WorkerDirectory
 
 from .saga_labels import apply_labels, label_function, label_steps
@@ -127,7 +127,7 @@ class BlockerSearch:
         if line.retrying:
             error = line.retrying[0].kind.error
             return f"is failing with {error}" if error else "is failing"
-        if status.awaits_limit or status.mark_ms in BACKLOG_MARKS:
+        if status.awaits_limit or status.stored_due_ms in BACKLOG_DUE_TIMES:
             return "waits for a limit"
         activity = status.classify(self._now_ms, self._reader.alive)
         if activity == QUEUED:

@@ -34,9 +34,9 @@ ACTIVITIES = (QUEUED, SagaActivity.RUNNING.value, SLEEPING)
 """The results of `SagaStatus.classify` that no state filter selects."""
 
 
-def classify_mark(mark_ms: int, now_ms: int) -> str:
-    """Return the activity of a saga that the log marks as waiting, unless it is parked."""
-    return QUEUED if mark_ms <= now_ms else SLEEPING
+def classify_due_time(stored_due_ms: int, now_ms: int) -> str:
+    """Return the activity of a saga that has a due time in the log, unless it is parked."""
+    return QUEUED if stored_due_ms <= now_ms else SLEEPING
 
 
 class OpenOperation(msgspec.Struct, frozen=True):
@@ -60,7 +60,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
         is_queued: It is enqueued, and no worker has picked it up.
         is_unloaded: Its owner gave it up, and its journal has not changed since.
         awaits_limit: An operation waits for a limit in its owner's memory.
-        mark_ms: The time until which the log marks it as waiting, or 0.
+        stored_due_ms: Its due time in the log, or 0.
         parent_run: The run of the saga that called it, unless it is detached.
     """
 
@@ -82,7 +82,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
     operations: tuple[OpenOperation, ...] = ()
     children: tuple[list[str], ...] = ()
     retrying: tuple[FailingOperation, ...] = ()
-    mark_ms: int = 0
+    stored_due_ms: int = 0
     parent_run: str = ""
 
     def classify(self, now_ms: int, alive: Container[str]) -> str:
@@ -90,8 +90,8 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
 
         The backlog of a limit is queued too, although no further worker would shorten it.
         """
-        if self.mark_ms and not self.parked:
-            return classify_mark(self.mark_ms, now_ms)
+        if self.stored_due_ms and not self.parked:
+            return classify_due_time(self.stored_due_ms, now_ms)
         if self.queued_since(now_ms, alive) is not None:
             return QUEUED
         if self.activity is not SagaActivity.WAITING:

@@ -165,7 +165,7 @@ def encode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
     body = codec.decode_start(start.body, run=start.run)
     digests = payloads.encode(codec.encode_start(_purged_body(body, ""), run=start.run))
     outline = codec.SagaStartRecord(b"", "", body.service, ahead_ms=body.ahead_ms)
-    if body.ahead_ms and body.enqueued:  # its mark does not tell monitors when it was due
+    if body.ahead_ms and body.enqueued:  # the head start hides when it was due
         outline = replace(outline, enqueued=codec.Enqueued(body.at_ms))
     envelope = _StartEnvelope(outline, digests, payloads.encode(start.body))
     return replace(start, body=_pack(envelope))
@@ -283,8 +283,8 @@ class EncodedJournal:
                     yield [self._decode_scanned(start) for start in part]
                     await asyncio.sleep(0)
 
-    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
-        return await self._journal.mark_waiting(run, entries, due_ms)
+    async def set_due_time(self, run: RunId, entries: int, due_ms: int) -> bool:
+        return await self._journal.set_due_time(run, entries, due_ms)
 
     async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
         return await self._journal.claim_runs(runs)
@@ -303,8 +303,8 @@ class EncodedJournal:
     async def count_waiting(self, now_ms: int) -> int:
         return await self._journal.count_waiting(now_ms)
 
-    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
-        return await self._journal.reconcile_marks(after, limit)
+    async def reconcile_due_times(self, after: RunId | None, limit: int) -> RunId | None:
+        return await self._journal.reconcile_due_times(after, limit)
 
     async def oldest_run(self, after: RunId | None = None) -> RunId | None:
         return await self._journal.oldest_run(after)

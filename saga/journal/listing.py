@@ -30,7 +30,7 @@ from syncpoint.coordinator.runtime.scheduling import now_ms
 from ..core.failing import UNREADABLE, FailureKind, FailureThreshold, classify_failures
 from ..core.model import AttemptFailed, ChildBlocked, SagaCompensating, SagaParked, SagaState
 from ..core.service import ServiceIdentity
-from ..core.status import ACTIVITIES, SagaStatus, classify_mark
+from ..core.status import ACTIVITIES, SagaStatus, classify_due_time
 from ..core.timeline import ENCODED_NOTICE, Timeline, read_timeline
 from . import store
 from .codec import DELIVERY_FUNCTION
@@ -380,7 +380,7 @@ async def iter_matching_sagas(
 
 
 def _matches_start(selection: SagaSelection, run: SagaRun) -> bool:
-    if run.due_ms and selection.activity not in ("", classify_mark(run.due_ms, now_ms())):
+    if run.due_ms and selection.activity not in ("", classify_due_time(run.due_ms, now_ms())):
         return False
     if run.start.definition == DELIVERY_FUNCTION and run.ended_ms and not selection.function:
         return False

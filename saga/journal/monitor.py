@@ -28,9 +28,9 @@ from ..core.timeline import Timeline
 from .codec import is_lra
 from .retention import read_start_record
 from .store import (
-    BACKLOG_MARKS,
+    BACKLOG_DUE_TIMES,
     DUE_AT_EVENT,
-    PARKED_MARKS,
+    PARKED_DUE_TIMES,
     WOKEN_AHEAD,
     note_enqueued,
 )
@@ -77,7 +77,7 @@ async def read_status(
     timeline = note_enqueued(await read_or_park(run, read_timeline), run)
     waiting = create_status(run, is_lra=is_lra)
     status = waiting.with_timeline(timeline)
-    if run.due_ms not in BACKLOG_MARKS:
+    if run.due_ms not in BACKLOG_DUE_TIMES:
         return status
     # Its step is not running yet. An encoded journal does not show when it reached the step.
     due_ms = None if timeline.encoded else status.due_ms
@@ -100,7 +100,7 @@ def create_status(run: SagaRun, *, is_lra: bool = False) -> SagaStatus:
         is_lra=is_lra,
         service=service.name if service else "",
         activity=SagaActivity.WAITING,
-        mark_ms=run.due_ms,
+        stored_due_ms=run.due_ms,
         parent_run=_get_parent_run(run, parent),
     )
 
@@ -114,12 +114,12 @@ def _get_parent_run(run: SagaRun, link: ParentLink | None) -> str:
 
 
 def _note_wakeup(status: SagaStatus, run: SagaRun, now_ms: int) -> SagaStatus:
-    """Take an unloaded saga's due time from its mark, since its journal may not show one."""
+    """Take an unloaded saga's due time from the log, since its journal may not show one."""
     if not status.is_unloaded or status.parked or not 0 < run.due_ms <= now_ms:
         return status
     if run.due_ms > WOKEN_AHEAD:
         return msgspec.structs.replace(status, due_ms=run.due_ms)
-    return _make_due(status, now_ms)  # the other marks are not times
+    return _make_due(status, now_ms)  # the other values are not times
 
 
 def _make_due(status: SagaStatus, now_ms: int) -> SagaStatus:
@@ -176,20 +176,20 @@ class SagaMonitor:
         async for page in pages:
             changed: list[SagaRun] = []
             for run in page:
-                if run.due_ms in BACKLOG_MARKS:
+                if run.due_ms in BACKLOG_DUE_TIMES:
                     backlog = run.due_ms, run.start.definition
                     if backlog in backlogs:  # its first saga gives its age
                         cache[run.start.run] = -1, create_status(run)
                         continue
                     backlogs.add(backlog)
                 known = self._cache.get(run.start.run) or (-1, create_status(run))
-                if known[1].mark_ms != run.due_ms:  # a mark can change without an entry
-                    entries = -1 if run.due_ms in BACKLOG_MARKS else known[0]
-                    known = entries, msgspec.structs.replace(known[1], mark_ms=run.due_ms)
+                if known[1].stored_due_ms != run.due_ms:  # it can change without an entry
+                    entries = -1 if run.due_ms in BACKLOG_DUE_TIMES else known[0]
+                    known = entries, msgspec.structs.replace(known[1], stored_due_ms=run.due_ms)
                 cache[run.start.run] = known
                 is_waiting = run.entries and now_ms < run.due_ms <= DUE_AT_EVENT
-                is_asleep = is_waiting and run.due_ms not in PARKED_MARKS
-                # A saga is marked after its last entry, and may have been read in between.
+                is_asleep = is_waiting and run.due_ms not in PARKED_DUE_TIMES
+                # A saga gets its due time after its last entry, and may have been read in between.
                 if known[0] == run.entries and not (is_asleep and known[1].is_unloaded):
                     cache[run.start.run] = known[0], _note_wakeup(known[1], run, now_ms)
                     continue

@@ -1,7 +1,7 @@
 """List the runs that a worker's scan checks, without the queues of other services.
 
-A *scan* is the periodic search for abandoned sagas; see `worker.scanner`. A run is *marked* in the
-log while it waits for a due time, and the *queue* is the log's index of those times. All services
+A *scan* is the periodic search for abandoned sagas; see `worker.scanner`. A waiting run has a
+*due time* in the log, and the *queue* is the log's index of those times. All services
 share that index, and a scan reads only one page of it, so another service's backlog could otherwise
 hide this service's overdue runs.
 """
@@ -18,13 +18,13 @@ from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.members.base import Heartbeat
 
 from ..core.service import ServiceIdentity
-from .store import BACKLOG_MARKS, get_service, get_service_name, iter_due_pages
+from .store import BACKLOG_DUE_TIMES, get_service, get_service_name, iter_due_pages
 
 _Function = TypeVar("_Function")
 
 
 class ScanListing(Generic[_Function]):
-    """Lists all unmarked runs, and the first page of the overdue ones.
+    """Lists all runs without a due time, and the first page of the overdue ones.
 
     That page normally has runs of any function, so that a scan can report one that was renamed.
     While another service's run is first in the queue, it has only those of `functions`. The
@@ -89,8 +89,8 @@ class ScanListing(Generic[_Function]):
         is_foreign = bool(overdue) and (
             self.is_of_other_named_service(overdue[0]) or not self._drop_foreign(overdue[:1])
         )
-        if overdue and overdue[0].due_ms in BACKLOG_MARKS:
-            self._own_from_ms = max(self._own_from_ms, BACKLOG_MARKS.stop)
+        if overdue and overdue[0].due_ms in BACKLOG_DUE_TIMES:
+            self._own_from_ms = max(self._own_from_ms, BACKLOG_DUE_TIMES.stop)
         else:
             self._own_from_ms = max(self._own_from_ms, 1) if is_foreign else 0
         self._first_service = get_service_name(overdue[0]) if is_foreign else ""

@@ -1,6 +1,6 @@
 """Build, write and compare start records, also for callers that lack the saga function.
 
-An enqueued saga is a start record without an entry, marked with the time at which it is due.
+An enqueued saga is a start record without an entry, stored with the time at which it is due.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from ..replay.context_variables import find_conflict
 from ..serialization import values
 from . import codec
 from .retention import read_start_record
-from .store import RETRY_INTERVAL, advance_mark
+from .store import RETRY_INTERVAL, advance_due_time
 
 MAX_SAGA_ID_BYTES = 512
 MAX_AHEAD = timedelta(days=365)
@@ -100,7 +100,7 @@ def build_start(
     due_ms = 0 if body.enqueued is None else get_started_ms(run, body)
     start = SagaStart(saga_id or run, run, name, codec.encode_start(body, run=run), due_ms)
     if body.ahead_ms and body.enqueued and not body.at_ms:
-        return msgspec.structs.replace(start, due_ms=advance_mark(SagaRun(start), due_ms))
+        return msgspec.structs.replace(start, due_ms=advance_due_time(SagaRun(start), due_ms))
     return start
 
 

@@ -67,7 +67,7 @@ A saga waits for an event, is parked in its function, which new code may fix, or
 step or compensation.
 """
 
-PARKED_MARKS = range(2**62, DUE_AT_EVENT)
+PARKED_DUE_TIMES = range(2**62, DUE_AT_EVENT)
 """The due times of sagas with a parked step and a timer: the range's start plus the timer's time.
 
 Monitors would take a saga with an ordinary due time for a sleeping one, and not read its journal.
@@ -76,13 +76,13 @@ Monitors would take a saga with an ordinary due time for a sleeping one, and not
 PASSED_ON = 1
 """The due time of a saga that a scan has passed on. It precedes all new work."""
 
-BACKLOG_MARKS = range(2, 2**32 - 1)
+BACKLOG_DUE_TIMES = range(2, 2**32 - 1)
 """The due times of sagas that wait for a limit, one per key; see the worker's `backlog.py`."""
 
-WOKEN_AHEAD = BACKLOG_MARKS.stop
+WOKEN_AHEAD = BACKLOG_DUE_TIMES.stop
 """The due time of a saga with a head start that is woken or passed on. It precedes all new work.
 
-To 0.5.0 it is a backlog mark, so the monitors of that release do not take it for a time either.
+To 0.5.0 it is the due time of a backlog, so its monitors do not take it for a real time either.
 """
 
 
@@ -94,8 +94,8 @@ def get_ahead_ms(run: SagaRun) -> int:
         return 0
 
 
-def advance_mark(run: SagaRun, due_ms: int) -> int:
-    """Return the mark of a saga that is due: `due_ms`, unless it has a head start. Idempotent."""
+def advance_due_time(run: SagaRun, due_ms: int) -> int:
+    """Return the time to store for a due saga: `due_ms`, less any head start. Idempotent."""
     if not get_ahead_ms(run):
         return due_ms
     if run.entries or due_ms == PASSED_ON:
@@ -105,13 +105,13 @@ def advance_mark(run: SagaRun, due_ms: int) -> int:
     return min(due_ms, max(started_ms - body.ahead_ms, WOKEN_AHEAD + 1))
 
 
-def choose_idle_mark(state: SagaJournalState, until_ms: float) -> int:
+def choose_idle_due_time(state: SagaJournalState, until_ms: float) -> int:
     """Return the due time with which to unload a saga whose next timer is at `until_ms`."""
-    has_timer = until_ms < PARKED_MARKS.stop - PARKED_MARKS.start
+    has_timer = until_ms < PARKED_DUE_TIMES.stop - PARKED_DUE_TIMES.start
     if state.cause is not None:
         return DUE_AT_INTERVENTION
     if state.parked_steps:
-        return PARKED_MARKS.start + int(until_ms) if has_timer else DUE_AT_INTERVENTION
+        return PARKED_DUE_TIMES.start + int(until_ms) if has_timer else DUE_AT_INTERVENTION
     return int(until_ms) if has_timer else DUE_AT_EVENT
 
 
@@ -122,7 +122,7 @@ async def iter_due_pages(
     functions: Collection[str] | None = None,
     size: int = 0,
 ) -> AsyncIterator[Sequence[SagaRun]]:
-    """Yield the unfinished runs with a due time in this range. An unmarked run has the time 0."""
+    """Yield the unfinished runs with a due time in this range. A run without one counts as 0."""
     size = size or PAGE_SIZE
     after = SagaRun(SagaStart("", RunId(id_floor(0)), ""), due_ms=first_ms) if first_ms else None
     while True:
@@ -362,8 +362,8 @@ def is_remote_child(saga: str) -> bool:
 async def wake_parent(journal: Journal, child: SagaStart, clock: Callable[[], int] = now_ms) -> str:
     """Make the unloaded saga that called a child runnable; return its id, or an empty string.
 
-    A parent in another service goes into the queue. Without a mark, the scans of all services would
-    list it for as long as its own is down or busy.
+    A parent in another service goes into the queue. Without a due time, the scans of all services
+    would list it for as long as its own is down or busy.
 
     Raises:
         LogUnavailable: Calling again is safe.
@@ -376,10 +376,12 @@ async def wake_parent(journal: Journal, child: SagaStart, clock: Callable[[], in
         parent = await find_saga_or_run(journal, child.saga.partition("/")[0])
     if parent is None or parent.ended_ms is not None:
         return ""
-    has_due_time = BACKLOG_MARKS.stop <= parent.due_ms <= DUE_AT_EVENT
-    due_ms = advance_mark(parent, clock()) if has_due_time and is_remote_child(child.saga) else 0
+    has_due_time = BACKLOG_DUE_TIMES.stop <= parent.due_ms <= DUE_AT_EVENT
+    due_ms = (
+        advance_due_time(parent, clock()) if has_due_time and is_remote_child(child.saga) else 0
+    )
     if parent.due_ms > due_ms:
-        await journal.mark_waiting(parent.start.run, parent.entries, due_ms)
+        await journal.set_due_time(parent.start.run, parent.entries, due_ms)
     return parent.start.saga
 
 
@@ -401,7 +403,7 @@ def note_enqueued(timeline: Timeline, run: SagaRun) -> Timeline:
         return timeline
     if run.due_ms > PASSED_ON and not run.entries and not get_ahead_ms(run):
         timeline.queued_ms = run.due_ms
-    else:  # an event or a cancellation has removed its mark, or a head start has moved it
+    else:  # an event or a cancellation has removed its due time, or a head start moved it
         with suppress(ValueError):
             if (body := envelopes.outline_start(run.start)).enqueued is not None:
                 timeline.queued_ms = max(body.at_ms, id_time_ms(TransactionId(run.start.run)))

@@ -15,7 +15,7 @@ from syncpoint.coordinator.members.releases import Feature, supports
 from syncpoint.coordinator.model import MemberId
 
 from ..core.status import UNOWNED_AFTER_MS, SagaStatus
-from .store import BACKLOG_MARKS
+from .store import BACKLOG_DUE_TIMES
 
 MAX_FUNCTIONS = 64
 MAX_REJECTED = 100
@@ -86,7 +86,11 @@ class WorkerDirectory:
 
     def is_unowned(self, status: SagaStatus, now_ms: int) -> bool:
         """Return whether a saga is due, and no process runs it or will do so once it has room."""
-        if status.due_ms is None or status.owner in self.alive or status.mark_ms in BACKLOG_MARKS:
+        if (
+            status.due_ms is None
+            or status.owner in self.alive
+            or status.stored_due_ms in BACKLOG_DUE_TIMES
+        ):
             return False
         return now_ms - status.due_ms > self.grace_ms and not self._has_worker(status)
 

@@ -226,8 +226,8 @@ class SagaDriver:
             for step, (call, task) in reversed(self._calls.items())  # the oldest wait first
         )
 
-    def find_backlog_mark(self) -> int | None:
-        """Return the mark to unload the saga with, if it only waits for a limit, as recorded."""
+    def find_backlog_due_time(self) -> int | None:
+        """Return the due time to unload the saga with, if its only recorded wait is for a limit."""
         if self.is_started_directly or not len(self._calls) == len(self.admissions) == 1:
             return None
         if self.ahead_ms:  # a backlog in the log is ordered by age alone
@@ -237,7 +237,7 @@ class SagaDriver:
         if admission.queue is None or not (admission.is_noted and machine.is_written):
             return None
         has_work = self._tasks or self._events or machine.journal_state.children.attached
-        return None if has_work or machine.has_timers else admission.queue.backlog_mark
+        return None if has_work or machine.has_timers else admission.queue.backlog_due_ms
 
     def find_failing_participants(self) -> set[str] | None:
         """Return what the steps that cannot connect need, or None if the saga must stay here.

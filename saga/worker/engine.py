@@ -4,9 +4,10 @@ Any process of a service may continue any of its sagas, and none of another serv
 liveness only determines who should try a takeover; the journal decides who owns the saga. `scanner`
 finds abandoned sagas, `queue` claims due ones, and `takeovers` continues both.
 
-A saga that waits for long is *unloaded*: its owner gives it up with an entry, and then marks it in
-the log with its due time. Scans list only unmarked and due sagas, and any entry removes the mark. A
-process that dies between the two writes leaves a saga without an owner, which the next scan loads.
+A saga that waits for long is *unloaded*: its owner gives it up with an entry, and then stores its
+due time in the log. Scans skip the sagas that are not due yet, and any entry removes the due time.
+A process that dies between the two writes leaves a saga without an owner, which the next scan
+loads.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from ..journal import codec
 from ..journal.envelopes import with_payload_codec
 from ..journal.retention import build_tombstone, purge_sagas
 from ..journal.starts import get_arguments, unconfirmed_start_error, write_start
-from ..journal.store import append_events, choose_idle_mark
+from ..journal.store import append_events, choose_idle_due_time
 from ..journal.workers import describe_worker
 from ..log_records import log_saga
 from ..registry import SagaRegistry
@@ -362,8 +363,10 @@ class SagaEngine:
             idle = [driver for driver in self.drivers.values() if self._should_unload(driver)]
             # As many at a time as the queue claims, or a burst would collect in memory.
             await run_in_batches(self._unload, idle, MAX_BATCH)
-            marks = ((run, driver.find_backlog_mark()) for run, driver in self.drivers.items())
-            excess = self.queue.backlogs.iter_excess((run, mark) for run, mark in marks if mark)
+            waiters = (
+                (run, driver.find_backlog_due_time()) for run, driver in self.drivers.items()
+            )
+            excess = self.queue.backlogs.iter_excess((run, due) for run, due in waiters if due)
             await run_in_batches(self._move_to_backlog, list(excess), MAX_BATCH)
 
     def is_old_enough_to_unload(self, run: RunId) -> bool:
@@ -382,12 +385,13 @@ class SagaEngine:
     async def _unload(self, driver: SagaDriver) -> None:
         if not self._should_unload(driver):
             return  # it got work while earlier batches were written
-        due_ms = choose_idle_mark(driver.machine.journal_state, driver.machine.idle_until_ms)
+        due_ms = choose_idle_due_time(driver.machine.journal_state, driver.machine.idle_until_ms)
         await self.give_up(driver, due_ms)
 
     async def _move_to_backlog(self, run: RunId) -> None:
-        if (driver := self.drivers.get(run)) is not None and (mark := driver.find_backlog_mark()):
-            await self.give_up(driver, mark)
+        driver = self.drivers.get(run)
+        if driver is not None and (due_ms := driver.find_backlog_due_time()):
+            await self.give_up(driver, due_ms)
 
     async def give_up(self, driver: SagaDriver, due_ms: int) -> None:
         """Unload a saga. The driver stays until that is recorded, since another entry may win."""
@@ -395,12 +399,12 @@ class SagaEngine:
         number = driver.machine.next_entry
         # Read before `drop` cancels the calls that wait for them.
         children = driver.list_awaited_children()
-        # Between the entry and the mark, the saga looks abandoned to this process's scans.
+        # Between the entry and the due time, the saga looks abandoned to this process's scans.
         self.watched.begin_owner_change(run)
         try:
             if await append_events(self.journal, run, number, (UNLOADED,), self.clock.now_ms):
                 driver.drop()
-                await self.child_waits.mark_unloaded(run, number + 1, due_ms, children)
+                await self.child_waits.set_parent_due_time(run, number + 1, due_ms, children)
                 self.watched.forget(run)  # a whole backlog may pass through between two scans
         finally:
             self.watched.end_owner_change(run)

@@ -46,7 +46,7 @@ from ..journal.store import (
     DUE_AT_DEPLOY,
     DUE_AT_EVENT,
     DUE_AT_INTERVENTION,
-    PARKED_MARKS,
+    PARKED_DUE_TIMES,
     PASSED_ON,
     iter_due_pages,
     read_summary,
@@ -244,18 +244,18 @@ class SagaCensusJob:
         if not self._is_helping:
             self._stats.censuses.pop(self._monitor, None)
 
-    async def _iter_marked(self, *ranges: tuple[int, int]) -> AsyncIterator[Sequence[SagaRun]]:
+    async def _iter_due_ranges(self, *ranges: tuple[int, int]) -> AsyncIterator[Sequence[SagaRun]]:
         for bounds in ranges:
             async for page in iter_due_pages(self._host.journal, *bounds, self._functions):
                 yield page
 
     async def _iter_runnable(self, at_ms: int) -> AsyncIterator[Sequence[SagaRun]]:
-        """Yield the unmarked and due sagas. While there are none, skip other services' queues."""
+        """Yield the sagas that need not wait. While there are none, skip other services' queues."""
         began = self._clock()
         first_ms = self._cursor.get_first_ms(began)
         ranges = [(0, at_ms)] if first_ms == PASSED_ON else [(0, 0), (first_ms, at_ms)]
         next_ms = at_ms - LATE_WRITE_MS
-        async for page in self._iter_marked(*ranges):
+        async for page in self._iter_due_ranges(*ranges):
             if page:
                 next_ms = PASSED_ON
             yield page
@@ -268,15 +268,15 @@ class SagaCensusJob:
         read = partial(read_status, read_timeline=partial(read_summary, host.journal))
         at_ms = host.clock.now_ms()
         if self._started_at >= self._recount_at:
-            later = self._iter_marked(
-                (at_ms + 1, PARKED_MARKS[0] - 1), (DUE_AT_EVENT, DUE_AT_EVENT)
+            later = self._iter_due_ranges(
+                (at_ms + 1, PARKED_DUE_TIMES[0] - 1), (DUE_AT_EVENT, DUE_AT_EVENT)
             )
             self._waiting = await count_unloaded(later, SagaActivity.WAITING)
             self._recount_at = clock() + (clock() - self._started_at) * RECOUNT_DELAY_FACTOR
             self._started_at = clock()
         await monitor.track(self._iter_runnable(at_ms), read, at_ms)
-        stopped = self._iter_marked(
-            (PARKED_MARKS[0], PARKED_MARKS[-1]), (DUE_AT_DEPLOY, DUE_AT_INTERVENTION)
+        stopped = self._iter_due_ranges(
+            (PARKED_DUE_TIMES[0], PARKED_DUE_TIMES[-1]), (DUE_AT_DEPLOY, DUE_AT_INTERVENTION)
         )
         unloaded = self._waiting + await count_unloaded(stopped, SagaActivity.PARKED)
         statuses = monitor.statuses

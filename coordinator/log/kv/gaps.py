@@ -64,12 +64,12 @@ class IndexGaps:
         self._checked_at = self._clock()
         self._since_ms = now_ms() - LOOKBACK_MS
         layout = store.layout
-        marked = _TimeIndex(layout.due.start, _DUE_TIME_BYTES)
-        unmarked = _TimeIndex(marked.key(0), _ID_TIME_BYTES)
+        by_due_time = _TimeIndex(layout.due.start, _DUE_TIME_BYTES)
+        without_due_time = _TimeIndex(by_due_time.key(0), _ID_TIME_BYTES)
         self._groups = (
             _IndexGroup(_TimeIndex(layout.pending.start, _ID_TIME_BYTES)),
-            _IndexGroup(_TimeIndex(layout.active_runs.start, _ID_TIME_BYTES), unmarked),
-            _IndexGroup(marked),
+            _IndexGroup(_TimeIndex(layout.active_runs.start, _ID_TIME_BYTES), without_due_time),
+            _IndexGroup(by_due_time),
         )
 
     async def find_gaps(self, gets: Sequence[Get]) -> list[KeyRange]:

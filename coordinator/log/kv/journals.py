@@ -6,9 +6,10 @@ exist. `ended/RUN` holds the end time of an ended run, and the index `ending/TIM
 by it. A run with neither `going/` nor `ended/` waits for the outcome of a last resource, and is
 indexed by `awaiting/TRANSACTION RUN`.
 
-`going/RUN` is empty unless the run is marked as waiting; then it holds the due time and the length
+`going/RUN` is empty unless the run is waiting; then it holds the due time and the length
 of the journal. `due/TIME RUN` indexes the runs in progress by that time, or by 0, and holds the
-name of the function. Releases before 0.4.0 ignore both, and `reconcile_marks` catches up with them.
+name of the function. Releases before 0.4.0 ignore both, and `reconcile_due_times` catches up with
+them.
 
 Where a range delete is not atomic, a run is purged in two steps. The first deletes the run and
 writes its tombstone. The second deletes its entries and claims, and last `ending/`, by which any
@@ -107,7 +108,7 @@ def build_starts(
             if awaits:
                 changes.append(Put(layout.awaiting.key(awaits + run), start.saga.encode()))
             else:
-                changes.append(Put(layout.active_runs.key(run), encode_mark(due_ms, 0)))
+                changes.append(Put(layout.active_runs.key(run), encode_due_time(due_ms, 0)))
             changes.append(Put(due_key(run, due_ms, layout), start.definition.encode()))
         taken += (*keys, tombstone)
     return [is_absent(key) for key in dict.fromkeys(taken)], changes
@@ -188,8 +189,8 @@ async def append(
     id = pack_id(run)
     key = entry_key(id, number, layout)
     # This also fails if the run has ended or was purged, because its key is then absent.
-    is_unmarked = has_value(layout.active_runs.key(id), b"")
-    compares = [is_unmarked, is_absent(key)]
+    has_no_due_time = has_value(layout.active_runs.key(id), b"")
+    compares = [has_no_due_time, is_absent(key)]
     if number:
         compares.append(is_present(entry_key(id, number - 1, layout)))
     changes: list[Put | Delete] = [Put(key, entry)]
@@ -210,8 +211,8 @@ async def append(
             return None
         if number > summary.entries or summary.ended_ms is not None:
             raise out_of_sequence_error(number, summary)
-        if summary.due_ms:  # the mark goes first, so that an interruption loses only a hint
-            await mark_waiting(store, run, number, 0)
+        if summary.due_ms:  # the due time goes first, so an interruption loses only a hint
+            await set_due_time(store, run, number, 0)
 
 
 def build_end_puts(run: bytes, ended_ms: int, layout: Keyspace) -> tuple[Put, Put]:
@@ -360,18 +361,18 @@ def due_key(run: bytes, due_ms: int, layout: Keyspace) -> bytes:
     return layout.due.key(due_ms.to_bytes(_TIME_BYTES, "big") + run)
 
 
-def encode_mark(due_ms: int, entries: int) -> bytes:
+def encode_due_time(due_ms: int, entries: int) -> bytes:
     """Encode the value of `going/RUN`."""
-    mark = due_ms.to_bytes(_TIME_BYTES, "big") + entries.to_bytes(_NUMBER_BYTES, "big")
-    return mark if due_ms else b""
+    encoded = due_ms.to_bytes(_TIME_BYTES, "big") + entries.to_bytes(_NUMBER_BYTES, "big")
+    return encoded if due_ms else b""
 
 
-def decode_mark(value: bytes) -> tuple[int, int]:
-    """Reverse `encode_mark`."""
+def decode_due_time(value: bytes) -> tuple[int, int]:
+    """Reverse `encode_due_time`."""
     return int.from_bytes(value[:_TIME_BYTES], "big"), int.from_bytes(value[_TIME_BYTES:], "big")
 
 
-async def mark_waiting(store: LogStore, run: RunId, entries: int, due_ms: int) -> bool:
+async def set_due_time(store: LogStore, run: RunId, entries: int, due_ms: int) -> bool:
     layout = store.layout
     id = pack_id(run)
     length = [is_absent(entry_key(id, entries, layout))]
@@ -391,31 +392,31 @@ async def mark_waiting(store: LogStore, run: RunId, entries: int, due_ms: int) -
 
 async def claim(store: LogStore, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
     layout = store.layout
-    marked = [run for run in runs if run.due_ms]
+    waiting = [run for run in runs if run.due_ms]
     steps = []
-    for run in marked:
+    for run in waiting:
         id = pack_id(run.start.run)
-        mark = encode_mark(run.due_ms, run.entries)
+        encoded = encode_due_time(run.due_ms, run.entries)
         going = layout.active_runs.key(id)
         changes = (
             Put(going, b""),
             Put(due_key(id, 0, layout), run.start.definition.encode()),
             Delete(due_key(id, run.due_ms, layout)),
         )
-        steps.append(KVTransaction((has_value(going, mark),), changes))
+        steps.append(KVTransaction((has_value(going, encoded),), changes))
     outcomes = await store.write_all(steps)
-    return [run for run, outcome in zip(marked, outcomes, strict=True) if outcome.succeeded]
+    return [run for run, outcome in zip(waiting, outcomes, strict=True) if outcome.succeeded]
 
 
 def _build_move(
     going: KeyValue, record: KeyValue, due_ms: int, entries: int, layout: Keyspace
 ) -> KVTransaction:
-    """Build the write that replaces the mark in `going`, and moves the run in the index."""
+    """Build the write that replaces the due time in `going`, and moves the run in the index."""
     run = layout.active_runs.name(going.key)
-    old = due_key(run, decode_mark(going.value)[0], layout)
+    old = due_key(run, decode_due_time(going.value)[0], layout)
     new = due_key(run, due_ms, layout)
     changes = (
-        Put(going.key, encode_mark(due_ms, entries)),
+        Put(going.key, encode_due_time(due_ms, entries)),
         Put(new, decode_run(record.value).definition.encode()),
         *(() if old == new else (Delete(old),)),
     )
@@ -473,27 +474,27 @@ async def count_waiting(store: LogStore, now_ms: int) -> int:
     return result.count
 
 
-async def reconcile_marks(
+async def reconcile_due_times(
     store: LogStore, after: RunId | None, limit: int, *, is_first_pass: bool
 ) -> RunId | None:
     layout = store.layout
     active = store.layout.active_runs
     start = active.start if after is None else active.key(successor(pack_id(after)))
-    # A mark is outdated only if the next entry exists, which PostgreSQL checks in the same query.
+    # A due time is outdated only if the next entry exists. PostgreSQL checks that in one query.
     next_entry = Reference(layout.entries.start, len(active.start), _TIME_BYTES)
     hint = None if is_first_pass else next_entry
     (listing,) = await store.read_indexes(Get(start, active.end, limit, referring=hint))
     if hint and listing.more and not is_id(active.name(listing.pairs[-1].key)):
         listing = await store.read_range(Get(start, active.end, limit))  # to find the last run
     going = {id: pair for pair in listing.pairs if is_id(id := active.name(pair.key))}
-    marks = {id: decode_mark(pair.value) for id, pair in going.items()}
-    # A marked run lacks its key only in a copy of the log that an older release has made.
+    due_times = {id: decode_due_time(pair.value) for id, pair in going.items()}
+    # A waiting run lacks its key only in a copy of the log that an older release has made.
     index = {
         id: due_key(id, due_ms, layout)
-        for id, (due_ms, _) in marks.items()
+        for id, (due_ms, _) in due_times.items()
         if is_first_pass or not due_ms
     }
-    following = {id: entry_key(id, n, layout) for id, (due_ms, n) in marks.items() if due_ms}
+    following = {id: entry_key(id, n, layout) for id, (due_ms, n) in due_times.items() if due_ms}
     present = await _find_present(store, [*index.values(), *following.values()])
     unindexed = {id for id, key in index.items() if key not in present}
     wrong = [id for id in going if id in unindexed or following.get(id) in present]
@@ -568,7 +569,7 @@ def _decode_run_state(
         value = _decoder.decode(pair.value)
         start = SagaStart(value.saga, _run_id(run), value.definition, value.body)
         ended_ms = int.from_bytes(ended.pairs[0].value, "big") if ended.pairs else None
-        due_ms, _ = decode_mark(going.pairs[0].value if going.pairs else b"")
+        due_ms, _ = decode_due_time(going.pairs[0].value if going.pairs else b"")
         yield (
             SagaRun(start, entries.count, ended_ms, due_ms),
             b"" if going.pairs or ended.pairs else value.awaits,

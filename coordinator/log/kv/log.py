@@ -460,9 +460,9 @@ class KeyValueLog(ABC):
     def scan_starts(self, search: RunSearch) -> AsyncGenerator[list[ScannedStart], None]:
         return scan_starts(self._require_open(), search)
 
-    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
+    async def set_due_time(self, run: RunId, entries: int, due_ms: int) -> bool:
         return await self._run_write(
-            journals.mark_waiting(self._require_open(), run, entries, due_ms)
+            journals.set_due_time(self._require_open(), run, entries, due_ms)
         )
 
     async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
@@ -481,8 +481,8 @@ class KeyValueLog(ABC):
     async def count_waiting(self, now_ms: int) -> int:
         return await journals.count_waiting(self._require_open(), now_ms)
 
-    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
-        after = await journals.reconcile_marks(
+    async def reconcile_due_times(self, after: RunId | None, limit: int) -> RunId | None:
+        after = await journals.reconcile_due_times(
             self._require_open(), after, limit, is_first_pass=not self._is_reconciled
         )
         self._is_reconciled |= after is None

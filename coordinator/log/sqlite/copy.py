@@ -59,7 +59,7 @@ ExportedPairs = Iterator[tuple[bytes, bytes]]
 
 @contextmanager
 def open_for_export(path: Path) -> Iterator[apsw.Connection]:
-    """Mark the log as moved and yield a connection. The mark is undone if the block raises.
+    """Mark the log as moved and yield a connection. That is undone if the block raises.
 
     This can be repeated after a crash. Raises `ConfigurationError` if another process has the log
     open.
@@ -150,8 +150,8 @@ def _export_claims(connection: apsw.Connection, layout: Keyspace) -> ExportedPai
 
 
 def _export_sagas(connection: apsw.Connection, layout: Keyspace) -> ExportedPairs:
-    has_marks = connection.table_exists("main", "saga_due")
-    due = "(SELECT due_ms FROM saga_due WHERE run = saga.run)" if has_marks else "0"
+    has_due_times = connection.table_exists("main", "saga_due")
+    due = "(SELECT due_ms FROM saga_due WHERE run = saga.run)" if has_due_times else "0"
     rows = connection.execute(
         f"SELECT run, id, definition, body, awaits, ended_ms, ifnull({due}, 0), "
         "(SELECT ifnull(max(number) + 1, 0) FROM entry WHERE run = saga.run) FROM saga"
@@ -164,7 +164,7 @@ def _export_sagas(connection: apsw.Connection, layout: Keyspace) -> ExportedPair
         if awaits:
             yield layout.awaiting.key(awaits + run), saga.encode()
         elif ended_ms is None:
-            yield layout.active_runs.key(run), journals.encode_mark(due_ms, entries)
+            yield layout.active_runs.key(run), journals.encode_due_time(due_ms, entries)
         else:
             for put in journals.build_end_puts(run, ended_ms, layout):
                 yield put.key, put.value
@@ -302,10 +302,10 @@ class SQLiteImporter:
         number = int.from_bytes(name[TRANSACTION_BYTES:], "big")
         self._execute("INSERT INTO entry VALUES (?, ?, ?)", run, number, entry)
 
-    def _import_active_run(self, run: bytes, mark: bytes) -> None:
+    def _import_active_run(self, run: bytes, value: bytes) -> None:
         self._execute("UPDATE saga SET awaits = NULL WHERE run = ?", run)
-        due_ms, entries = journals.decode_mark(mark)
-        self._store.journals.mark_waiting(run, entries, due_ms)
+        due_ms, entries = journals.decode_due_time(value)
+        self._store.journals.set_due_time(run, entries, due_ms)
 
     def _import_end_time(self, run: bytes, when: bytes) -> None:
         ended_ms = int.from_bytes(when, "big")

@@ -96,7 +96,7 @@ JOIN (
     ORDER BY due_ms, run LIMIT ?5
 ) AS page USING (run) ORDER BY page.due_ms, run
 """
-_MARK = """
+_SET_DUE_TIME = """
 UPDATE saga_due SET due_ms = ?3
 WHERE run = ?1 AND (SELECT awaits IS NULL FROM saga WHERE run = ?1)
     AND ?2 = (SELECT ifnull(max(number) + 1, 0) FROM entry WHERE run = ?1)
@@ -146,7 +146,7 @@ class SQLiteJournals:
         self._connection.execute(_INSERT, values)
         is_new = self._connection.changes() == 1
         if is_new and start.due_ms:
-            self.mark_waiting(run, 0, start.due_ms)
+            self.set_due_time(run, 0, start.due_ms)
         return is_new
 
     def _select_runs(self, clause: str, values: tuple[str | bytes | int, ...]) -> list[SagaRun]:
@@ -225,13 +225,13 @@ class SQLiteJournals:
                     break
         return starts
 
-    def mark_waiting(self, run: bytes, entries: int, due_ms: int) -> bool:
-        self._connection.execute(_MARK, (run, entries, clamp_due(due_ms)))
+    def set_due_time(self, run: bytes, entries: int, due_ms: int) -> bool:
+        self._connection.execute(_SET_DUE_TIME, (run, entries, clamp_due(due_ms)))
         return self._connection.changes() == 1
 
     def claim(self, run: SagaRun) -> bool:
         values = pack_run(run.start.run), run.entries, 0, run.due_ms
-        self._connection.execute(f"{_MARK} AND due_ms = ?4 AND due_ms > 0", values)
+        self._connection.execute(f"{_SET_DUE_TIME} AND due_ms = ?4 AND due_ms > 0", values)
         return self._connection.changes() == 1
 
     def runnable(

@@ -399,9 +399,9 @@ class SQLiteLog:
     async def _read_starts(self, search: RunSearch) -> list[ScannedStart]:
         return await self._read(lambda store: store.journals.read_starts(search))
 
-    async def mark_waiting(self, run: RunId, entries: int, due_ms: int) -> bool:
+    async def set_due_time(self, run: RunId, entries: int, due_ms: int) -> bool:
         key = pack_id(run)
-        return await self._write(lambda store: store.journals.mark_waiting(key, entries, due_ms))
+        return await self._write(lambda store: store.journals.set_due_time(key, entries, due_ms))
 
     async def claim_runs(self, runs: Sequence[SagaRun]) -> Sequence[SagaRun]:
         return await self._write(lambda store: [*filter(store.journals.claim, runs)])
@@ -421,9 +421,9 @@ class SQLiteLog:
     async def count_waiting(self, now_ms: int) -> int:
         return await self._read(lambda store: store.journals.count_waiting(now_ms))
 
-    async def reconcile_marks(self, after: RunId | None, limit: int) -> RunId | None:
+    async def reconcile_due_times(self, after: RunId | None, limit: int) -> RunId | None:
         self._require_open()
-        return None  # triggers keep the marks up to date for every release
+        return None  # triggers keep the due times up to date for every release
 
     async def oldest_run(self, after: RunId | None = None) -> RunId | None:
         return await self._read(lambda store: store.journals.oldest(after))

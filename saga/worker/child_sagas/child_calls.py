@@ -5,10 +5,10 @@ the end. Links, cancellation and replay are therefore those of any child of a st
 0.3.0 lack the step, and leave its saga to another process. A child in another service differs only
 in that it is enqueued, and that its outcome is validated.
 
-A parent that only waits for children is *unloaded*: it leaves the worker's memory, and is marked in
-the log as waiting, without an owner. A child must wake it, even if the child ends at that very
-moment. Each side writes before it reads, so that one sees the other: the parent is marked and then
-checks its children, and a child ends and then wakes the parent. The child also wakes the
+A parent that only waits for children is *unloaded*: it leaves the worker's memory, and is recorded
+in the log as waiting, without an owner. A child must wake it, even if the child ends at that very
+moment. Each side writes before it reads, so that one sees the other: the parent sets its due time
+and then checks its children, and a child ends and then wakes the parent. The child also wakes the
 parent before it ends, in case its process dies between the two writes. A due time covers the
 remaining crashes, and children that an older release ends. It is hours away while a remote child
 waits in the log: no process is then between those two writes, and the backlog of a service that is
@@ -353,17 +353,17 @@ class ChildWaits:
             if parent := await wake_parent(self._engine.journal, child, self._engine.clock.now_ms):
                 await self._engine.takeovers.load(parent)
 
-    async def mark_unloaded(
+    async def set_parent_due_time(
         self, parent: RunId, entries: int, due_ms: int, children: Sequence[SagaRun]
     ) -> None:
-        """Mark an unloaded saga with its due time, unless one of its `children` has ended."""
+        """Store the due time of an unloaded saga, unless one of its `children` has ended."""
         journal = self._engine.journal
         due_ms = min(due_ms, await self._choose_recheck_ms(children))
-        await journal.mark_waiting(parent, entries, due_ms)
-        # Checked after every mark, which may have overwritten the wake-up by a child.
+        await journal.set_due_time(parent, entries, due_ms)
+        # Checked after every write, which may have overwritten the wake-up by a child.
         while (earlier_ms := await self._choose_recheck_ms(children)) < due_ms:
             due_ms = earlier_ms
-            await journal.mark_waiting(parent, entries, due_ms)
+            await journal.set_due_time(parent, entries, due_ms)
 
     async def _choose_recheck_ms(self, children: Sequence[SagaRun]) -> int:
         """Return when to load a parent that no child wakes. If one has ended, that is now."""

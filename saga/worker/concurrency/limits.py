@@ -53,7 +53,7 @@ from syncpoint.coordinator.runtime.scheduling import run_background_job
 from ...definition.options import Limit
 from ...definition.step import StepFunction
 from ..clock import CancellableTimer, WorkerClock
-from .backlog import derive_mark
+from .backlog import derive_due_time
 from .priority import WaiterQueue
 
 logger = logging.getLogger("syncpoint.sagas")
@@ -194,7 +194,7 @@ class LimitQueue:
         self._limit = limit
         self._key = key
         self._claim = Claim(LIMITS, f"{limit.name}/{key}")
-        self.backlog_mark = derive_mark(self._claim.key)
+        self.backlog_due_ms = derive_due_time(self._claim.key)
         self.stats = self._engine.stats.sagas.limits[limit.name]
         self._waiters: WaiterQueue[asyncio.Future[None]] = WaiterQueue()
         self._running = 0

@@ -3,8 +3,8 @@
 Such a saga is ordered as if it had begun to wait that much earlier. Whatever has waited for longer
 still precedes it, so nothing starves.
 
-A mark gets the head start only once its saga is due; see `advance_mark`. Until then it is the true
-time, so no release loads the saga early, and no poll has to skip it.
+A due time gets the head start only once its saga is due; see `advance_due_time`. Until then it is
+the true time, so no release loads the saga early, and no poll has to skip it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.jobs import Pause
 
-from ...journal.store import WOKEN_AHEAD, advance_mark, get_ahead_ms, iter_due_pages
+from ...journal.store import WOKEN_AHEAD, advance_due_time, get_ahead_ms, iter_due_pages
 from ..polling import run_in_batches
 
 if TYPE_CHECKING:
@@ -70,10 +70,10 @@ class HeadStartSearch:
         self._advanced_to_ms = last_ms
 
     async def _advance(self, run: SagaRun) -> None:
-        mark = advance_mark(run, run.due_ms)
-        if mark < run.due_ms and self._host.queue.can_run(run):
-            await self._host.journal.mark_waiting(run.start.run, run.entries, mark)
-            self._host.queue.on_marked(mark)
+        advanced_ms = advance_due_time(run, run.due_ms)
+        if advanced_ms < run.due_ms and self._host.queue.can_run(run):
+            await self._host.journal.set_due_time(run.start.run, run.entries, advanced_ms)
+            self._host.queue.on_due_time_set(advanced_ms)
 
     async def list_first(self, room: int) -> list[SagaRun]:
         """Return those that only passed-on sagas and the backlogs of limits precede."""

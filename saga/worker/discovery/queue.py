@@ -2,8 +2,8 @@
 
 The queue is the log's index of due times. It holds enqueued sagas, those that were *unloaded* from
 memory to wait and whose timer is due, and those that a scan found without an owner and passed on. A
-worker claims a batch by removing the marks, which only one can do. If it dies before it writes an
-entry, a scan finds the sagas.
+worker claims a batch by removing the due times, which only one can do. If it dies before it writes
+an entry, a scan finds the sagas.
 
 The processes that have the same code rank themselves for each run by a hash. The first claims it
 immediately, and the others only if it stays in the queue. While the queue is empty, only a few
@@ -49,7 +49,7 @@ from ...journal.store import (
     DUE_AT_EVENT,
     PASSED_ON,
     WOKEN_AHEAD,
-    advance_mark,
+    advance_due_time,
     append_events,
     get_ahead_ms,
     get_service,
@@ -92,7 +92,7 @@ UNFIT_SWEEPS = 3
 UNSHARED_SAGAS = 4
 """The sagas that the first elected process runs regardless of rank, while no other one polls."""
 
-_PASSED_MARKS = PASSED_ON, WOKEN_AHEAD
+_PASSED_DUE_TIMES = PASSED_ON, WOKEN_AHEAD
 
 
 class WorkQueue:
@@ -159,8 +159,8 @@ class WorkQueue:
 
     def on_wait_ended(self, run: RunId) -> None:
         """Load more of a limit's backlog if this saga was from one that is now running low."""
-        if (mark := self.backlogs.remove(run)) is not None:
-            self._cursor.include(mark)
+        if (due_ms := self.backlogs.remove(run)) is not None:
+            self._cursor.include(due_ms)
             self.on_work()
 
     def on_work(self) -> None:
@@ -178,17 +178,17 @@ class WorkQueue:
             self._is_ready(SagaRun(start))
 
     def on_committed(self, start: SagaStart) -> None:
-        """Queue a saga that a transaction has enqueued. A delegated decision stores no mark."""
+        """Queue a saga that a transaction has enqueued. A delegated decision stores no due time."""
 
-        async def mark() -> None:
+        async def set_due_time() -> None:
             with suppress(LogUnavailable):  # a scan passes it on
                 found = await self._host.journal.find_saga(start.saga)
                 due_ms = self._advance_if_due(SagaRun(start), start.due_ms)
                 if found is not None and not (found.entries or 0 < found.due_ms <= due_ms):
-                    await self._host.journal.mark_waiting(start.run, 0, due_ms)
+                    await self._host.journal.set_due_time(start.run, 0, due_ms)
             self.on_enqueued(start)
 
-        self._engine.run_until_closed(mark())
+        self._engine.run_until_closed(set_due_time())
 
     def can_run(self, saga_run: SagaRun) -> bool:
         """Return whether this process has the saga's code and key, and has not failed at it."""
@@ -206,7 +206,7 @@ class WorkQueue:
         return not (service and self._registry.services.explain_foreign(service, saga))
 
     def find_due_ms(self, saga_run: SagaRun, entries: Sequence[JournalEntry]) -> int:
-        """Return the start time of a saga that lost its mark too early, as to an event, or 0."""
+        """Return the start time of a saga that lost its due time early, as to an event, or 0."""
         at_ms = codec.decode_start(saga_run.start.body, run=saga_run.start.run).at_ms
         return at_ms if at_ms > self._host.clock.now_ms() and may_wait(entries) else 0
 
@@ -221,14 +221,14 @@ class WorkQueue:
         """Put a saga without an owner into the queue."""
         due_ms = self._advance_if_due(saga_run, due_ms)
         with suppress(LogUnavailable):  # the next scan retries
-            await self._host.journal.mark_waiting(saga_run.start.run, saga_run.entries, due_ms)
-        self.on_marked(due_ms)
+            await self._host.journal.set_due_time(saga_run.start.run, saga_run.entries, due_ms)
+        self.on_due_time_set(due_ms)
 
     def _advance_if_due(self, saga_run: SagaRun, due_ms: int) -> int:
-        return advance_mark(saga_run, due_ms) if due_ms <= self._host.clock.now_ms() else due_ms
+        return advance_due_time(saga_run, due_ms) if due_ms <= self._host.clock.now_ms() else due_ms
 
-    def on_marked(self, due_ms: int) -> None:
-        """Look at the queue from a mark that this process has written."""
+    def on_due_time_set(self, due_ms: int) -> None:
+        """Look at the queue from a due time that this process has written."""
         self._cursor.include(due_ms)
         self._job.note(RoundResult.PROGRESS)
         self._job.wake()
@@ -313,7 +313,7 @@ class WorkQueue:
         """Start the sagas that no other process claims first, and return their number."""
         if not chosen or not (chosen := await self._host.fitness.drop_released(chosen)):
             return 0
-        # Before the claim removes their marks, after which a scan would see them as abandoned.
+        # Before the claim removes their due times, after which they look abandoned to a scan.
         self._starting.update(saga_run.start.run for saga_run in chosen)
         try:
             claimed = await self._host.journal.claim_runs(chosen)
@@ -441,7 +441,8 @@ class WorkQueue:
             return False
         body = codec.decode_start(saga_run.start.body, run=run)
         self._has_seen_head_start |= body.ahead_ms > 0
-        if body.at_ms <= host.clock.now_ms() or saga_run.due_ms in _PASSED_MARKS:  # or cancelled
+        is_passed_on = saga_run.due_ms in _PASSED_DUE_TIMES  # or cancelled
+        if body.at_ms <= host.clock.now_ms() or is_passed_on:
             return True
         if host.clock.source is None and self._registry.runs_sagas and run not in self._timed:
             self._timed.add(run)  # a test's clock skips only to timers in memory
@@ -472,7 +473,7 @@ class WorkQueue:
             waited_ms = max(host.clock.now_ms() - get_started_ms(start.run, body), 0)
             stats.functions[stats.labels.function(start.definition)].queued.add(waited_ms / 1000)
         # After a first claim that came to nothing, a takeover note guards against a crash loop.
-        if entries or saga_run.due_ms in _PASSED_MARKS:
+        if entries or saga_run.due_ms in _PASSED_DUE_TIMES:
             await host.takeovers.continue_claimed(saga_run, entries)
         elif body.is_input and (valid := self.validate(saga_run, entries)):
             await self.record_validation(saga_run, entries, valid)

@@ -78,7 +78,7 @@ GRACE_PROBLEM = "a saga waits for an owner that has stopped sending heartbeats"
 
 RECONCILE_DELAY_FACTOR = 100
 MIN_RECONCILE_SCANS = 5
-RECONCILED_MARKS_PER_SCAN = 4
+RECONCILED_RUNS_PER_SCAN = 4
 """The average rate while no old release is a member, unless a pass would then be too late."""
 MAX_RECONCILE_DELAY = 600.0
 
@@ -406,7 +406,7 @@ class SagaScanner:
             with suppress(ValueError):
                 state = SagaJournalState.from_entries(await read_entries(self._host.journal, run))
                 if state.parked:
-                    await self._host.journal.mark_waiting(run, saga_run.entries, DUE_AT_DEPLOY)
+                    await self._host.journal.set_due_time(run, saga_run.entries, DUE_AT_DEPLOY)
 
     def _reconcile_if_due(self) -> None:
         """Find the sagas that releases before 0.4.0 started or woke, in the background."""
@@ -424,7 +424,7 @@ class SagaScanner:
             self._reconciling = self._host.spawn(self._reconcile())
 
     async def _reconcile(self) -> None:
-        """Check every unfinished saga's mark. A process that is not elected checks one page."""
+        """Check every unfinished saga's due time, or one page if this process is not elected."""
         clock = asyncio.get_running_loop().time
         began = clock()
         after = None if self._host.is_elected() else self._reconciled_to
@@ -433,7 +433,7 @@ class SagaScanner:
                 self._reconcile_at = due_at
                 return
             self._reconciled_at = -inf
-            while after := await self._host.journal.reconcile_marks(after, PAGE_SIZE):
+            while after := await self._host.journal.reconcile_due_times(after, PAGE_SIZE):
                 if not self._host.is_elected():
                     self._reconciled_to = after
                     return
@@ -447,7 +447,7 @@ class SagaScanner:
         """Space out the passes that only an old command line needs, which is not a member."""
         if self._reconciled_at == -inf:
             return -inf
-        scans = await self._host.journal.count_waiting(0) / RECONCILED_MARKS_PER_SCAN
+        scans = await self._host.journal.count_waiting(0) / RECONCILED_RUNS_PER_SCAN
         delay = min(scans * self._engine.settings.sweep_interval, MAX_RECONCILE_DELAY)
         return self._reconciled_at + delay
 

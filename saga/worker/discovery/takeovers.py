@@ -26,7 +26,7 @@ from ...core.state import SagaJournalState
 from ...journal.retention import read_start_record
 from ...journal.store import (
     DUE_AT_DEPLOY,
-    PARKED_MARKS,
+    PARKED_DUE_TIMES,
     PASSED_ON,
     append_events,
     iter_due_pages,
@@ -76,8 +76,8 @@ class ParkedTimers:
         host = self._host
         self._has_succeeded = False
         now_ms = host.clock.now_ms()
-        marks = PARKED_MARKS.start, PARKED_MARKS.start + now_ms + WAKE_PARKED_AHEAD_MS
-        async for page in iter_due_pages(host.journal, *marks, self._functions):
+        due_range = PARKED_DUE_TIMES.start, PARKED_DUE_TIMES.start + now_ms + WAKE_PARKED_AHEAD_MS
+        async for page in iter_due_pages(host.journal, *due_range, self._functions):
             await run_in_batches(partial(host.queue.put, due_ms=now_ms), page)
         self._has_succeeded = True
 

@@ -37,22 +37,22 @@ async def list_runnable(
 
 
 async def reconcile(log: Journal, limit: int = 2) -> None:
-    """Run one complete pass of `reconcile_marks`."""
-    after = await log.reconcile_marks(None, limit)
+    """Run one complete pass of `reconcile_due_times`."""
+    after = await log.reconcile_due_times(None, limit)
     while after is not None:
-        after = await log.reconcile_marks(after, limit)
+        after = await log.reconcile_due_times(after, limit)
 
 
 @journal_check
-async def marked_run_is_runnable_when_due(harness: LogHarness) -> None:
+async def waiting_run_is_runnable_when_due(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     assert (await list_runnable(one), await one.count_waiting(NOW)) == ([], 0)
     times = {"never": INDEFINITELY, "later": NOW + 1, "now": NOW, "past": NOW - DAY, "plain": 0}
     runs = {saga: await create_running_saga(harness, one, saga, b"first") for saga in times}
     assert await list_runnable(other) == [*times]
     for saga, due_ms in times.items():
-        assert await one.mark_waiting(runs[saga], 1, due_ms)
-        assert await one.mark_waiting(runs[saga], 1, due_ms), "asked again"
+        assert await one.set_due_time(runs[saga], 1, due_ms)
+        assert await one.set_due_time(runs[saga], 1, due_ms), "asked again"
     await reconcile(other)
     assert await list_runnable(other) == ["plain", "past", "now"]
     assert await list_runnable(other, NOW + DAY) == ["plain", "past", "now", "later"]
@@ -60,35 +60,35 @@ async def marked_run_is_runnable_when_due(harness: LogHarness) -> None:
     assert [await other.count_waiting(now) for now in (0, NOW, NOW + 1)] == [4, 2, 1]
     page = await other.sagas(None, 10)
     assert {run.start.saga: run.due_ms for run in page.runs} == times
-    assert await one.mark_waiting(runs["never"], 1, 0)
-    assert await one.mark_waiting(runs["past"], 1, 10**30)
+    assert await one.set_due_time(runs["never"], 1, 0)
+    assert await one.set_due_time(runs["past"], 1, 10**30)
     assert await list_runnable(other) == ["never", "plain", "now"]
 
 
 @journal_check
-async def mark_needs_the_length_of_a_journal_in_progress(harness: LogHarness) -> None:
+async def due_time_needs_the_length_of_a_journal_in_progress(harness: LogHarness) -> None:
     log = await harness.open()
     run = await create_running_saga(harness, log, "17", b"first")
     ended = await create_finished_saga(harness, log, "18", 10)
     for target, entries in ((run, 0), (run, 2), (ended, 2), (RunId(harness.draw()), 0)):
-        assert not await log.mark_waiting(target, entries, INDEFINITELY)
+        assert not await log.set_due_time(target, entries, INDEFINITELY)
     assert (await list_runnable(log), await log.count_waiting(NOW)) == (["17"], 0)
 
 
 @journal_check
-async def new_entry_removes_the_mark(harness: LogHarness) -> None:
+async def new_entry_removes_the_due_time(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     run = await create_running_saga(harness, one, "17", b"first")
-    assert await one.mark_waiting(run, 1, INDEFINITELY)
+    assert await one.set_due_time(run, 1, INDEFINITELY)
     assert await other.append(run, 0, b"late") == b"first"
     assert await list_runnable(one) == []
     assert await other.append(run, 1, b"event") == b"event"
     assert (await list_runnable(one), await one.count_waiting(NOW)) == (["17"], 0)
     for number in range(2, 8):
-        calls = one.mark_waiting(run, number, NOW + DAY), other.append(run, number, b"event")
+        calls = one.set_due_time(run, number, NOW + DAY), other.append(run, number, b"event")
         await asyncio.gather(*(calls if number % 2 else reversed(calls)))
         assert await list_runnable(one) == ["17"], "whichever came first"
-    assert await one.mark_waiting(run, 8, NOW + DAY)
+    assert await one.set_due_time(run, 8, NOW + DAY)
     assert await other.append(run, 8, b"done", ended_ms=10) == b"done"
     assert (await one.count_waiting(0), await list_runnable(one, INDEFINITELY)) == (0, [])
 
@@ -132,7 +132,7 @@ async def undecided_run_is_not_runnable(harness: LogHarness) -> None:
     for answer, expected in ((Verdict.ABORT, []), (Verdict.COMMIT, ["17"])):
         transaction, start = harness.draw(), replace(new_start(harness, "17"), due_ms=NOW + 1)
         await log.propose(Proposal(transaction, harness.delegated(transaction), sagas=(start,)))
-        assert not await log.mark_waiting(start.run, 0, NOW + 1)
+        assert not await log.set_due_time(start.run, 0, NOW + 1)
         await reconcile(log)
         assert (await list_runnable(log), await log.count_waiting(NOW)) == ([], 0)
         await log.record_answer(transaction, answer)

@@ -76,7 +76,7 @@ async def test_every_write_is_held(harness: LogHarness) -> None:
         "completion marks": lambda: finish_all(log, commit),
         "start": lambda: log.start_saga(new_start(harness, "new"), b"first"),
         "bulk entries": lambda: asyncio.gather(*(log.append(run, 1, b"next") for run in runs)),
-        "due mark": lambda: log.mark_waiting(runs[0], 2, 2**41),
+        "due mark": lambda: log.set_due_time(runs[0], 2, 2**41),
         "waking entry": lambda: log.append(runs[0], 2, b"event"),
         "last entry": lambda: log.append(runs[1], 2, b"done", ended_ms=1),
         "purge of sagas": lambda: log.forget_sagas(9, ended_before_ms=2, keep=lambda *_: b""),

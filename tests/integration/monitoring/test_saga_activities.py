@@ -24,7 +24,7 @@ from syncpoint.saga.core.model import (
     SagaParked,
     StepFailure,
 )
-from syncpoint.saga.journal.store import BACKLOG_MARKS, DUE_AT_EVENT
+from syncpoint.saga.journal.store import BACKLOG_DUE_TIMES, DUE_AT_EVENT
 from syncpoint.saga.worker.discovery.queue import PASSED_ON
 from tests.support.operations.server_app import ServerHarness
 from tests.support.saga.journals import JournalFile, started
@@ -209,17 +209,17 @@ async def test_commands_select_by_activity_and_show_load(journals, full_worker):
     assert sorted(json.loads(preview)["sagas"]) == EXPECTED["queued"]
 
 
-async def test_activity_follows_a_mark_that_changes_without_an_entry(server, journals):
+async def test_activity_follows_a_due_time_that_changes_without_an_entry(server, journals):
     run = await asyncio.to_thread(journals.write, "order", started("charge"), UNLOADED)
     marks = {
         PASSED_ON: "queued",
         DUE_AT_EVENT: "sleeping",
-        BACKLOG_MARKS.start: "queued",
+        BACKLOG_DUE_TIMES.start: "queued",
         now_ms() + 86_400_000: "sleeping",
         now_ms() - 1_000: "queued",
     }
-    for mark_ms, activity in marks.items():
-        await server.coordinator.engine().log.mark_waiting(run, 3, mark_ms)
+    for stored_due_ms, activity in marks.items():
+        await server.coordinator.engine().log.set_due_time(run, 3, stored_due_ms)
         assert (await get(server, "/overview"))["sagas"]["total"]["activities"][activity] == 1
         assert (await get(server, f"/sagas?activity={activity}"))["matching"] == 1
         assert (await get(server, "/sagas/order"))["activity"] == activity

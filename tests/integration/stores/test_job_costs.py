@@ -72,15 +72,17 @@ async def test_queue_read_returns_no_keys_of_other_functions(harness, monkeypatc
 
 @pytest.mark.parametrize("store", ["postgresql", "paxos"])
 @pytest.mark.parametrize("has_foreign_key", [False, True])
-async def test_reconciliation_omits_runs_with_correct_marks(harness, monkeypatch, has_foreign_key):
+async def test_reconciliation_omits_runs_with_correct_due_times(
+    harness, monkeypatch, has_foreign_key
+):
     log = await harness.open()
     await reconcile(log, 10)
     ids = [pack_transaction(id_floor(at)) for at in range(26)]
     for at in range(1, 26):
         await log.start_saga(SagaStart(str(at), id_floor(at), "order", b"", 1000))
     await log.append(id_floor(15), 0, b"entry")
-    await log.mark_waiting(id_floor(15), 1, 1000)
-    await log.mark_waiting(id_floor(23), 0, 0)
+    await log.set_due_time(id_floor(15), 1, 1000)
+    await log.set_due_time(id_floor(23), 0, 0)
     changes = [  # as 0.3.0 appends to three runs and starts one
         Put(journals.entry_key(ids[11], 0, log.layout), b"event"),
         Put(journals.entry_key(ids[15], 1, log.layout), b"event"),
@@ -106,20 +108,20 @@ async def test_reconciliation_omits_runs_with_correct_marks(harness, monkeypatch
     assert [run.start.saga for run in runs] == ["11", "15", "20", "23"]
 
 
-async def test_only_the_first_reconciliation_reads_the_index_keys_of_marked_runs(monkeypatch):
+async def test_only_the_first_reconciliation_reads_the_index_keys_of_waiting_runs(monkeypatch):
     harness = LogHarness(lambda: OptimisticLog(MemoryStoreState()))
     log = await harness.open()
     start = SagaStart("copied", id_floor(1), "order", b"", 1000)
     await log.start_saga(start)
     key = journals.due_key(pack_transaction(start.run), 1000, log.layout)
     await log._client.perform(KVTransaction(then=(Delete(key),)))  # as a copy by 0.3.0 lacks it
-    await log.reconcile_marks(None, 10)
+    await log.reconcile_due_times(None, 10)
     assert len(await log.runnable_sagas(1000, None, 10)) == 1
-    await log.mark_waiting(start.run, 0, 1000)
+    await log.set_due_time(start.run, 0, 1000)
     read = log._store.read
     gets = []
     monkeypatch.setattr(log._store, "read", lambda *batch: gets.extend(batch) or read(*batch))
-    await log.reconcile_marks(None, 10)
+    await log.reconcile_due_times(None, 10)
     assert gets and key not in {get.key for get in gets}
     await harness.close()
 

@@ -195,7 +195,7 @@ def test_log_copy_keeps_due_times(tmp_path: Path, postgres_server: EmbeddedServe
         harness = LogHarness(lambda: open_log(url)[0])
         log = await harness.open()
         if is_new:
-            await log.mark_waiting(await create_running_saga(harness, log, "17", b"first"), 1, NOW)
+            await log.set_due_time(await create_running_saga(harness, log, "17", b"first"), 1, NOW)
             await create_running_saga(harness, log, "18")
         found = [await list_runnable(log, now_ms) for now_ms in (NOW - 1, NOW)]
         await harness.close()

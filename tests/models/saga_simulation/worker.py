@@ -258,7 +258,7 @@ class Session:
         written = codec.encode_entry(entry, run=run, number=number)
 
         def mark() -> bool:
-            return world.register.sagas.mark_waiting(run, number + 1, due_ms)
+            return world.register.sagas.set_due_time(run, number + 1, due_ms)
 
         def appended(stored: JournalEntry | Unavailable | None) -> None:
             if stored == entry:

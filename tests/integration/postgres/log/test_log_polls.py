@@ -36,7 +36,7 @@ POLLS = {
     "scan": lambda log: log.scan(None, 100),
     "runnable": lambda log: log.runnable_sagas(now_ms(), None, 100),
     "count": lambda log: log.count_waiting(0),
-    "reconcile": lambda log: log.reconcile_marks(None, 100),
+    "reconcile": lambda log: log.reconcile_due_times(None, 100),
     "forget": lambda log: log.forget(100),
     "forget_keys": lambda log: log.forget_keys(100, since_ms=0, before_ms=now_ms()),
 }

@@ -64,10 +64,10 @@ class SlowLog(MemoryLog):
     async def find_saga(self, saga: str) -> Any:
         return await self._request(lambda: MemoryLog.find_saga(self, saga))
 
-    async def mark_waiting(self, *args: Any) -> Any:
+    async def set_due_time(self, *args: Any) -> Any:
         if self._world.mode == "steps":  # no child wakes its parent
-            return await super().mark_waiting(*args)
-        return await self._request(lambda: MemoryLog.mark_waiting(self, *args))
+            return await super().set_due_time(*args)
+        return await self._request(lambda: MemoryLog.set_due_time(self, *args))
 
 
 class World:

@@ -24,7 +24,7 @@ from syncpoint.coordinator.members.duties import LOG_PROBLEM, Duties
 from syncpoint.coordinator.members.kv import KVMembership
 from syncpoint.coordinator.runtime.scheduling import LONG_IDLE_TIMEOUT, SHORT_IDLE_TIMEOUT
 from syncpoint.participants.memory import Memory, MemoryStore
-from syncpoint.saga.journal.store import PARKED_MARKS
+from syncpoint.saga.journal.store import PARKED_DUE_TIMES
 from syncpoint.testing import crash_at
 from tests.support.coordinator import optimistic_store
 from tests.support.virtual_time import virtual_clock
@@ -281,7 +281,9 @@ async def timer_of_parked_saga(cluster, healthy):
     await cluster.impair()
 
     async def is_enqueued() -> bool:
-        return (await healthy.sagas.engine().journal.find_saga("parked")).due_ms not in PARKED_MARKS
+        return (
+            await healthy.sagas.engine().journal.find_saga("parked")
+        ).due_ms not in PARKED_DUE_TIMES
 
     assert not await is_enqueued()
     await asyncio.sleep(32)  # until `WAKE_PARKED_AHEAD_MS` before the timer

@@ -14,7 +14,7 @@ from syncpoint.coordinator.members.keys import decode_heartbeat, encode_heartbea
 from syncpoint.coordinator.model import SagaStart, id_floor
 from syncpoint.saga.core.status import UNOWNED_AFTER_MS, SagaStatus
 from syncpoint.saga.journal.monitor import SagaMonitor
-from syncpoint.saga.journal.store import BACKLOG_MARKS, DUE_AT_EVENT, PASSED_ON
+from syncpoint.saga.journal.store import BACKLOG_DUE_TIMES, DUE_AT_EVENT, PASSED_ON
 from syncpoint.saga.journal.workers import WorkerDirectory, describe_worker
 from tests.support.saga.ordering import Shop
 from tests.support.virtual_time import virtual_clock
@@ -95,7 +95,7 @@ async def test_worker_publishes_its_functions_and_the_runs_that_it_cannot_contin
     assert workers.is_unowned(replace(status, run=damaged.run), NOW_MS)
 
 
-async def test_unloaded_saga_is_due_according_to_its_mark():
+async def test_unloaded_saga_is_due_according_to_the_log():
     monitor = SagaMonitor()
 
     async def read(run):
@@ -113,4 +113,4 @@ async def test_unloaded_saga_is_due_according_to_its_mark():
     assert await queued_since(PASSED_ON, NOW_MS + 5) == NOW_MS
     assert await queued_since(DUE_AT_EVENT) is None
     assert await queued_since(NOW_MS - 7) == NOW_MS - 7
-    assert await queued_since(BACKLOG_MARKS[0]) == NOW_MS
+    assert await queued_since(BACKLOG_DUE_TIMES[0]) == NOW_MS

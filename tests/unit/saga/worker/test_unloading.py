@@ -253,7 +253,7 @@ async def test_parked_saga_continues_when_its_function_is_defined_late(launch):
     await new.wait_until_ended(handle)
 
 
-async def test_only_an_elected_process_reads_the_marks_of_all_sagas(launch, monkeypatch):
+async def test_only_an_elected_process_reads_the_due_times_of_all_sagas(launch, monkeypatch):
     process, pages = await launch(), []
     engine = process.sagas.engine()
 
@@ -262,7 +262,7 @@ async def test_only_an_elected_process_reads_the_marks_of_all_sagas(launch, monk
         await asyncio.sleep(1)
         return "more"
 
-    monkeypatch.setattr(process.journal, "reconcile_marks", read_endlessly)
+    monkeypatch.setattr(process.journal, "reconcile_due_times", read_endlessly)
     await asyncio.sleep(10)
     assert pages
     monkeypatch.setattr(engine.engine.duties, "holds", lambda name: False)

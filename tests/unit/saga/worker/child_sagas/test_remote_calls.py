@@ -314,10 +314,10 @@ async def test_parent_waits_in_the_queue_if_its_child_ends_while_its_service_is_
         await until(lambda: stock.calls == ["reserve chair", "ship chair"])
 
 
-async def test_child_that_runs_while_its_parent_is_being_marked_wakes_it(deploy, monkeypatch):
+async def test_child_that_runs_while_its_parent_is_being_unloaded_wakes_it(deploy, monkeypatch):
     orders = await deploy(Orders)
     journal = orders.sagas.engine().journal
-    mark_waiting = journal.mark_waiting
+    set_due_time = journal.set_due_time
     claimed = []
 
     async def mark_late(run, entries, due_ms):
@@ -329,10 +329,10 @@ async def test_child_that_runs_while_its_parent_is_being_marked_wakes_it(deploy,
             stock = await deploy(Stock)
             await until(lambda: stock.sagas.list(state=SagaState.COMPLETED))
             await asyncio.sleep(0.01)
-        return await mark_waiting(run, entries, due_ms)
+        return await set_due_time(run, entries, due_ms)
 
     handle = await orders.order.start("chair")
-    monkeypatch.setattr(journal, "mark_waiting", mark_late)
+    monkeypatch.setattr(journal, "set_due_time", mark_late)
     await until(lambda: claimed)  # a saga that a caller waits for stays loaded
     async with asyncio.timeout(child_calls.MIN_RECHECK_SECONDS / 2):
         await handle.result()

@@ -16,7 +16,7 @@ from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 from syncpoint.saga.core.service import ServiceIdentity
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.scan import ScanListing
-from syncpoint.saga.journal.store import BACKLOG_MARKS
+from syncpoint.saga.journal.store import BACKLOG_DUE_TIMES
 from syncpoint.saga.worker.discovery import scanner
 from syncpoint.saga.worker.discovery.queue import MAX_REWIND_DELAY
 from syncpoint.saga.worker.discovery.scanner import ORPHAN_WARNING_DELAY
@@ -39,7 +39,7 @@ def default_sweep_interval(monkeypatch):
 def build_queued(number, function="export", service=EXPORTS):
     run = RunId(id_floor(1000 + number))
     body = codec.encode_start(codec.SagaStartRecord(b"", "", service=service), run=run)
-    return SagaStart(f"job-{number}", run, function, body, BACKLOG_MARKS.stop + 1000 + number)
+    return SagaStart(f"job-{number}", run, function, body, BACKLOG_DUE_TIMES.stop + 1000 + number)
 
 
 async def enqueue_backlog(shop):
@@ -125,7 +125,7 @@ async def test_reconciliation_gets_rarer_with_the_backlog_up_to_a_bound(marks, s
         async def reconcile(after, limit):
             times.append(asyncio.get_running_loop().time())
 
-        monkeypatch.setattr(log, "reconcile_marks", reconcile)
+        monkeypatch.setattr(log, "reconcile_due_times", reconcile)
         await asyncio.sleep(3 * scans * interval)
     assert scans <= (times[1] - times[0]) / interval <= scans + 2
 
@@ -133,8 +133,8 @@ async def test_reconciliation_gets_rarer_with_the_backlog_up_to_a_bound(marks, s
 async def test_scan_reads_only_the_head_of_a_limits_backlog():
     log = MemoryLog()
     await log.open()
-    overdue_ms = BACKLOG_MARKS.stop + 1000
-    for number, due_ms in enumerate([0, overdue_ms, *[BACKLOG_MARKS[0]] * 50]):
+    overdue_ms = BACKLOG_DUE_TIMES.stop + 1000
+    for number, due_ms in enumerate([0, overdue_ms, *[BACKLOG_DUE_TIMES[0]] * 50]):
         await log.start_saga(replace(build_queued(number), due_ms=due_ms))
     listing = ScanListing(log, {"export": None}, lambda *_: "")
     for _ in range(2):
@@ -201,7 +201,7 @@ def test_sqlite_page_cost_is_independent_of_the_backlog(functions):
         journals.begin([build_queued(number) for number in numbers], None)
         instructions.clear()
         connection.set_progress_handler(lambda: bool(instructions.append(1)), 1)
-        journals.runnable(BACKLOG_MARKS.stop + 10_000, None, 10, functions)
+        journals.runnable(BACKLOG_DUE_TIMES.stop + 10_000, None, 10, functions)
         connection.set_progress_handler(None)
         costs.append(len(instructions))
     connection.close()

@@ -229,7 +229,7 @@ async def test_polls_skip_a_slow_start_of_the_index_but_find_a_saga_there(monkey
         await asyncio.sleep(10 * MAX_REWIND_DELAY)
         assert len(slow_reads) < 15
         handle = await client.job.at(timedelta(days=1)).enqueue(1)
-        await journal.mark_waiting((await journal.find_saga(handle.id)).start.run, 0, PASSED_ON)
+        await journal.set_due_time((await journal.find_saga(handle.id)).start.run, 0, PASSED_ON)
         await asyncio.sleep(MAX_REWIND_DELAY + 1)
         assert (await journal.find_saga(handle.id)).due_ms != PASSED_ON
 
