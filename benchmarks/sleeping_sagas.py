@@ -66,7 +66,7 @@ async def record_template() -> Template:
     coordinator, sagas, reminder = build_service("memory:")
     async with coordinator:
         handle = await reminder.start(30 * 86_400.0)
-        journal = sagas.engine().journal
+        journal = sagas._runtime.engine().journal
         while not (run := await journal.find_saga(handle.id)).due_ms:
             await asyncio.sleep(0.1)
         return run, await read_entries(journal, run.start.run)

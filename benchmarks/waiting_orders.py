@@ -128,7 +128,7 @@ class Orders:
             numbers = range(first, min(first + ENQUEUE_BATCH, total))
             await asyncio.gather(*map(self._order.enqueue, numbers))
         self._placed = total
-        engine = self.sagas.engine()
+        engine = self.sagas._runtime.engine()
         loaded = total if self._by_hand else 0
 
         async def all_wait() -> bool:
@@ -139,11 +139,15 @@ class Orders:
 
     async def reconcile(self) -> None:
         after = None
-        while after := await self.sagas.engine().journal.reconcile_due_times(after, PAGE_SIZE):
+        while after := await self.sagas._runtime.engine().journal.reconcile_due_times(
+            after, PAGE_SIZE
+        ):
             pass
 
     async def have_ended(self) -> bool:
-        return not (await self.sagas.engine().journal.sagas(None, 1, unended_only=True)).runs
+        return not (
+            await self.sagas._runtime.engine().journal.sagas(None, 1, unended_only=True)
+        ).runs
 
     def count_completed(self) -> int:
         return self.coordinator.engine().stats.sagas.totals.completed.get("order", 0)

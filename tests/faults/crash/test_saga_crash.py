@@ -86,7 +86,7 @@ class SagaCrashRun:
 
 async def _until_none_runs(shop: Shop) -> None:
     async def have_all_ended() -> bool:
-        return not (await shop.sagas.engine().journal.sagas(None, 1)).runs
+        return not (await shop.sagas._runtime.engine().journal.sagas(None, 1)).runs
 
     await until(have_all_ended)
 

@@ -48,7 +48,7 @@ async def test_status_pages_describe_purged_and_parked_orders():
             request = await approvals.order_with_approval.with_id("large").start(ORDER)
             await request.send("approved", approvals.Approval("bob", granted=False))
             await request.result()
-            journal = orders.sagas.engine().journal
+            journal = orders.sagas._runtime.engine().journal
             await journal.forget_sagas(10, ended_before_ms=2**47, keep=build_tombstone)
 
             assert await get("/checkouts/placed") == {"state": "COMPLETED", "detail": "placed"}

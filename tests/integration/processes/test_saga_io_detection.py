@@ -324,7 +324,7 @@ async def test_running_saga_is_parked_and_resumes_after_fix(charged: list[str], 
     async with shop.coordinator:
         await order.with_id("order-1").start("ada")
         await until(lambda: held in shop.did)
-        shop.sagas.engine().abort(TransactionError("crash"))
+        shop.sagas._runtime.engine().abort(TransactionError("crash"))
     ways[0] = by_requests
     shop.held[held].set()
     async with shop.coordinator:
@@ -334,7 +334,7 @@ async def test_running_saga_is_parked_and_resumes_after_fix(charged: list[str], 
         assert "release" not in shop.did and not charged
         ways[0] = lambda: None
         await intervene(
-            shop.sagas.engine().journal,
+            shop.sagas._runtime.engine().journal,
             "order-1",
             lambda state: interventions.resume(state, "eve", "mended"),
         )

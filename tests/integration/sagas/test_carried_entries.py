@@ -82,12 +82,14 @@ class ThreeStepService:
         return sorted(number for (number,) in query(self.url, "SELECT * FROM effect"))
 
     async def count_starts(self):
-        entries = await read_entries(self.sagas.engine().journal, step_context.current_run())
+        entries = await read_entries(
+            self.sagas._runtime.engine().journal, step_context.current_run()
+        )
         return sum(isinstance(event, StepStarted) for entry in entries for event in entry.events)
 
     async def cancel_elsewhere(self):
         """Append a cancellation without telling the owner, as another process does."""
-        journal = self.sagas.engine().journal
+        journal = self.sagas._runtime.engine().journal
         await intervene(journal, "id", lambda state: interventions.cancel(state, "ops", "test"))
 
 
@@ -178,7 +180,7 @@ async def test_step_cannot_commit_after_a_cancellation_took_its_entry(
             await (await ledger.connection()).execute(DEPOSIT)
         await shop.cancel_elsewhere()
         if path == "owner is told":
-            await shop.sagas.engine().drivers[step_context.current_run()].poll_journal()
+            await shop.sagas._runtime.engine().drivers[step_context.current_run()].poll_journal()
 
     shop.during[2] = cancel
     async with shop.coordinator:
@@ -237,7 +239,7 @@ async def test_steps_take_effect_once_if_the_driver_stops(database, point):
     def stop(name):
         reached[name] += 1
         if name == point and reached[name] == 2 and isinstance(failpoint.owner, SagaDriver):
-            shop.sagas.engine().schedule_retake(failpoint.owner.run)
+            shop.sagas._runtime.engine().schedule_retake(failpoint.owner.run)
             asyncio.get_running_loop().call_soon(failpoint.owner.drop)
 
     failpoint.install(stop)
@@ -316,7 +318,7 @@ async def test_drain_waits_for_the_end_of_a_step_that_carried_its_entry(database
         return driver.machine.is_written
 
     async def begin_drain():
-        driver = shop.sagas.engine().drivers[step_context.current_run()]
+        driver = shop.sagas._runtime.engine().drivers[step_context.current_run()]
         drained.append(asyncio.create_task(drain(driver), context=Context()))
 
     shop.during[3] = begin_drain

@@ -46,7 +46,7 @@ async def test_claims_are_exclusive_and_workers_finish_the_queue(log_url):
         handles = await asyncio.gather(
             *(sagas.enqueue("job", {"number": n}, service="shop") for n in range(30))
         )
-        journal = sagas.engine().journal
+        journal = sagas._runtime.engine().journal
         runs = [await journal.find_saga(handle.id) for handle in handles[:5]]
         first, second = await asyncio.gather(journal.claim_runs(runs), journal.claim_runs(runs))
         assert sorted(run.start.run for run in (*first, *second)) == sorted(

@@ -78,7 +78,7 @@ async def test_peer_finishes_each_kind_of_step(postgres_server, monkeypatch, fau
                 proxy.cut()
             async with asyncio.timeout(2 * PATIENCE):
                 await asyncio.gather(*(order.with_id(mode)(mode) for mode in MODES))
-            journal = sagas.engine().journal
+            journal = sagas._runtime.engine().journal
             for mode in MODES:
                 entries = await read_entries(journal, (await journal.find_saga(mode)).start.run)
                 events = (event for entry in entries for event in entry.events)

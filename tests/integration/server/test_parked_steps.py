@@ -75,7 +75,7 @@ def run_service(database, tmp_path, verb):
     sagas = Sagas(coordinator, exhausted="park")
     order = define_order(sagas, accounts, database, released)
     with coordinator.blocking, psycopg.connect(database, autocommit=True) as connection:
-        sagas.wait(accounts.barriers.create())
+        sagas._starter.wait(accounts.barriers.create())
         other, *handles = (order.start(number) for number in range(3))
         for handle in handles:
             with pytest.raises(TransactionError, match="ran out of attempts: UndefinedTable"):

@@ -118,10 +118,10 @@ async def test_sagas_are_kept_and_can_sleep_with_clock_ahead(request, monkeypatc
         await nap.with_id("before")()
     set_clock_ahead(monkeypatch)
     async with coordinator:
-        journal = sagas.engine().journal
+        journal = sagas._runtime.engine().journal
         await purge_sagas(coordinator, journal)
         assert len((await journal.sagas(None, 10, unended_only=False)).runs) == 1
-        assert sagas.engine().clock.now_ms() < now_ms() - DAY_MS
+        assert sagas._runtime.engine().clock.now_ms() < now_ms() - DAY_MS
         await asyncio.wait_for(nap.with_id("after")(), PATIENCE)
 
 

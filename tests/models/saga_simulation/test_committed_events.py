@@ -93,7 +93,7 @@ class World:
                         log = web.coordinator.engine().log
                         log.appends_left = self.draw.randrange(len(SAGAS) + 1)
             if fault == "delivery":
-                web.sagas.died(TransactionError("the process was killed"))
+                web.sagas._runtime.abort(TransactionError("the process was killed"))
 
 
 _deliver = interventions.deliver

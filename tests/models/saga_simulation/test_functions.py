@@ -28,7 +28,7 @@ def arguments(program: Program) -> bytes:
 
 
 def run_program(program: Program, chance: Random, turns: int = 10_000) -> History:
-    return History(perform, arguments(program), sagas.steps).go_on(chance, turns)
+    return History(perform, arguments(program), sagas._registry.steps).go_on(chance, turns)
 
 
 randoms = st.randoms(use_true_random=False)
@@ -39,8 +39,8 @@ randoms = st.randoms(use_true_random=False)
 def test_replay_continues_after_interruption(program: Program, chance: Random, turns: int) -> None:
     first = run_program(program, chance, turns)
     first.drop()
-    second = History(perform, arguments(program), sagas.steps, first.turns).go_on(chance)
-    third = History(perform, arguments(program), sagas.steps, second.turns)
+    second = History(perform, arguments(program), sagas._registry.steps, first.turns).go_on(chance)
+    third = History(perform, arguments(program), sagas._registry.steps, second.turns)
     assert third.outcome == second.outcome is not None
 
 
@@ -76,7 +76,7 @@ def test_replay_repeats_commands_and_outcome() -> None:
     @given(programs(), randoms)
     def check(program: Program, chance: Random) -> None:
         history = run_program(program, chance)
-        again = History(perform, arguments(program), sagas.steps, history.turns)
+        again = History(perform, arguments(program), sagas._registry.steps, history.turns)
         assert again.outcome == history.outcome is not None
         coverage[type(history.outcome).__name__] += 1
         coverage["long"] += len(history.turns) > 5
@@ -101,7 +101,7 @@ def test_changed_function_error_names_both_commands() -> None:
     with pytest.raises(
         ReplayMismatch, match=r'recorded was .*"name":"c".*, and now came .*"name":"d"'
     ):
-        History(perform, arguments(new), sagas.steps, turns)
+        History(perform, arguments(new), sagas._registry.steps, turns)
 
 
 # Planted bugs: replays that deliver responses differently from the recording.
@@ -151,7 +151,7 @@ def differs(program: Program, turns: list[RecordedActivation], deliver: Deliver)
     finally:
         outcome = run.outcome
         run.drop()
-    recorded = History(perform, arguments(program), sagas.steps, turns)
+    recorded = History(perform, arguments(program), sagas._registry.steps, turns)
     return outcome != recorded.outcome or set(recorded.asked) != set(commands)
 
 

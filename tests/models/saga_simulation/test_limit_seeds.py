@@ -125,7 +125,7 @@ class World:
             await asyncio.sleep(3 * self.draw.random())
             coordinator, sagas, _ = processes.pop(self.draw.randrange(3))
             coordinator.engine().log.is_killed = True
-            sagas.died(TransactionError("the process was killed"))
+            sagas._runtime.abort(TransactionError("the process was killed"))
             await coordinator.close()
             processes.append(await self._start_process())
         with suppress(TimeoutError):

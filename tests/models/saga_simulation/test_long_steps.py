@@ -97,7 +97,7 @@ class World:
         (coordinator, sagas), self.owner = self.owner, None
         self.processes.remove((coordinator, sagas))
         self.kills += 1
-        sagas.died(TransactionError("killed"))
+        sagas._runtime.abort(TransactionError("killed"))
         await coordinator.close()
         await self.add_process()
 

@@ -110,7 +110,7 @@ class World:
             coordinator, sagas, log = processes.pop(self.draw.randrange(len(processes)))
             if self.draw.random() < 0.7:
                 log.is_killed = True
-                sagas.died(TransactionError("the process was killed"))
+                sagas._runtime.abort(TransactionError("the process was killed"))
             await coordinator.close()
             processes.append(await self._start_process())
         self.is_healed, ended = True, int(time.time())

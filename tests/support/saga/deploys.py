@@ -43,7 +43,7 @@ class Deploy:
             self.trial = sagas.saga(timeout=timeout)(sync_trial if is_sync else trial)
 
     async def course(self):
-        journal = self.sagas.engine().journal
+        journal = self.sagas._runtime.engine().journal
         run = await journal.find_saga("t1")
         return SagaJournalState.from_entries(await read_entries(journal, run.start.run))
 
@@ -51,7 +51,7 @@ class Deploy:
         """Wait until this process runs the saga, or the saga is parked or has ended."""
 
         async def is_taken_over():
-            if self.sagas.engine().drivers:
+            if self.sagas._runtime.engine().drivers:
                 return True
             state = await self.course()
             return state.parked or state.done

@@ -126,7 +126,7 @@ def replay_file(path: str) -> int:
     with open(path, "rb") as file:
         recorded = pickle.load(file)
     for arguments, turns, outcome in recorded:
-        assert History(perform, arguments, sagas.steps, turns).outcome == outcome
+        assert History(perform, arguments, sagas._registry.steps, turns).outcome == outcome
     return len(recorded)
 
 

@@ -48,10 +48,10 @@ class ManualRun:
 
     def result(self, step: str, value: Any = None) -> list[str]:
         """Complete the first pending call of a step with `value`."""
-        return self._end(step, StepResult(self.sagas.steps[step].result.encode(value)))
+        return self._end(step, StepResult(self.sagas._registry.steps[step].result.encode(value)))
 
     def declared(self, step: str, error: Exception) -> list[str]:
-        return self._end(step, DeclaredError(self.sagas.steps[step].errors.encode(error)))
+        return self._end(step, DeclaredError(self.sagas._registry.steps[step].errors.encode(error)))
 
     def failed(self, step: str, error: str = "OSError", message: str = "gone") -> list[str]:
         return self._end(step, StepFailure(error, message))
@@ -90,7 +90,7 @@ class ManualRun:
         match command:
             case StepCommand(key, name, arguments):
                 self.open[key] = command
-                args, kwargs = self.sagas.steps[name].parameters.decode(arguments)
+                args, kwargs = self.sagas._registry.steps[name].parameters.decode(arguments)
                 return f"{name}({', '.join(map(str, [*args, *kwargs.values()]))})"
             case TimerCommand(key, seconds):
                 self.open[key] = command

@@ -103,7 +103,7 @@ async def perform(program: Program) -> list[str]:
     async def go(part: Program) -> None:
         match part:
             case Call(step, name):
-                trail.append(await sagas.steps[step](name, len(trail)))
+                trail.append(await sagas._registry.steps[step](name, len(trail)))
             case Pause(seconds):
                 await asyncio.sleep(seconds)  # timing: a saga timer under test
                 trail.append(f"{asyncio.get_running_loop().time():.3f}")

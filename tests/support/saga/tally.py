@@ -31,7 +31,7 @@ class Tally:
 
     async def read_sent(self, saga: str) -> list[Any]:
         """Return the values of the events in a saga's journal."""
-        journal = self.sagas.engine().journal
+        journal = self.sagas._runtime.engine().journal
         state = await read_state(journal, await journal.find_saga(saga))
         return [to_plain(event.value) for event in state.sent.values()]
 

@@ -136,7 +136,7 @@ class SimulatedWorker:
             )
 
     def _random_response(self, name: str, operation: OperationKind) -> StepOutcome:
-        chance, step = self._chance, self._sagas.steps[name]
+        chance, step = self._chance, self._sagas._registry.steps[name]
         if chance.random() < 0.2:
             return StepFailure("OSError", "gone")
         if operation is OperationKind.COMPENSATION:

@@ -245,7 +245,7 @@ async def test_member_that_joins_during_scan_is_not_presumed_dead(
     busy, scanner = Shop("memory:joining"), Shop("memory:joining")
     busy.held["reserve"] = asyncio.Event()
     async with scanner.coordinator:
-        engine = scanner.sagas.engine()
+        engine = scanner.sagas._runtime.engine()
         for task in engine._background:
             task.cancel()
         read = engine.journal.runnable_sagas
@@ -268,14 +268,14 @@ async def test_member_that_joins_during_scan_is_not_presumed_dead(
 
 async def test_worker_without_step_leaves_saga_to_others() -> None:
     shop, other = Shop("memory:lacking"), Shop("memory:lacking")
-    del other.sagas.steps["reserve"]
+    del other.sagas._registry.steps["reserve"]
     shop.held["reserve"] = asyncio.Event()
     async with shop.coordinator:
         await shop.place_order.with_id("order-42").start(Order("ada"))
         await until(lambda: shop.did)
-        shop.sagas.died(TransactionError("as a process that is killed"))
+        shop.sagas._runtime.abort(TransactionError("as a process that is killed"))
     async with other.coordinator:
-        engine = other.sagas.engine()
+        engine = other.sagas._runtime.engine()
         await until(lambda: any(record.block for _, record in engine.watched.items()))
         assert not engine.drivers
         named = other.place_order.with_id("order-42")
@@ -328,7 +328,9 @@ async def test_result_raises_for_parked_saga(shop: Shop) -> None:
             await handle.result()
     available["window"] = 4
     await intervene(
-        sagas.engine().journal, "trip", lambda state: interventions.resume(state, "eve", "mended")
+        sagas._runtime.engine().journal,
+        "trip",
+        lambda state: interventions.resume(state, "eve", "mended"),
     )
     assert await handle.result() == 4
 

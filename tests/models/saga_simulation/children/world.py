@@ -258,7 +258,7 @@ class World:
             self.count("a process was killed while a parent waited")
         self.killed.add(process.name)
         for sagas in process.sagas:
-            sagas.died(TransactionError(f"{process.name} was killed"))
+            sagas._runtime.abort(TransactionError(f"{process.name} was killed"))
         await process.coordinator.close()
         if self.mode == "remote":
             is_down = all(other.service != process.service for other in self._processes)

@@ -149,7 +149,7 @@ async def test_unelected_worker_does_not_scan_but_sees_a_cancellation(monkeypatc
     async with shop.coordinator:
         await asyncio.sleep(5)
         elect(shop.coordinator)
-        host = shop.sagas.engine()
+        host = shop.sagas._runtime.engine()
         monkeypatch.setattr(host.scanner, "_scan", lambda: pytest.fail("it has scanned"))
         handle = await shop.place_order.start(Order("ada"))
         await asyncio.sleep(5)
@@ -172,7 +172,7 @@ async def test_workers_with_other_saga_code_stand_in_another_election() -> None:
     duties = []
     for shop in shops:
         async with shop.coordinator:
-            duties.append(shop.sagas.engine().name_duty("sagas"))
+            duties.append(shop.sagas._runtime.engine().name_duty("sagas"))
     assert duties[0] == duties[1] != duties[2]
 
 

@@ -202,7 +202,7 @@ async def cluster(monkeypatch) -> AsyncIterator[Cluster]:
 
 async def are_claimed(reader: Process, sagas: list[str]) -> bool:
     """Return whether the sagas have left the queue. An overloaded member may claim some too."""
-    runs = [await reader.sagas.engine().journal.find_saga(saga) for saga in sagas]
+    runs = [await reader.sagas._runtime.engine().journal.find_saga(saga) for saga in sagas]
     return not any(run.due_ms for run in runs)
 
 
@@ -282,7 +282,7 @@ async def timer_of_parked_saga(cluster, healthy):
 
     async def is_enqueued() -> bool:
         return (
-            await healthy.sagas.engine().journal.find_saga("parked")
+            await healthy.sagas._runtime.engine().journal.find_saga("parked")
         ).due_ms not in PARKED_DUE_TIMES
 
     assert not await is_enqueued()
@@ -295,14 +295,18 @@ async def head_start(cluster, healthy):
     urgent = client.job.with_id("urgent").ahead(timedelta(hours=1))
     await urgent.at(timedelta(seconds=10)).enqueue(0)
     for worker in cluster.processes[:8]:
-        worker.sagas.engine().queue.count_room = lambda: 0
-        worker.sagas.engine().capacity.take_passing_room = lambda: 0
+        worker.sagas._runtime.engine().queue.count_room = lambda: 0
+        worker.sagas._runtime.engine().capacity.take_passing_room = lambda: 0
     since_ms = time.time() * 1000
     await cluster.impair()
     await asyncio.sleep(5)
 
     async def is_ahead() -> bool:
-        return 0 < (await healthy.sagas.engine().journal.find_saga("urgent")).due_ms < since_ms
+        return (
+            0
+            < (await healthy.sagas._runtime.engine().journal.find_saga("urgent")).due_ms
+            < since_ms
+        )
 
     return is_ahead
 
@@ -311,7 +315,7 @@ async def start_listener(cluster) -> Process:
     client = await cluster.add(is_client=True)
     await cluster.processes[0].listen.with_id("listener").start()
     await asyncio.sleep(10)
-    assert not cluster.processes[0].sagas.engine().drivers
+    assert not cluster.processes[0].sagas._runtime.engine().drivers
     await cluster.impair()
     return client
 
@@ -343,7 +347,7 @@ async def purge(cluster, healthy):
     await healthy.job.with_id("old")(0)
 
     async def is_purged() -> bool:
-        return await healthy.sagas.engine().journal.find_saga("old") is None
+        return await healthy.sagas._runtime.engine().journal.find_saga("old") is None
 
     return is_purged
 

@@ -68,7 +68,7 @@ async def orders(tmp_path):
     orders = Orders(f"postgresql:///orders?host={tmp_path}")  # no server has a socket there
     async with clean_log(orders.coordinator, offline=True), orders.coordinator:
         yield orders
-    assert list(orders.sagas.functions) == ["order"]
+    assert list(orders.sagas._registry.functions) == ["order"]
 
 
 async def test_mocked_remote_saga_and_database_steps_need_no_server(orders):

@@ -114,8 +114,8 @@ async def test_failing_codec_stores_nothing_and_saga_resumes_when_it_recovers(tm
             await note()
         await until_logged(caplog, "cannot continue in this process")
         codec.broken = False
-        await until(lambda: clinic.sagas.engine().drivers)
-        assert await clinic.sagas.engine().journal.find_saga("t2") is None
+        await until(lambda: clinic.sagas._runtime.engine().drivers)
+        assert await clinic.sagas._runtime.engine().journal.find_saga("t2") is None
     assert await clinic.finish() == RESULT
     assert "raised OSError" in caplog.text and "key material" not in caplog.text
     assert "private" not in repr(stored_values(tmp_path))

@@ -117,7 +117,9 @@ class StuckOrderService:
         return handle
 
     def has_failed(self, saga="o"):
-        drivers = [d for d in self.sagas.running.drivers.values() if d.saga_id == saga]
+        drivers = [
+            d for d in self.sagas._runtime.current_engine.drivers.values() if d.saga_id == saga
+        ]
         return any(d.expects_entries and d.machine.is_written for d in drivers)
 
     async def act(self, verb, step="", result=None, saga="o", **options):
@@ -271,7 +273,9 @@ async def test_committed_attempt_wins_over_mark(monkeypatch):
     monkeypatch.setattr(failpoint, "reach", crash)
     async with shop.coordinator:
         await shop.order.with_id("o").start()
-        await until(lambda: "charge" in shop.calls and not shop.sagas.running.drivers)
+        await until(
+            lambda: "charge" in shop.calls and not shop.sagas._runtime.current_engine.drivers
+        )
         await shop.act("fail")
     monkeypatch.undo()
     async with operator.coordinator:
@@ -286,7 +290,9 @@ async def test_request_takes_saga_from_hung_owner(monkeypatch, verb, result):
     other = StuckOrderService(log=hung.log)
     async with hung.coordinator, other.coordinator:
         await hung.start()
-        hung.sagas.running.abort(TransactionError("it hangs, and its heartbeats continue"))
+        hung.sagas._runtime.current_engine.abort(
+            TransactionError("it hangs, and its heartbeats continue")
+        )
         await other.act(verb, result=result)
         assert await outcome(other.sagas.handle("o")) == 42
 

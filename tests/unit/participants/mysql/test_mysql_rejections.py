@@ -39,7 +39,7 @@ def test_barrier_in_mysql_is_rejected():
     with pytest.raises(
         ConfigurationError, match=r"Only PostgreSQL has barriers.*transactional=True"
     ):
-        asyncio.run(sagas.opened())
+        asyncio.run(sagas._runtime.open())
 
 
 def test_fence_in_mysql_is_rejected():

@@ -142,7 +142,7 @@ async def test_named_services_are_isolated(
     async with billing.coordinator, stock.coordinator:
         await billing.place_order.with_id("order-42").start(Order("ada"))
         await until(lambda: "charge" in billing.did)
-        billing.sagas.died(TransactionError("as a process that is killed"))
+        billing.sagas._runtime.abort(TransactionError("as a process that is killed"))
     async with stock.coordinator:
         await until(lambda: "waits for its own service, billing" in caplog.text)
         assert stock.did == []
@@ -165,7 +165,7 @@ async def test_named_services_are_isolated(
 async def test_legacy_saga_belongs_to_service_with_its_function() -> None:
     shop = Shop("memory:older", "billing")
     async with shop.coordinator:
-        engine = shop.sagas.engine()
+        engine = shop.sagas._runtime.engine()
         run = RunId(engine.engine.generate_id())
         arguments, digest = shop.place_order.parameters.encode((Order("ada"),), {})
         body = codec.encode_start(codec.SagaStartRecord(arguments, digest), run=run)

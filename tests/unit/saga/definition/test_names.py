@@ -30,7 +30,7 @@ def test_duplicate_step_name_is_rejected(sagas: Sagas) -> None:
     with pytest.raises(ConfigurationError, match=r"two functions are named reserve.*name="):
         sagas.step(harmless=True, name="reserve")(release)
     sagas.step(harmless=True, name="reserve again")(reserve)
-    assert list(sagas.steps) == [LOCK_STEP, "reserve", "reserve again"]
+    assert list(sagas._registry.steps) == [LOCK_STEP, "reserve", "reserve again"]
 
 
 def refund_at(sagas: Sagas, bank: str) -> Any:

@@ -183,7 +183,7 @@ def test_step_without_compensation_is_rejected(sagas: Sagas) -> None:
         await step(order)
 
     with pytest.raises(ConfigurationError, match=r"reserve\(\) has no compensation.*harmless=True"):
-        sagas.check()
+        sagas._registry.check()
     assert "has no compensation" in str(ManualRun(sagas, place, Order("1")).outcome)
 
 
@@ -192,7 +192,7 @@ def test_forward_reference_is_resolved_lazily(sagas: Sagas) -> None:
     async def early(later: Later) -> None: ...  # noqa: F821
 
     with pytest.raises(ConfigurationError, match=r"annotation of early\(\) cannot be read.*Later"):
-        sagas.check()
+        sagas._registry.check()
 
     @sagas.step(harmless=True)
     async def late(later: Elsewhere) -> None: ...  # noqa: F821
@@ -362,7 +362,7 @@ async def test_methods_bind_to_registered_instance() -> None:
     ):
         shop.place  # noqa: B018
     sagas.register(shop)
-    sagas.check()
+    sagas._registry.check()
     played = ManualRun(sagas, shop.place, Order("1"))
     assert played.asked == ["OrderService.reserve(Order(id='1'))"]
     data, _ = shop.reserve.parameters.encode((Order("1"),), {})

@@ -85,7 +85,7 @@ def test_scheduled_function_needs_defaults() -> None:
         pass
 
     with pytest.raises(ConfigurationError, match="'region' a default"):
-        sagas.check()
+        sagas._registry.check()
 
 
 @pytest.mark.parametrize(

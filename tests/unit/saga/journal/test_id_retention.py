@@ -47,7 +47,7 @@ class Payments:
 
     async def forget(self) -> None:
         """Purge all journals, leaving only the ids."""
-        journal = self.sagas.engine().journal
+        journal = self.sagas._runtime.engine().journal
         while (await journal.sagas(None, 1, unended_only=False)).runs:
             await asyncio.sleep(0.01)  # longer than the retention
             await purge_sagas(self.coordinator, journal, build_tombstone)
@@ -82,7 +82,7 @@ async def test_used_id_does_not_run_again_after_purge() -> None:
         with pytest.raises(TransactionError, match=re.escape("has no saga 17 of this call")):
             await handle.cancel("too late")
         assert shop.charged == charged
-        journal = shop.sagas.engine().journal
+        journal = shop.sagas._runtime.engine().journal
         assert await journal.forget_ids(10, ended_before_ms=now_ms() + 1) == 3
         await pay("17")
         assert shop.charged == [*charged, "17"], "after saga_id_retention"
@@ -128,7 +128,7 @@ async def test_id_purged_by_older_release_is_rejected() -> None:
     shop = Payments("memory:forgotten-by-others")
     async with shop.coordinator:
         await shop.pay.with_id("17")("17")
-        journal = shop.sagas.engine().journal
+        journal = shop.sagas._runtime.engine().journal
         await journal.forget_sagas(10, ended_before_ms=now_ms() + 1, keep=lambda *_: b"")
         with pytest.raises(SagaPurged, match="was purged, including its outcome"):
             await shop.pay.with_id("17")("17")

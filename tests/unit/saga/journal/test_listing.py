@@ -69,7 +69,7 @@ async def test_list_filters_and_pages(kind, tmp_path, monkeypatch):
 
     async with coordinator:
         for saga in stored:
-            await saga.write(sagas.engine().journal)
+            await saga.write(sagas._runtime.engine().journal)
         await check(lambda saga: True)
         await check(lambda saga: saga.ended_ms is None, include_ended=False)
         for state, kinds in KINDS_BY_STATE.items():
@@ -97,8 +97,8 @@ async def test_state_filter_finds_parent_whose_child_needs_an_operator(is_encode
         model.ChildBlocked(step, "child", "the child is parked"),
     )
     async with coordinator:
-        await parent.write(sagas.engine().journal)
-        await append_events(sagas.engine().journal, parent.run, 2, events)
+        await parent.write(sagas._runtime.engine().journal)
+        await append_events(sagas._runtime.engine().journal, parent.run, 2, events)
         (listed,) = await sagas.list()
         assert listed.state is SagaState.FAILED_TO_COMPENSATE
         assert await sagas.list(state=listed.state) == [listed]
@@ -109,7 +109,7 @@ async def test_list_shows_terminated_saga_with_damaged_journal_as_ended():
     sagas, saga = Sagas(coordinator), StoredSaga("damaged", now_ms(), "running")
     state, termination = SagaState.FAILED_TO_COMPENSATE, model.Termination("ann", "damaged")
     async with coordinator:
-        journal = sagas.engine().journal
+        journal = sagas._runtime.engine().journal
         await saga.write(journal)
         await journal.append(saga.run, 2, b"damaged")
         await append_events(
@@ -194,6 +194,6 @@ async def test_prefix_is_literal_text_in_sqlite(tmp_path):
     ids = ["a%b", "a_b", "a'b", "a\\b", "a\0b", "aéb", "Aéb", "a" * 200]
     async with coordinator:
         for number, id in enumerate(ids):
-            await StoredSaga(id, now - number).write(sagas.engine().journal)
+            await StoredSaga(id, now - number).write(sagas._runtime.engine().journal)
         for id in ids:
             assert [saga.id for saga in await sagas.list(prefix=id[:-1])] == [id]

@@ -149,7 +149,7 @@ async def test_search_combines_with_filters_and_pages(monkeypatch):
             service = ("shop", "stock")[number % 3 == 0]
             at_ms = now_ms() - 9000 + number
             saga = StoredSaga(str(number), at_ms, kind, service=service, arguments=arguments)
-            await saga.write(sagas.engine().journal)
+            await saga.write(sagas._runtime.engine().journal)
         for filters in (
             {},
             {"newest_first": False},

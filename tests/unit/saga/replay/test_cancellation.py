@@ -215,7 +215,7 @@ async def test_cleanup_step_of_cancelled_saga_is_rejected(body, is_evicted, capl
     async with shop.coordinator:
         handle = await shop.order.start()
         if is_evicted:
-            (driver,) = shop.sagas.engine().drivers.values()
+            (driver,) = shop.sagas._runtime.engine().drivers.values()
             driver._function.evict()
         await handle.cancel("not needed")
         with pytest.raises(SagaCompensated):

@@ -212,7 +212,7 @@ def run_as_saga(seed, recorded=()):
 
 
 def arguments_of(call):
-    args, kwargs = sagas.steps[call.name].parameters.decode(call.arguments)
+    args, kwargs = sagas._registry.steps[call.name].parameters.decode(call.arguments)
     return [*args, *kwargs.values()]
 
 

@@ -242,7 +242,7 @@ async def test_saga_id_is_rejected_for_another_value(forget):
     tenant.set("acme")
     async with service.coordinator:
         await service.child.with_id("order")()
-        journal = service.sagas.engine().journal
+        journal = service.sagas._runtime.engine().journal
         if forget:
             assert await journal.forget_sagas(10, ended_before_ms=2**50, keep=build_tombstone) == 1
             assert b"acme" not in (await find_run(journal, "order")).start.body
@@ -371,7 +371,7 @@ async def test_decimal_context_of_caller_reaches_all_code_after_takeover(log, ca
 
 
 async def test_default_decimal_context_is_not_recorded():
-    variables = Billing(declare=False).sagas.context_variables
+    variables = Billing(declare=False).sagas._registry.context_variables
     with decimal.localcontext() as context:
         context.flags[decimal.Inexact] = True
         assert variables.record("invoice") == {}

@@ -175,7 +175,7 @@ async def test_check_reports_a_missing_function_or_step(deploys):
     (problem,) = (await check_replay(deploys.define(None).coordinator)).problems
     assert problem.kind == "unclaimed" and "no saga function is named trial" in problem.reason
     deploy = deploys.define(OLD)
-    del deploy.sagas.steps["note"]
+    del deploy.sagas._registry.steps["note"]
     (problem,) = (await check_replay(deploy.coordinator)).problems
     assert (problem.kind, problem.reason) == ("unclaimed", "no step is named note")
 

@@ -83,7 +83,7 @@ async def test_cancellation_ends_queued_saga_without_worker(cluster, has_event, 
         await handle.send("go")
     if is_operator:
         request = Intervention("cancel", "ada", "a typo")
-        await apply_intervention(client.engine().journal, handle.id, request)
+        await apply_intervention(client._runtime.engine().journal, handle.id, request)
     else:
         await handle.cancel("a typo")
     assert await handle.status() is SagaState.COMPENSATED
@@ -107,12 +107,12 @@ async def test_cancellation_races_with_claim(cluster, monkeypatch, claim_wins):
     handle = await client.enqueue("job")
     if not claim_wins:
         await asyncio.sleep(2)
-        assert worker.engine().drivers
+        assert worker._runtime.engine().drivers
     await handle.cancel("not needed")
     await asyncio.sleep(30)
     assert await handle.status() is SagaState.COMPENSATED
     assert len(cluster.calls) == claim_wins
-    assert not worker.engine().drivers
+    assert not worker._runtime.engine().drivers
     events = [event for entry in await read_entries(loser, handle.id) for event in entry.events]
     assert [event for event in events if isinstance(event, SagaFinished)] == events[-1:]
 
@@ -143,7 +143,7 @@ async def test_result_waits_through_log_outage(cluster, monkeypatch):
     await cluster.add()
     handle = await client.enqueue("job")
     with monkeypatch.context() as outage:
-        outage.setattr(client.engine().journal, "find_saga", refuse)
+        outage.setattr(client._runtime.engine().journal, "find_saga", refuse)
         results = asyncio.gather(handle.result(), client.handle(handle.id).result())
         await asyncio.sleep(100)
         assert not results.done()
@@ -153,7 +153,7 @@ async def test_result_waits_through_log_outage(cluster, monkeypatch):
 async def test_closing_ends_wait_during_outage(cluster, monkeypatch):
     client = await cluster.add(run=False)
     handle = await client.enqueue("job")
-    monkeypatch.setattr(client.engine().journal, "find_saga", refuse)
+    monkeypatch.setattr(client._runtime.engine().journal, "find_saga", refuse)
     result = asyncio.create_task(handle.result())
     await asyncio.sleep(5)
     await cluster.aclose()
@@ -184,7 +184,7 @@ async def test_outage_does_not_use_up_the_wait_for_newer_code(cluster, monkeypat
     result = asyncio.create_task(old.handle(handle.id).result())
     await asyncio.sleep(5)
     with monkeypatch.context() as outage:
-        outage.setattr(old.engine().journal, "find_saga", refuse)
+        outage.setattr(old._runtime.engine().journal, "find_saga", refuse)
         await asyncio.sleep(2 * HANDOVER_TIMEOUT)
     await asyncio.sleep(5)
     await cluster.add()

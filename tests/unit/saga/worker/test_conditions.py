@@ -201,7 +201,10 @@ async def test_clean_shutdown_of_two_sagas_objects_leaves_parent_running() -> No
     release = Release("memory:two-objects")
     async with release.coordinator:
         await release.start()
-    assert release.shipments.running is None and release.orders.running is None
+    assert (
+        release.shipments._runtime.current_engine is None
+        and release.orders._runtime.current_engine is None
+    )
     async with release.coordinator:
         await release.finish()
 
@@ -239,7 +242,7 @@ async def test_configuration_error_in_step_parks_until_resumed() -> None:
         assert [shop.did for shop in shops] == [["reserve"], ["reserve"]], "each tries it once"
         for shop in shops:
             shop.failing.clear()
-        engine = shops[0].sagas.engine()
+        engine = shops[0].sagas._runtime.engine()
         await intervene(
             engine.journal,
             "order",
@@ -359,7 +362,7 @@ async def test_exiting_interpreter_uses_no_attempt() -> None:
 
 
 def call_child(plan: int) -> Callable[[Sagas], Awaitable[object]]:
-    return lambda sagas: sagas.functions["child"].with_id(sagas.idempotency_key())(plan)
+    return lambda sagas: sagas._registry.functions["child"].with_id(sagas.idempotency_key())(plan)
 
 
 @pytest.mark.parametrize(

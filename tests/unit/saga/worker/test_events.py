@@ -143,7 +143,9 @@ async def test_event_of_wrong_type_is_rejected(office: Office) -> None:
     await until(lambda: office.began)
     await sagas.send("order-42", "approved", "yes")  # the expected type is not known yet
     office.may_begin.set()
-    await until(lambda: any(d.machine.awaits_events for d in sagas.engine().drivers.values()))
+    await until(
+        lambda: any(d.machine.awaits_events for d in sagas._runtime.engine().drivers.values())
+    )
     while "waits for event" not in str(await handle.doing()):
         await asyncio.sleep(0)
     with pytest.raises(
@@ -225,8 +227,12 @@ async def test_saga_ids_are_scoped_by_service_for_events() -> None:
         for office in (billing, stock):
             await office.approve.with_id("42").start("chair")
         for office in (billing, stock):
-            await office.sagas.send("42", "approved", Approval(office.sagas._services.name))
-            assert (await office.sagas.handle("42").result()).by == office.sagas._services.name
+            await office.sagas.send(
+                "42", "approved", Approval(office.sagas._registry.services.name)
+            )
+            assert (
+                await office.sagas.handle("42").result()
+            ).by == office.sagas._registry.services.name
         assert (await web.sagas.handle("42@stock").result()).by == "stock"
         assert (await stock.sagas.handle("42@billing").result())["by"] == "billing"
         await billing.approve.with_id("43").start("chair")

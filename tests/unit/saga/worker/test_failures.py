@@ -69,7 +69,7 @@ async def test_compensation_waits_for_step_thread(shop: Shop, timeout: float | N
 
     handle = await travel.start("ada")
     await hold_clock_until(entered.is_set)
-    [driver] = sagas.engine().drivers.values()
+    [driver] = sagas._runtime.engine().drivers.values()
     steps = driver.machine.journal_state.steps
     await until(
         lambda: any(isinstance(step.forward.in_flight, CancelOperation) for step in steps.values())
@@ -147,7 +147,7 @@ async def test_result_waits_for_cancelled_parked_saga() -> None:
     named = book.with_id("trip")
     async with coordinator:
         await named.start("ada")
-        engine = sagas.engine()
+        engine = sagas._runtime.engine()
         await until(
             lambda: any(driver.machine.journal_state.steps for driver in engine.drivers.values())
         )
@@ -183,7 +183,7 @@ async def test_exception_during_replay_is_reported() -> None:
 
     async with coordinator:
         await quote.with_id("one").start("ada")
-        engine = sagas.engine()
+        engine = sagas._runtime.engine()
         await until(
             lambda: any(driver.machine.journal_state.steps for driver in engine.drivers.values())
         )
@@ -224,10 +224,10 @@ async def test_saga_does_not_start_when_log_is_full(
         future.set_exception(error)
         return future
 
-    monkeypatch.setattr(shop.sagas.engine().journal, "start_saga", full)
+    monkeypatch.setattr(shop.sagas._runtime.engine().journal, "start_saga", full)
     with pytest.raises(LogFull, match="the saga has not begun: make space"):
         await greet()
-    assert not shop.sagas.engine().drivers
+    assert not shop.sagas._runtime.engine().drivers
     monkeypatch.undo()
     await greet()
 

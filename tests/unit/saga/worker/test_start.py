@@ -62,7 +62,7 @@ async def test_concurrent_starts_with_one_id_create_one_saga(shop: Shop) -> None
 
 
 async def test_start_cancelled_while_log_is_unreachable_creates_nothing(shop: Shop) -> None:
-    engine = shop.sagas.engine()
+    engine = shop.sagas._runtime.engine()
     with unreachable(shop.coordinator) as fault:
         starting = asyncio.create_task(shop.place_order.with_id("order-42").start(Order("ada")))
         await until(lambda: fault.struck and engine.drivers)

@@ -99,11 +99,11 @@ class Process:
 
     @property
     def journal(self):
-        return self.sagas.engine().journal
+        return self.sagas._runtime.engine().journal
 
     async def wait_until_unloaded(self, handle):
         await advance_until(lambda: self.find(handle), lambda run: run.due_ms)
-        assert not self.sagas.engine().drivers
+        assert not self.sagas._runtime.engine().drivers
         return await self.find(handle)
 
     async def wait_until_ended(self, handle):
@@ -201,7 +201,7 @@ async def test_parked_saga_is_unlisted_and_continues_with_a_deploy(launch, calls
     handle = await old.buggy.start()
     assert (await old.wait_until_unloaded(handle)).due_ms == DUE_AT_DEPLOY
     await asyncio.sleep(2)
-    assert not old.sagas.engine().watched.items()
+    assert not old.sagas._runtime.engine().watched.items()
     with pytest.raises(TransactionError, match="it is parked"):
         await asyncio.wait_for(handle.result(), NAP)
     await (await launch(is_fixed=True)).wait_until_ended(handle)
@@ -255,7 +255,7 @@ async def test_parked_saga_continues_when_its_function_is_defined_late(launch):
 
 async def test_only_an_elected_process_reads_the_due_times_of_all_sagas(launch, monkeypatch):
     process, pages = await launch(), []
-    engine = process.sagas.engine()
+    engine = process.sagas._runtime.engine()
 
     async def read_endlessly(after, limit):
         pages.append(after)

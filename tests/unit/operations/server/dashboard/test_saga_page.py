@@ -124,7 +124,7 @@ async def test_retries_keep_their_recorded_time_and_store_one_traceback(tmp_path
             if len(delays) == 30:
                 await repaired.wait()
 
-        shop.sagas.running.executor.clock.pause = skip_backoff
+        shop.sagas._runtime.current_engine.executor.clock.pause = skip_backoff
         handle = await shop.start(failures=30)
         shop.is_failing = False
         repaired.set()

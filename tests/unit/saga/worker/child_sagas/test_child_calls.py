@@ -96,7 +96,7 @@ class ParentSagaService:
 
     @property
     def journal(self):
-        return self.sagas.engine().journal
+        return self.sagas._runtime.engine().journal
 
     async def find_children(self, count=1):
         """Return the ids of the children, once all of them wait for their event."""
@@ -116,7 +116,7 @@ class ParentSagaService:
             return (await self.journal.find_saga("order")).due_ms
 
         await until(is_marked)
-        await until(lambda: not self.sagas.engine().drivers)
+        await until(lambda: not self.sagas._runtime.engine().drivers)
 
     async def until_parent(self, text):
         async def is_doing():
@@ -125,7 +125,7 @@ class ParentSagaService:
         await until(is_doing)
 
     async def kill(self):
-        self.sagas.died(TransactionError("killed"))
+        self.sagas._runtime.abort(TransactionError("killed"))
         await self.coordinator.close()
 
 
@@ -371,6 +371,6 @@ async def test_saga_clock_moves_a_sleeping_child_only_when_asked(open_shop):
         await until(lambda: shop.calls)
         await clock.advance(timedelta(hours=23))
         assert await handle.status() is SagaState.RUNNING
-        assert not shop.sagas.engine().has_waiters
+        assert not shop.sagas._runtime.engine().has_waiters
         await clock.advance(timedelta(hours=2))
         assert await handle.status() is SagaState.COMPLETED

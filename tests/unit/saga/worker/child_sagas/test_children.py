@@ -169,8 +169,10 @@ async def test_child_that_fails_to_compensate_blocks_parent(family, action):
         "skip in child": ("child", lambda state: interventions.skip(state, "pack", "ada", "-")),
         "skip in parent": ("order", lambda state: interventions.skip(state, "ship", "ada", "-")),
     }[action]
-    assert (await intervene(family.sagas.engine().journal, saga, intervention)).event
-    await until(lambda: "release" in family.calls and len(family.sagas.engine().drivers) < 2)
+    assert (await intervene(family.sagas._runtime.engine().journal, saga, intervention)).event
+    await until(
+        lambda: "release" in family.calls and len(family.sagas._runtime.engine().drivers) < 2
+    )
     ended = SagaState.COMPENSATED if action == "resume child" else SagaState.FAILED_TO_COMPENSATE
     await family.until_state("order", ended)
 
@@ -182,7 +184,7 @@ async def test_takeover_stops_child_from_the_recorded_link(tmp_path, how):
     async with first.coordinator:
         parent = await first.place(how)
         await first.until_doing(first.child_id, "waits for event go")
-        first.sagas.engine().abort(TransactionError("crash"))
+        first.sagas._runtime.engine().abort(TransactionError("crash"))
         await parent.cancel("withdrawn")
     async with second.coordinator:
         with pytest.raises(SagaCompensated):
@@ -191,7 +193,7 @@ async def test_takeover_stops_child_from_the_recorded_link(tmp_path, how):
 
 
 async def test_child_that_is_linked_but_not_started_can_never_start(family, monkeypatch):
-    engine, stalled = family.sagas.engine(), []
+    engine, stalled = family.sagas._runtime.engine(), []
     begin = engine.begin
 
     async def stall(saga, start, *rest):
@@ -237,7 +239,7 @@ async def test_abandoned_thread_cannot_start_child_but_compensation_can(family):
     proceed.set()
     with pytest.raises(SagaCompensated):
         await handle.result()
-    assert await sagas.engine().journal.find_saga("late") is None
+    assert await sagas._runtime.engine().journal.find_saga("late") is None
     assert await sagas.handle("apology").status() is SagaState.RUNNING
 
 
@@ -296,7 +298,7 @@ async def test_waiting_for_child_frees_worker_slot(monkeypatch, slots, by_handle
     async with coordinator, asyncio.timeout(30):
         handles = [await asyncio.to_thread(level.start, 4) for _ in range(6)]
         assert [await sagas.handle(handle.id).result() for handle in handles] == [4] * 6
-        await until(lambda: sagas.engine().threads._slots_in_use == 0)
+        await until(lambda: sagas._runtime.engine().threads._slots_in_use == 0)
 
 
 @pytest.mark.parametrize("how", ["await", "transactional"])
@@ -312,7 +314,7 @@ async def test_crash_after_any_write_leaves_no_child_behind(tmp_path, monkeypatc
         if remaining[0]:
             appended(driver, *arguments)
         else:
-            first.sagas.engine().abort(TransactionError("crash"))
+            first.sagas._runtime.engine().abort(TransactionError("crash"))
 
     monkeypatch.setattr(SagaDriver, "_on_appended", crash)
     async with first.coordinator:
@@ -324,7 +326,7 @@ async def test_crash_after_any_write_leaves_no_child_behind(tmp_path, monkeypatc
     async with second.coordinator:
         with pytest.raises(SagaCompensated):
             await second.sagas.handle("order").result()
-        assert not (await second.sagas.engine().journal.sagas(None, 10)).runs
+        assert not (await second.sagas._runtime.engine().journal.sagas(None, 10)).runs
     assert first.calls[-1] == "release"
     assert "pack" not in first.calls or first.calls.index("unpack") < first.calls.index("unship")
 
@@ -335,7 +337,7 @@ async def test_step_can_start_child_while_the_coordinator_closes(tmp_path):
 
     @family.sagas.step(harmless=True)
     async def spawn() -> None:
-        driver = next(iter(family.sagas.engine().drivers.values()))
+        driver = next(iter(family.sagas._runtime.engine().drivers.values()))
         entered.set()
         await until(lambda: driver._is_draining)
         family.child_id = (await family.shipping.with_id("child").start("plain")).id
@@ -354,12 +356,12 @@ async def test_step_can_start_child_while_the_coordinator_closes(tmp_path):
 
 
 async def terminate(family, saga):
-    journal = family.sagas.engine().journal
+    journal = family.sagas._runtime.engine().journal
     await intervene(journal, saga, lambda state: marks.terminate(state, "ann", "stuck"))
 
 
 async def purge(family):
-    journal = family.sagas.engine().journal
+    journal = family.sagas._runtime.engine().journal
     assert await journal.forget_sagas(9, ended_before_ms=2**60, keep=build_tombstone)
 
 
@@ -396,7 +398,9 @@ async def test_parent_cannot_complete_over_a_skip_in_its_child(family, position)
     await until(lambda: "pack" in calls)
     await family.until_state("child", SagaState.FAILED_TO_COMPENSATE)
     await intervene(
-        sagas.engine().journal, "child", lambda state: interventions.skip(state, "pack", "ann", "x")
+        sagas._runtime.engine().journal,
+        "child",
+        lambda state: interventions.skip(state, "pack", "ann", "x"),
     )
     with pytest.raises(CompensationFailed, match="of child saga child was skipped by ann"):
         await parent.result()

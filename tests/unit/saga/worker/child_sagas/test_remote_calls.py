@@ -61,7 +61,7 @@ class Service:
         self.tenant = ContextVar("tenant", default=None)
 
     async def find(self, saga):
-        return await self.sagas.engine().journal.find_saga(saga)
+        return await self.sagas._runtime.engine().journal.find_saga(saga)
 
     async def until_unloaded(self, saga="order"):
         async def is_unloaded():
@@ -71,7 +71,7 @@ class Service:
         await until(is_unloaded)
 
     async def kill(self):
-        self.sagas.died(TransactionError("killed"))
+        self.sagas._runtime.abort(TransactionError("killed"))
         await self.coordinator.close()
 
 
@@ -293,7 +293,7 @@ async def test_parent_stays_unloaded_until_the_service_returns(deploy, monkeypat
     unloaded = await orders.find("order")
     await asyncio.sleep(30)
     assert await orders.find("order") == unloaded
-    assert not orders.sagas.engine().drivers
+    assert not orders.sagas._runtime.engine().drivers
     await deploy(Stock)
     async with asyncio.timeout(10):
         await handle.result()
@@ -305,7 +305,7 @@ async def test_parent_waits_in_the_queue_if_its_child_ends_while_its_service_is_
     await orders.until_unloaded()
     await orders.kill()
     stock = await deploy(Stock)
-    engine = stock.sagas.engine()
+    engine = stock.sagas._runtime.engine()
     await until(lambda: stock.calls and not engine.drivers)
     await asyncio.sleep(1)
     assert 0 < (await stock.find("order")).due_ms <= engine.clock.now_ms()
@@ -316,7 +316,7 @@ async def test_parent_waits_in_the_queue_if_its_child_ends_while_its_service_is_
 
 async def test_child_that_runs_while_its_parent_is_being_unloaded_wakes_it(deploy, monkeypatch):
     orders = await deploy(Orders)
-    journal = orders.sagas.engine().journal
+    journal = orders.sagas._runtime.engine().journal
     set_due_time = journal.set_due_time
     claimed = []
 
@@ -365,7 +365,7 @@ async def test_cancelled_child_wakes_its_parent_although_the_response_is_lost(de
     handle = await orders.order.start("chair")
     await orders.until_unloaded()
     [child] = await orders.sagas.list(service="stock")
-    journal = orders.sagas.engine().journal
+    journal = orders.sagas._runtime.engine().journal
 
     async def lose_response(*args, **options):
         monkeypatch.undo()
@@ -381,7 +381,7 @@ async def test_cancelled_child_wakes_its_parent_although_the_response_is_lost(de
 
 async def test_slow_poll_for_a_stuck_child_does_not_delay_other_calls(deploy, monkeypatch):
     orders, _ = await deploy(Orders), await deploy(Stock)
-    journal = orders.sagas.engine().journal
+    journal = orders.sagas._runtime.engine().journal
     poll = journal.runs_with_entry
 
     async def poll_slowly(runs):
@@ -521,7 +521,7 @@ async def test_steps_that_await_another_service_share_one_poll(deploy, monkeypat
     handles = [await by_hand.start() for _ in range(5)]
     await asyncio.sleep(2)
     reads = []
-    journal = sagas.engine().journal
+    journal = sagas._runtime.engine().journal
     find = journal.find_saga
     monkeypatch.setattr(journal, "find_saga", lambda saga: reads.append(saga) or find(saga))
     await asyncio.sleep(10)
@@ -550,7 +550,7 @@ async def test_log_outage_does_not_use_up_the_timeout_of_a_waiting_step(deploy, 
     await asyncio.sleep(2)
     with monkeypatch.context() as outage:
         for read in ("find_saga", "runs_with_entry"):
-            outage.setattr(sagas.engine().journal, read, fail)
+            outage.setattr(sagas._runtime.engine().journal, read, fail)
         await asyncio.sleep(5)
     await deploy(Stock)
     await handle.result()

@@ -75,11 +75,11 @@ class Worker:
             await fail()
 
     async def start(self, function: str, *arguments: object) -> Any:
-        return await self.sagas.functions[function].start(*arguments)
+        return await self.sagas._registry.functions[function].start(*arguments)
 
     async def stop(self, how: str) -> None:
         if how == "crash":
-            self.sagas.died(TransactionError("killed"))
+            self.sagas._runtime.abort(TransactionError("killed"))
         await self.coordinator.close()
 
 
@@ -173,7 +173,7 @@ async def test_stopping_worker_releases_saga_after_losing_an_append(
     handle = await busy.start("trip", "second", 0)
     await asyncio.sleep(2)
     other = (await open_worker()).sagas.handle(handle.id)
-    journal = busy.sagas.engine().journal
+    journal = busy.sagas._runtime.engine().journal
     append = journal.append
 
     async def append_after_cancellation(*args: Any, **kwargs: Any) -> Any:
@@ -215,7 +215,7 @@ async def test_short_wait_adds_no_entry(open_worker) -> None:
     worker = await open_worker()
     handle = await worker.start("trip", "first", 0)
     await handle.result()
-    journal = worker.sagas.engine().journal
+    journal = worker.sagas._runtime.engine().journal
     assert len(await read_entries(journal, (await journal.find_saga(handle.id)).start.run)) == 2
 
 

@@ -124,7 +124,7 @@ async def test_retries_after_an_outage_keep_the_bound(worker):
 async def test_called_children_keep_the_bound_and_get_their_parents_slots(worker):
     await finish([await worker.tree.enqueue(2) for _ in range(SLOTS)])
     assert worker.peak == SLOTS
-    assert worker.sagas.engine().queue.count_room() == SLOTS
+    assert worker.sagas._runtime.engine().queue.count_room() == SLOTS
 
 
 async def test_direct_starts_are_not_held_back(worker):
@@ -140,7 +140,7 @@ async def test_retry_of_a_direct_start_passes_a_full_worker(worker):
     await asyncio.sleep(1)
     worker.is_down = False
     await finish([checkout], 5)
-    assert worker.sagas.engine().capacity.count_used() == SLOTS
+    assert worker.sagas._runtime.engine().capacity.count_used() == SLOTS
     worker.gate.set()
     await finish(jobs)
 
@@ -187,14 +187,14 @@ async def test_cancellation_ends_the_wait_for_a_slot(worker):
     worker.gate.set()
     await finish(blocked)
     assert worker.peak == 0
-    assert worker.sagas.engine().queue.count_room() == SLOTS
+    assert worker.sagas._runtime.engine().queue.count_room() == SLOTS
 
 
 @pytest.mark.parametrize("size", [30, 150])
 async def test_backlog_delays_no_other_key_and_costs_the_same_per_saga(worker, size):
     handles = await worker.build_backlog(size)
     await finish([await worker.mail.enqueue("small", -1)], 2)
-    assert len(worker.sagas.engine().drivers) <= 2 * KEY_WAITERS + SLOTS
+    assert len(worker.sagas._runtime.engine().drivers) <= 2 * KEY_WAITERS + SLOTS
     worker.gate.set()
     await finish(handles, size * 0.1 + 2)
     assert sorted(worker.sent) == [*range(-1, size)]
@@ -203,7 +203,7 @@ async def test_backlog_delays_no_other_key_and_costs_the_same_per_saga(worker, s
 
 
 async def test_new_saga_passes_a_burst_that_is_still_in_the_queue(worker, monkeypatch):
-    journal = worker.sagas.engine().journal
+    journal = worker.sagas._runtime.engine().journal
     claim = journal.claim_runs
 
     async def claim_slowly(runs):
@@ -220,7 +220,7 @@ async def test_new_saga_passes_a_burst_that_is_still_in_the_queue(worker, monkey
 async def test_backlog_is_due_work_but_does_not_lack_a_worker(worker):
     await worker.build_backlog(30)
     await asyncio.sleep(10)
-    engine = worker.sagas.engine()
+    engine = worker.sagas._runtime.engine()
     later_ms = engine.clock.now_ms() + 3_600_000
     read = partial(read_status, read_timeline=partial(read_summary, engine.journal))
     monitor = SagaMonitor()
@@ -235,7 +235,7 @@ async def test_backlog_is_due_work_but_does_not_lack_a_worker(worker):
 
 async def test_backlog_outlives_its_worker(worker):
     handles = await worker.build_backlog(40)
-    worker.sagas.died(TransactionError("killed"))
+    worker.sagas._runtime.abort(TransactionError("killed"))
     await worker.coordinator.close()
     successor = Worker()
     successor.gate.set()
@@ -258,4 +258,4 @@ async def test_waiters_that_stay_in_memory_are_bounded(worker, monkeypatch):
     for number in range(30):
         await worker.urgent_mail.enqueue(number)
     await asyncio.sleep(8)
-    assert len(worker.sagas.engine().drivers) == 10 + SLOTS
+    assert len(worker.sagas._runtime.engine().drivers) == 10 + SLOTS

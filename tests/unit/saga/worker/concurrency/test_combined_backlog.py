@@ -85,7 +85,7 @@ async def test_calls_match_outcomes_and_nothing_leaks(seed, crashes, monkeypatch
             worker = Worker(url, calls)
             await stack.enter_async_context(worker.coordinator)
             if crashes and deploy % 2:
-                previous.sagas.died(TransactionError("killed"))
+                previous.sagas._runtime.abort(TransactionError("killed"))
             await previous.coordinator.close()
         for number, saga in enumerate(ids):
             try:
@@ -97,7 +97,7 @@ async def test_calls_match_outcomes_and_nothing_leaks(seed, crashes, monkeypatch
             for history in calls[number].values():
                 assert crashes or history in (["do"], ["do", "undo"]), (number, calls[number])
         await asyncio.sleep(10)
-        engine = worker.sagas.engine()
+        engine = worker.sagas._runtime.engine()
         assert engine.queue.count_room() == SLOTS
         assert not engine.executor.limiter.queues
         assert not engine.engine.limiter.in_use

@@ -77,7 +77,7 @@ class Process:
         return [await self.start(f"{prefix}{number}", seconds) for number in range(count)]
 
     async def read_timeline(self, saga: str) -> Any:
-        journal = self.sagas.engine().journal
+        journal = self.sagas._runtime.engine().journal
         entries = await read_entries(journal, (await journal.find_saga(saga)).start.run)
         timeline = read_timeline(entries)
         add_details(timeline, entries, SagaJournalState.from_entries(entries), 0)
@@ -151,7 +151,7 @@ async def test_large_limit_costs_few_writes_and_none_when_idle(
     requests = process.count_requests(monkeypatch)
     starts = (process.start(f"a{number}", 1.0) for number in range(100))
     await finish(await asyncio.gather(*starts))
-    await until(lambda: not process.sagas.engine().executor.limiter.queues)
+    await until(lambda: not process.sagas._runtime.engine().executor.limiter.queues)
     assert service.peak == 100 and requests["name_attempt"] < 10
     requests.clear()
     await asyncio.sleep(30)
@@ -163,7 +163,7 @@ async def test_limit_applies_to_each_key_and_forgets_it(open_process, service, m
     requests, began = process.count_requests(monkeypatch), now()
     await finish([await process.start(f"a{n}", 2.0, f"tenant {n % 40}") for n in range(80)])
     assert service.peak == 1 and service.times[-1] - began < 3
-    await until(lambda: not process.sagas.engine().executor.limiter.queues)
+    await until(lambda: not process.sagas._runtime.engine().executor.limiter.queues)
     assert requests["name_attempt"] <= 4 * 40
 
 
@@ -197,7 +197,7 @@ async def test_dead_process_returns_share_before_lease_ends(
     await until(lambda: service.calls)
     await other.start("b", 0)
     cut_off(dying, monkeypatch)
-    dying.sagas.died(TransactionError("killed"))
+    dying.sagas._runtime.abort(TransactionError("killed"))
     await dying.coordinator.close()
     await until(lambda: "b" in service.calls, timeout=limits.LEASE_SECONDS / 3)
     assert service.peak == 1

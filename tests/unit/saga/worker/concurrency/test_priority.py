@@ -189,7 +189,9 @@ def test_head_start_is_recorded_by_synchronous_calls():
         async def read(saga):
             return store.get_ahead_ms(await client.log.find_saga(saga))
 
-        assert [client.sagas.wait(read(saga)) for saga in ("named", "typed")] == [HOUR_MS] * 2
+        assert [client.sagas._starter.wait(read(saga)) for saga in ("named", "typed")] == [
+            HOUR_MS
+        ] * 2
 
 
 @pytest.mark.parametrize("first", ["", "limit"])
@@ -222,7 +224,7 @@ async def test_head_start_applies_once_due_and_not_before(cluster, client, first
     elif first == "resume":
         await store.intervene(client.log, handle.id, lambda s: interventions.resume(s, "ada", "ok"))
     elif first == "takeover":
-        worker.sagas.died(TransactionError("killed"))
+        worker.sagas._runtime.abort(TransactionError("killed"))
         await worker.coordinator.close()
         await cluster.add()
     assert await cluster.count_calls_before() <= (5 if first in ("child", "remote") else 2)
@@ -266,7 +268,7 @@ async def test_head_start_passes_the_unloaded_backlog_of_a_limit(cluster, client
 
 async def test_head_start_goes_first_for_a_thread(cluster):
     worker = await cluster.add(slots=10)
-    threads = worker.sagas.engine().threads
+    threads = worker.sagas._runtime.engine().threads
     await threads.acquire_slot()
     handles = await worker.fill("thread", 3)
     await asyncio.sleep(1)
@@ -292,7 +294,7 @@ async def test_head_start_does_not_wait_for_a_full_worker(cluster, client):
 def slow_down_rewinds(worker, monkeypatch, seconds=0.05, first_ms=store.PASSED_ON):
     """Make reads from the start of the queue slow, and return a list that records them."""
     rewinds = []
-    journal = worker.sagas.engine().journal
+    journal = worker.sagas._runtime.engine().journal
     read = journal.runnable_sagas
 
     async def read_past_other_services(last_ms, after, *arguments, **options):
@@ -320,7 +322,7 @@ async def test_search_without_result_is_rarely_repeated(cluster, monkeypatch, se
     worker = await cluster.add()
     reads = slow_down_rewinds(worker, monkeypatch, seconds, store.WOKEN_AHEAD)
     for _ in range(90):
-        await worker.sagas.engine().queue.head_starts.list_first(1)
+        await worker.sagas._runtime.engine().queue.head_starts.list_first(1)
         await asyncio.sleep(0.1)
     assert 0 < len(reads) <= most
 
@@ -361,7 +363,7 @@ async def test_head_start_does_not_look_overdue(cluster, first, is_encoded):
     await worker.job.start("blocker", "block")
     await urgent.enqueue("urgent", first)
     await asyncio.sleep(8)
-    now_ms = worker.sagas.engine().clock.now_ms()
+    now_ms = worker.sagas._runtime.engine().clock.now_ms()
     assert 0 < (await worker.log.find_saga("urgent")).due_ms < now_ms - HOUR_MS
     tracker = monitor.SagaMonitor()
     read = partial(monitor.read_status, read_timeline=partial(store.read_summary, worker.log))

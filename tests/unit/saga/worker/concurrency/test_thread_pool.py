@@ -44,9 +44,9 @@ def count_threads(name: str) -> int:
 
 
 async def read_journal(sagas: Sagas, saga: str) -> list[JournalEntry]:
-    run = await sagas.engine().journal.find_saga(saga)
+    run = await sagas._runtime.engine().journal.find_saga(saga)
     assert run is not None
-    return await read_entries(sagas.engine().journal, run.start.run)
+    return await read_entries(sagas._runtime.engine().journal, run.start.run)
 
 
 @contextmanager

@@ -62,7 +62,7 @@ class Worker:
 
     def kill(self):
         for sagas in (self.sagas, self.other):
-            sagas.died(TransactionError("killed"))
+            sagas._runtime.abort(TransactionError("killed"))
         self.dead.set()
 
     async def survives(self, seconds):
@@ -113,7 +113,7 @@ async def test_crashing_saga_is_parked_until_it_is_resumed(start, fault):
         with pytest.raises(TransactionError, match=f"5 processes died .* in {fault}.* resume"):
             await handle.result()
     async with start() as worker:
-        journal = worker.sagas.engine().journal
+        journal = worker.sagas._runtime.engine().journal
         await intervene(journal, "faulty", lambda state: interventions.resume(state, "ada", "ok"))
         with pytest.raises(SagaCompensated, match="rejected"):
             await (await worker.publish.with_id("faulty").start()).result()

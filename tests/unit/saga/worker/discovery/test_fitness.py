@@ -118,7 +118,7 @@ class Worker:
         self.declined = declined
 
     async def read_journal(self, saga: str):
-        journal = self.sagas.engine().journal
+        journal = self.sagas._runtime.engine().journal
         return await read_entries(journal, (await journal.find_saga(saga)).start.run)
 
     async def read_events(self, saga: str):

@@ -100,7 +100,7 @@ async def test_dead_service_causes_at_most_one_warning(
     monkeypatch.setattr(scanner, "FOREIGN_WARNING_DELAY", 1)
     shop = Shop("memory:", "shop")
     async with shop.coordinator:
-        engine = shop.sagas.engine()
+        engine = shop.sagas._runtime.engine()
         calls = []
         monkeypatch.setattr(engine, "ask_for_help", lambda: calls.append("help"))
         for number in range(3):
@@ -146,7 +146,7 @@ async def test_renamed_function_is_reported_once_it_leads_the_queue(caplog):
     shop = Shop()
     async with shop.coordinator:
         await enqueue_backlog(shop)
-        service = shop.sagas.services.identity_for(shop.place_order)
+        service = shop.sagas._registry.services.identity_for(shop.place_order)
         await shop.coordinator.engine().log.start_saga(build_queued(-1, "former", service))
         await asyncio.sleep(2 * ORPHAN_WARNING_DELAY)
     assert "no saga former" in caplog.text
@@ -158,7 +158,7 @@ async def test_reconciliation_is_left_only_to_a_worker_of_the_backlog():
     worker = Heartbeat(0, 0, service="exports", offers=("sagas/1",))
     others = Heartbeat(0, 0, service="exports"), Heartbeat(0, 0, offers=("sagas/2",))
     async with shop.coordinator:
-        listing = shop.sagas.engine().scanner._listing
+        listing = shop.sagas._runtime.engine().scanner._listing
         assert not listing.is_behind_live_service([worker, *others])
         await enqueue_backlog(shop)
         assert listing.is_behind_live_service([worker])
@@ -168,7 +168,7 @@ async def test_reconciliation_is_left_only_to_a_worker_of_the_backlog():
 async def test_census_seldom_passes_over_a_slow_backlog(monkeypatch):
     shop = Shop()
     async with shop.coordinator:
-        census = SagaCensusJob(shop.sagas.engine(), ["counted"])
+        census = SagaCensusJob(shop.sagas._runtime.engine(), ["counted"])
         log = shop.coordinator.engine().log
         list_runs = log.runnable_sagas
         passes = []

@@ -70,7 +70,7 @@ class Process:
         self.job, self.parent = job, parent
 
     async def kill(self):
-        self.sagas.died(TransactionError("killed"))
+        self.sagas._runtime.abort(TransactionError("killed"))
         await self.coordinator.close()
 
 
@@ -214,7 +214,7 @@ async def test_unelected_worker_claims_what_the_elected_cannot_read(monkeypatch)
 async def test_polls_skip_a_slow_start_of_the_index_but_find_a_saga_there(monkeypatch):
     async with Cluster() as cluster:
         client, worker = await cluster.add(run=False), await cluster.add()
-        journal, slow_reads = worker.sagas.engine().journal, []
+        journal, slow_reads = worker.sagas._runtime.engine().journal, []
         read = journal.runnable_sagas
 
         async def read_past_deleted_rows(last_ms, after, *arguments, **options):
@@ -241,7 +241,7 @@ async def test_full_worker_counts_its_room_without_visiting_sagas(monkeypatch):
             await worker.job.start(number)
         with monkeypatch.context() as patch:
             patch.setattr(SagaDriver, "is_working", lambda *_: not counted.append(1))
-            assert worker.sagas.engine().queue.count_room() <= 0
+            assert worker.sagas._runtime.engine().queue.count_room() <= 0
         assert not counted
 
 

@@ -69,7 +69,7 @@ async def shop():
 
 
 def count(sagas: Sagas) -> dict[str, int]:
-    return {key[1]: n for key, n in sagas.engine().engine.stats.sagas.occurrences.items()}
+    return {key[1]: n for key, n in sagas._runtime.engine().engine.stats.sagas.occurrences.items()}
 
 
 async def test_three_workers_start_each_occurrence_once_and_on_time(shop):
@@ -188,7 +188,7 @@ async def test_idle_or_unelected_worker_does_not_read_the_schedule(shop, monkeyp
 
 async def test_purge_releases_ids_of_occurrences_only(shop):
     sagas = await shop.start()
-    await sagas.functions["report"].with_id("report/by hand")(datetime.now())
+    await sagas._registry.functions["report"].with_id("report/by hand")(datetime.now())
     await shop.reach(45)
     await purge_sagas(sagas._coordinator, shop.log, build_tombstone)
     occurrence = schedules.format_occurrence_id("report", (shop.zero + 10) * 1000)
@@ -203,7 +203,7 @@ async def test_saga_clock_starts_occurrences_only_when_advanced(shop):
     with saga_clock(sagas._coordinator) as clock:
         await clock.advance(timedelta(minutes=3))
         assert shop.calls == [60, 120, 180]
-        await sagas.functions["report"](datetime.fromtimestamp(shop.zero), 86_400)
+        await sagas._registry.functions["report"](datetime.fromtimestamp(shop.zero), 86_400)
         assert shop.calls == [60, 120, 180, 0]
 
 
@@ -217,7 +217,7 @@ async def test_due_keeps_its_time_zone_in_a_repeated_hour(shop):
     now_ms = await shop.reach(5)
     record = (await schedules.list_schedules(shop.log))["bill"]
     due_ms = int(datetime.fromisoformat("2025-10-26T02:30+01:00").timestamp()) * 1000
-    start = record.build_start("bill-1", sagas.engine().engine.generate_id(), due_ms)
+    start = record.build_start("bill-1", sagas._runtime.engine().engine.generate_id(), due_ms)
     await shop.log.start_saga(replace(start, due_ms=now_ms))
     assert await sagas.handle("bill-1").result() == "Europe/Berlin 02:30+0100 02:30+0200"
 

@@ -95,7 +95,7 @@ class Payments:
         self.pay_concurrently = pay_concurrently.with_id("payment")
 
     async def act(self, action, saga="payment"):
-        engine = self.sagas.engine()
+        engine = self.sagas._runtime.engine()
         result = await intervene(
             engine.journal, saga, lambda state: action(state, "ada", "why"), engine.clock.now_ms
         )
@@ -200,7 +200,7 @@ async def test_saga_is_listed_by_its_error_and_resumes_long_after_a_restart(laun
     second = await launch(deadline=deadline)
     second.error = None
     await asyncio.sleep(90)  # long enough to be unloaded
-    assert not second.sagas.engine().drivers
+    assert not second.sagas._runtime.engine().drivers
     (group,) = await second.list_stuck()
     assert (group.kind, group.failure.error) == ("parked saga", "KeyError")
     await second.act(interventions.resume)
@@ -213,7 +213,7 @@ async def test_deadline_compensates_an_unloaded_saga(launch, calls, kind, downti
     deadline = asyncio.create_task(asyncio.sleep(81))
     await expect_parked(process.pay)
     await asyncio.sleep(10)
-    assert not process.sagas.engine().drivers
+    assert not process.sagas._runtime.engine().drivers
     if downtime:
         await process.coordinator.close()
         await asyncio.sleep(downtime)
@@ -231,7 +231,7 @@ async def test_census_counts_an_unloaded_saga_as_parked(launch, deadline):
     stats = process.coordinator.engine().stats.sagas
     stats.is_exported = True
     await asyncio.sleep(20)
-    assert not process.sagas.engine().drivers
+    assert not process.sagas._runtime.engine().drivers
     (census,) = stats.censuses.values()
     counts = census.functions["pay"].counts
     assert (counts["parked"], counts["waiting"]) == (1, 0)
@@ -241,7 +241,7 @@ async def test_step_that_awaits_a_parked_saga_does_not_poll_the_log(launch):
     process = await launch()
     parent = await process.pay_in_step.start()
     await asyncio.sleep(3)
-    journal = process.sagas.engine().journal
+    journal = process.sagas._runtime.engine().journal
     with patch.object(journal, "find_saga", wraps=journal.find_saga) as find_saga:
         await asyncio.sleep(3)
     find_saga.assert_not_called()

@@ -99,7 +99,7 @@ async def test_step_that_blocks_past_its_timeout_is_parked_until_resumed(body, o
     async with other.coordinator:
         await asyncio.sleep(10)
         assert other.calls == 0
-        journal = other.sagas.engine().journal
+        journal = other.sagas._runtime.engine().journal
         await intervene(journal, "r", lambda state: interventions.resume(state, "ada", "fixed"))
         await until(lambda: other.calls)
 
@@ -206,7 +206,7 @@ async def test_recorded_traceback_begins_in_the_step():
     async with worker.coordinator:
         with pytest.raises(SagaCompensated):
             await worker.report.with_id("r")()
-        journal = worker.sagas.engine().journal
+        journal = worker.sagas._runtime.engine().journal
         entries = await read_entries(journal, (await journal.find_saga("r")).start.run)
     [failed] = [each for entry in entries for each in entry.events if type(each) is AttemptFailed]
     assert __file__ in failed.traceback.text.splitlines()[1]
@@ -241,7 +241,7 @@ async def test_only_silent_callers_delay_a_takeover(ends, delay, is_held, monkey
             if end == "silent":
                 silent[worker.coordinator.engine().member] = Heartbeat(0, 0)
             if end != "deploy":
-                worker.sagas.died(TransactionError("killed"))
+                worker.sagas._runtime.abort(TransactionError("killed"))
     await asyncio.sleep(delay)
     last = Worker(lambda: asyncio.sleep(0), log=log, pivot=True)
     async with last.coordinator:

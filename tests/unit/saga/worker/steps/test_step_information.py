@@ -48,7 +48,7 @@ def define_saga(sagas, step):
 
 
 async def read_journal(sagas) -> list[JournalEntry]:
-    journal = sagas.engine().journal
+    journal = sagas._runtime.engine().journal
     return await read_entries(journal, (await journal.find_saga("order-1")).start.run)
 
 
@@ -193,7 +193,7 @@ async def test_operator_retry_ends_wait(coordinator, sagas, is_transactional):
 
     order = define_saga(sagas, charge)
     async with coordinator:
-        handle, engine = await order.start(), sagas.engine()
+        handle, engine = await order.start(), sagas._runtime.engine()
         await until(lambda: count_failures(sagas))
         [run], retry = engine.drivers, (SagaResumed("ada", "quota raised", is_retry=True),)
         started_ms = engine.clock.now_ms()

@@ -196,7 +196,7 @@ async def test_punctual_occurrences_of_two_deployments_have_their_own_default_ke
         await asyncio.sleep(15)
         for shop in shops:
             [saga] = await shop.sagas.list()
-            run = await shop.sagas.engine().journal.find_saga(saga.id)
+            run = await shop.sagas._runtime.engine().journal.find_saga(saga.id)
             assert shop.keys[0][1].startswith(run.start.run)
     assert shops[0].keys != shops[1].keys
 
