@@ -6,7 +6,7 @@ Databases that are backed up separately could each hold a different part of a gl
 A backup is a snapshot (see `coordinator.snapshot`) that outlives its process. While the log is
 frozen, it commits a *marker* in every database, exports a snapshot or creates a restore point, and
 deletes the marker. So only a database that was restored to a moment of that freeze has the marker,
-whatever its server and name. See `backup_markers`.
+whatever its server and name. See `backup_sentinels`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from syncpoint.coordinator.passwords import SECRET_OPTIONS
 from syncpoint.coordinator.runtime.posix import fsync_path
 from syncpoint.coordinator.runtime.scheduling import now_ms, run_concurrently
 from syncpoint.coordinator.snapshot import gather_all
-from syncpoint.coordinator.stores.postgresql import backup_markers
+from syncpoint.coordinator.stores.postgresql import backup_sentinels
 from syncpoint.coordinator.stores.postgresql.client import table_exists
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.urls.postgresql import format_conninfo
@@ -197,13 +197,13 @@ class _Database:
     async def mark(self, backup: str, then: str = "") -> None:
         """Commit the marker. The query `then` shares its round trip, and selects `position`."""
         self.is_marked = True
-        sql = f"{backup_markers.create_sql(backup, self.name)}; {then}"
+        sql = f"{backup_sentinels.create_sql(backup, self.name)}; {then}"
         if rows := await self.query(sql, session=1):
             ((self.position,),) = rows
 
     async def unmark(self) -> None:
         if self.is_marked:
-            await self.query(backup_markers.delete_sql(self.run))
+            await self.query(backup_sentinels.delete_sql(self.run))
             self.is_marked = False
 
     async def release(self) -> None:

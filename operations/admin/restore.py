@@ -41,7 +41,7 @@ from syncpoint.coordinator.log.sqlite import backup as sqlite_backup
 from syncpoint.coordinator.model import Branch, LogId, Verdict, Xid, id_time_ms
 from syncpoint.coordinator.participant import Participant, ParticipantBinding, SnapshotSource
 from syncpoint.coordinator.runtime.scheduling import now_ms
-from syncpoint.coordinator.stores.postgresql import backup_markers
+from syncpoint.coordinator.stores.postgresql import backup_sentinels
 from syncpoint.coordinator.stores.postgresql.client import query_server_state, table_exists
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.participants.memory import Memory
@@ -75,7 +75,7 @@ class _RestoredDatabase(msgspec.Struct, frozen=True):
     execute: Callable[[str], Awaitable[_Rows]]
 
     async def find_markers(self, backup: str) -> list[object]:
-        query = backup_markers.find_sql(backup, self.part.name)
+        query = backup_sentinels.find_sql(backup, self.part.name)
         return [oid for (oid,) in await self.execute(query)]
 
 
@@ -153,7 +153,7 @@ async def complete_restore(
         await original.settle(abort=abort_original)
         for database in databases:
             for oid in await database.find_markers(manifest.id):
-                await database.execute(backup_markers.cancel_sql(oid))
+                await database.execute(backup_sentinels.cancel_sql(oid))
                 report(f"Removed the backup's marker from {database.label}.")
         await log.set_metadata(_STAGE, f"{manifest.id} {_DONE}")
         for participant, part in parts.items():

@@ -1,7 +1,7 @@
 """Keep coordinators off a log that is a copy from a backup, until `syncpoint log restored` has run.
 
 Such a copy still has its original's id, so its recovery would end the original's branches. The
-marker that a backup puts into the database (see `backup_markers`) does not prove a copy, because a
+marker that a backup puts into the database (see `backup_sentinels`) does not prove a copy, because a
 killed backup leaves one in the original. So each backup first stores the log's *origin*, which
 identifies its table and server, and a log is refused only for a change that a restart, a rename, a
 failover and an upgrade to a new major version cannot cause. If the evidence is unclear, the log
@@ -16,7 +16,7 @@ import msgspec
 
 from ...errors import ConfigurationError, LogFull
 from ...stores.operations import KVTransaction, Put
-from ...stores.postgresql.backup_markers import MAY_HAVE_MARKER
+from ...stores.postgresql.backup_sentinels import MAY_HAVE_MARKER
 from ...stores.postgresql.client import PostgresStore
 from ..kv.store import Keyspace, LogStore, raise_as_unavailable
 

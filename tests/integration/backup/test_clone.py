@@ -19,7 +19,7 @@ from syncpoint._operations.cli import app
 from syncpoint.coordinator.log.postgresql.copies import LogOrigin
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.model import Xid
-from syncpoint.coordinator.stores.postgresql import backup_markers
+from syncpoint.coordinator.stores.postgresql import backup_sentinels
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.relay_batches import BatchPublisher
@@ -178,7 +178,7 @@ async def test_marker_of_a_killed_backup_does_not_stop_the_original(stack, tmp_p
     await fill(source)
     backup = read_manifest(await source.back_up("dump", server)).id
     for name, url in urls.items():
-        query(url, f"{backup_markers.create_sql(backup, name)}; CHECKPOINT")
+        query(url, f"{backup_sentinels.create_sql(backup, name)}; CHECKPOINT")
     if event == "failover":
         standby = stack.enter_context(closing(Standby(server)))
         standby.take()

@@ -22,7 +22,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log import base
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.snapshot import Snapshotter, _Retry
-from syncpoint.coordinator.stores.postgresql.backup_markers import marker_text
+from syncpoint.coordinator.stores.postgresql.backup_sentinels import marker_text
 from syncpoint.participants.postgres.embedded import find_binaries
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.round_trips import RoundTripCounter
