@@ -446,7 +446,7 @@ class SnapshotReader(Protocol):
 
         Args:
             commits: With `needs_commits`, this database's committed branches without a completion
-                mark. Otherwise empty.
+                record. Otherwise empty.
 
         Returns:
             Those of `commits` that the snapshot does not contain.

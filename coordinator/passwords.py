@@ -165,8 +165,8 @@ def mask_in_text(text: str, mask: str = MASK, url: re.Pattern[str] = _URL_PASSWO
         if value is None or value[0] == name[1]:
             continue  # source code, such as `token=token`
         if not value[0].isdigit() or is_secret(name[1], 0):
-            mark = value[0][0] if value[0][0] in "'\"" else ""
-            parts += [text[position : value.start()], f"{mark}{mask}{mark}"]
+            quote_char = value[0][0] if value[0][0] in "'\"" else ""
+            parts += [text[position : value.start()], f"{quote_char}{mask}{quote_char}"]
             position = value.end()
     return "".join([*parts, text[position:]])
 

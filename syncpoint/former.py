@@ -144,8 +144,8 @@ def _find_application_module(name: str) -> ModuleSpec | None:
 
 def _has_syncpoint(entry: str) -> bool:
     """Return True if this entry of `sys.path` holds any release of Syncpoint."""
-    markers = ("syncpoint/former.py", "syncpoint-0.1.0.dist-info")
-    return any(exists(Path(entry, marker)) for marker in markers)
+    names = ("syncpoint/former.py", "syncpoint-0.1.0.dist-info")
+    return any(exists(Path(entry, name)) for name in names)
 
 
 def _namespace_portions(name: str) -> list[str]:

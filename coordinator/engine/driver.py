@@ -64,7 +64,7 @@ from ..log.base import (
     BelowHorizon,
     ClaimHeld,
     ColocatedLog,
-    CompletionMark,
+    CompletionRecord,
     Incident,
     LockNotHeld,
     Log,
@@ -153,7 +153,7 @@ class DriverContext(Protocol):
     def participants(self) -> Mapping[str, Participant]:
         """The open participants, by name."""
 
-    def record_completion(self, mark: CompletionMark) -> None:
+    def record_completion(self, completion: CompletionRecord) -> None:
         """Queue a branch's completion record for a later write to the log."""
 
     def on_driver_done(self, driver: Any) -> None:
@@ -272,7 +272,7 @@ class TransactionDriver:
             self._phase_started_at = now
         for action in actions:
             if isinstance(action, Forget):
-                self.context.record_completion(CompletionMark(self.core.id, action.branch))
+                self.context.record_completion(CompletionRecord(self.core.id, action.branch))
             else:
                 self._start(action)
         has_failed = self.abandoned_reasons or self._fatal_error is not None
@@ -359,7 +359,7 @@ class TransactionDriver:
             self.description = self.description.with_abort(reason)
 
     def note_exception(self, error: BaseException, *, is_rollback_only: bool) -> None:
-        """Set the reason for an abort from the body's exception, or from the rollback-only mark."""
+        """Set the reason for an abort from the body's exception, or the rollback-only reason."""
         if isinstance(error, asyncio.CancelledError):
             self.note_abort(AbortCause.CANCELLED, "the caller was cancelled")
         elif is_rollback_only and error.__cause__ is None:

@@ -35,7 +35,7 @@ from ..errors import (
 from ..events import AbortRequested, Published
 from ..log.base import (
     CLOSE_SECONDS,
-    CompletionMark,
+    CompletionRecord,
     Log,
     LogIdentity,
     Recorded,
@@ -167,7 +167,7 @@ class TransactionEngine:
         self.newest_id = id_floor(identity.created_ms)
         self.horizon = id_floor(identity.created_ms)
         self.clock = CheckedClock(now_ms)
-        self._completions: list[CompletionMark] = []
+        self._completions: list[CompletionRecord] = []
         self._has_completions = asyncio.Event()
         # A reopened coordinator has already published its counts under another member id.
         is_unused = self.stats.heartbeat_counters() == CoordinatorStats().heartbeat_counters()
@@ -461,10 +461,10 @@ class TransactionEngine:
         ]
         return min(bounds, default=DEFAULT_MAX_CONCURRENCY)
 
-    def record_completion(self, mark: CompletionMark) -> None:
+    def record_completion(self, completion: CompletionRecord) -> None:
         if not self._completions:
             self._has_completions.set()
-        self._completions.append(mark)
+        self._completions.append(completion)
 
     def on_driver_done(self, driver: TransactionDriver) -> None:
         # A driver can report twice, and by then recovery may have another one for the same id.

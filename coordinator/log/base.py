@@ -291,7 +291,7 @@ class LogIdentity(msgspec.Struct, frozen=True):
     """The horizon before it was last lowered, or 0; see `predates_lowering`."""
 
 
-class CompletionMark(msgspec.Struct, frozen=True):
+class CompletionRecord(msgspec.Struct, frozen=True):
     """A note that one branch of a committed transaction has completed."""
 
     transaction: TransactionId
@@ -408,7 +408,7 @@ class DecisionLog(Protocol):
 
 
 class LogMaintenance(Protocol):
-    """Log operations for completion marks, retention and the horizon. None decides a transaction.
+    """Log operations for completion records, retention and the horizon. None makes a decision.
 
     Each operation enforces the rules that make purging safe within one log transaction: the horizon
     only rises, a record is deleted only if it is finished and below the horizon, and claims have
@@ -420,10 +420,10 @@ class LogMaintenance(Protocol):
     ) -> RecordPage:
         """Return up to `limit` records after an id, in id order."""
 
-    async def finish(self, marks: Sequence[CompletionMark]) -> None:
+    async def finish(self, completions: Sequence[CompletionRecord]) -> None:
         """Mark branches as complete. Branches that the record does not list are ignored.
 
-        Marks may be written lazily: a lost mark only causes a repeated commit.
+        These records may be written lazily: a lost one only causes a repeated commit.
         """
 
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
@@ -499,7 +499,7 @@ class LogMaintenance(Protocol):
         """Durably record an operator decision unless one exists; return the stored one.
 
         Operator decisions are never purged: they are rare, and each explains the outcome of a
-        branch. Recording one does not resolve a branch, delete an incident or write a mark.
+        branch. Recording one does not resolve a branch, delete an incident or record a completion.
         """
 
     async def operator_decisions(self) -> Sequence[OperatorDecision]:

@@ -20,7 +20,7 @@ from ..participant import Finding, Level, LogCheck
 from ..runtime.scheduling import now_ms
 from . import base
 from .base import (
-    CompletionMark,
+    CompletionRecord,
     FrozenLog,
     Incident,
     KeyAttempt,
@@ -132,8 +132,8 @@ class MemoryLog:
     ) -> RecordPage:
         return self._require_open().scan(after, limit, unfinished_only=unfinished_only)
 
-    async def finish(self, marks: Sequence[CompletionMark]) -> None:
-        self._require_open().finish(marks)
+    async def finish(self, completions: Sequence[CompletionRecord]) -> None:
+        self._require_open().finish(completions)
 
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
         return (await self._wait_while_frozen()).raise_horizon(to)

@@ -1,6 +1,6 @@
 """Mark reads of the log as *polls*: periodic listings that may find a late write some time later.
 
-The mark is a context variable, so it passes through the wrappers of a log, and a log that has no
+The flag is a context variable, so it passes through the wrappers of a log, and a log that has no
 use for it needs no support. `kv.gaps` describes what a poll may skip.
 """
 

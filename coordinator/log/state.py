@@ -23,7 +23,7 @@ from .base import (
     PERMANENT_TIMEOUT_MS,
     BelowHorizon,
     ClaimHeld,
-    CompletionMark,
+    CompletionRecord,
     DecisionRecord,
     Incident,
     KeyAttempt,
@@ -165,15 +165,15 @@ class LogState:
         records = tuple(self._records[transaction] for transaction in ids[:limit])
         return RecordPage(records, ids[limit - 1] if len(ids) > limit else None)
 
-    def finish(self, marks: Sequence[CompletionMark]) -> None:
-        for mark in marks:
-            record = self._records.get(mark.transaction)
+    def finish(self, completions: Sequence[CompletionRecord]) -> None:
+        for completion in completions:
+            record = self._records.get(completion.transaction)
             if record is None or record.answer is Verdict.ABORT:
                 continue
             listed = {branch.id for branch in record.decision.branches}
-            if mark.branch in listed - record.ended:
-                ended = record.ended | {mark.branch}
-                self._records[mark.transaction] = msgspec.structs.replace(record, ended=ended)
+            if completion.branch in listed - record.ended:
+                ended = record.ended | {completion.branch}
+                self._records[completion.transaction] = msgspec.structs.replace(record, ended=ended)
 
     def raise_horizon(self, to: TransactionId) -> TransactionId:
         self.horizon = max(self.horizon, to)
@@ -262,7 +262,7 @@ class LogState:
             return False
         xid = Xid.parse(gid)
         if xid is not None:
-            self.finish([CompletionMark(xid.transaction, xid.branch)])
+            self.finish([CompletionRecord(xid.transaction, xid.branch)])
         return True
 
     def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:

@@ -19,11 +19,11 @@ from .temporary_errors import (
     classify,
     find_read_only_errors,
     get_http_status,
-    get_mark,
+    get_recorded_fault,
     indicates_network_error,
     is_driver_error,
     is_permanent,
-    mark,
+    record_fault,
 )
 
 PROBE_TIMEOUT = 1.0
@@ -76,13 +76,13 @@ def mark_effect_of_abort(error: BaseException, abort: TransactionAborted | None)
         return
     is_database_failure = classify(error) & (FaultKind.DISCONNECT | FaultKind.REFUSAL)
     if is_database_failure or get_http_status(error) in range(500, 600):
-        mark(error, get_mark(abort) or FaultKind.OUTAGE)
+        record_fault(error, get_recorded_fault(abort) or FaultKind.OUTAGE)
 
 
 def mark_failed_response(error: BaseException, status: int) -> None:
     """Mark the error of `raise_for_status()` for a response that reported a temporary error."""
     if get_http_status(error) == status:
-        mark(error, FaultKind.OUTAGE)
+        record_fault(error, FaultKind.OUTAGE)
 
 
 async def mark_participant_outage(
@@ -98,14 +98,14 @@ async def mark_participant_outage(
     probes = [each for each in participants if isinstance(each, OutageProbe)]
     is_lost = transaction and any(probe._has_lost_branch(transaction) for probe in probes)
     if is_lost and FaultKind.DISCONNECT in classify(error):
-        mark(error, FaultKind.OUTAGE)
+        record_fault(error, FaultKind.OUTAGE)
     if refusals := find_read_only_errors(error):
         answers = await asyncio.gather(
             *(_is_unwritable(each, since, transaction) for each in probes)
         )
         if any(answers):
             for refusal in refusals:
-                mark(refusal, FaultKind.OUTAGE)
+                record_fault(refusal, FaultKind.OUTAGE)
 
 
 async def _is_unwritable(
@@ -128,4 +128,4 @@ def _unwrap(error: BaseException) -> list[BaseException]:
 
 def _mark_unless_permanent(error: BaseException, fault: FaultKind) -> None:
     if not any(map(is_permanent, _unwrap(error))):
-        mark(error, fault)
+        record_fault(error, fault)

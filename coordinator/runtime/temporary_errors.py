@@ -140,7 +140,7 @@ _AMBIGUOUS_MYSQL_ERRORS = {
 _READ_ONLY_MYSQL_ERRORS = 1290, 1836, 1874, 3989
 
 _MAY_HAVE_COMMITTED = (OutcomeUnknown, HeuristicOutcome, AlreadyDecided)
-_MARK = "_syncpoint_fault"
+_FAULT_ATTRIBUTE = "_syncpoint_fault"
 _POSTGRESQL_DRIVERS = ("psycopg", "psycopg2", "psycopg_pool", "asyncpg")
 _MYSQL_DRIVERS = ("pymysql", "asyncmy", "MySQLdb")
 _DRIVERS = (*_POSTGRESQL_DRIVERS, *_MYSQL_DRIVERS)
@@ -202,7 +202,7 @@ def classify(error: BaseException) -> FaultKind:
         fault = _classify_database_error(each)
         if not (is_driver_error(each) and fault is FaultKind.DISCONNECT and is_permanent(each)):
             faults |= fault
-        faults |= get_mark(each)
+        faults |= get_recorded_fault(each)
     if any(isinstance(cause, _MAY_HAVE_COMMITTED) for cause in walk_causes(error)):
         faults &= FaultKind.DISCONNECT
     for cause in walk_causes(error):
@@ -269,14 +269,14 @@ def is_from_read_only_mysql(error: BaseException) -> bool:
     )
 
 
-def mark(error: BaseException, fault: FaultKind) -> None:
+def record_fault(error: BaseException, fault: FaultKind) -> None:
     """Record a fault that the exception itself does not show."""
-    vars(error)[_MARK] = fault
+    vars(error)[_FAULT_ATTRIBUTE] = fault
 
 
-def get_mark(error: BaseException) -> FaultKind:
-    """Return the fault that `mark` has recorded, if any."""
-    fault: FaultKind = vars(error).get(_MARK, FaultKind.NONE)
+def get_recorded_fault(error: BaseException) -> FaultKind:
+    """Return the fault that `record_fault` has recorded, if any."""
+    fault: FaultKind = vars(error).get(_FAULT_ATTRIBUTE, FaultKind.NONE)
     return fault
 
 

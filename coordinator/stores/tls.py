@@ -28,14 +28,16 @@ def tls_context(url: StoreURL) -> ssl.SSLContext | None:
 
 def is_misconfigured(error: ssl.SSLError) -> bool:
     """Return whether a TLS error comes from the settings of either side, not from the network."""
-    markers = "VERSION", "RECORD_LAYER_FAILURE"
-    return is_certificate_rejected(error) or any(marker in str(error).upper() for marker in markers)
+    keywords = "VERSION", "RECORD_LAYER_FAILURE"
+    return is_certificate_rejected(error) or any(
+        keyword in str(error).upper() for keyword in keywords
+    )
 
 
 def is_certificate_rejected(error: ssl.SSLError) -> bool:
     """Return whether either side of a TLS handshake did not accept the other's certificate."""
-    markers = "CERTIFICATE", "UNKNOWN_CA", "HANDSHAKE_FAILURE"
-    return any(marker in str(error).upper() for marker in markers)
+    keywords = "CERTIFICATE", "UNKNOWN_CA", "HANDSHAKE_FAILURE"
+    return any(keyword in str(error).upper() for keyword in keywords)
 
 
 def explain_tls_error(url_type: type[StoreURL], error: ssl.SSLError) -> str:

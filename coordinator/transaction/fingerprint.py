@@ -163,7 +163,7 @@ MAX_ARGUMENT_LENGTH = 120
 MAX_KEY_LENGTH = 1024
 """An upper bound on the length of a key, and of an argument that it is derived from."""
 
-_INJECTION_MARKERS = frozenset({"Cookie", "Depends", "Dependency", "Header", "Provide", "Security"})
+_INJECTION_CLASSES = frozenset({"Cookie", "Depends", "Dependency", "Header", "Provide", "Security"})
 """The classes with which frameworks mark parameters that do not come from the request body."""
 _NON_ALPHANUMERIC = re.compile(r"[\W_]+")
 _DIGESTED_NAME = re.compile(
@@ -395,8 +395,8 @@ class CallFingerprinter:
             except Exception:  # it may name what only type checkers import
                 annotation = None
         annotation = getattr(annotation, "__value__", annotation)
-        markers = (parameter.default, *getattr(annotation, "__metadata__", ()))
-        return any(type(marker).__name__ in _INJECTION_MARKERS for marker in markers)
+        metadata = (parameter.default, *getattr(annotation, "__metadata__", ()))
+        return any(type(item).__name__ in _INJECTION_CLASSES for item in metadata)
 
 
 def _format_default(parameter: inspect.Parameter) -> str | None:

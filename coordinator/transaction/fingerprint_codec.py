@@ -34,9 +34,9 @@ _WHITESPACE = b" \t\n\r"
 _ENCODED_BYTES = [
     bytes(_WHITESPACE[byte >> shift & 3] for shift in (6, 4, 2, 0)) for byte in range(256)
 ]
-_MARKER_LENGTH = 32
+_CHECKSUM_LENGTH = 32
 _SIZE_LENGTH = 8
-"""The lengths of the function marker and of the size field that precedes it, in characters."""
+"""The lengths of the name checksum and of the size field that precedes it, in characters."""
 
 
 class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -108,9 +108,9 @@ def _mask(plain: Any, is_named: bool, size: int = 2) -> Any:
 
 
 @functools.lru_cache(1024)
-def function_marker(function: str) -> bytes:
+def name_checksum(function: str) -> bytes:
     """Return the whitespace that encodes a checksum of a function's name."""
-    bits = format(zlib.crc32(function.encode()), f"0{_MARKER_LENGTH}b")
+    bits = format(zlib.crc32(function.encode()), f"0{_CHECKSUM_LENGTH}b")
     return bits.replace("0", " ").replace("1", "\t").encode()
 
 
@@ -132,13 +132,13 @@ def encode_fingerprint(fingerprint: CallFingerprint) -> bytes:
     return (
         _encode_whitespace(data)
         + _encode_whitespace(len(data).to_bytes(2, "big"))
-        + function_marker(fingerprint.function)
+        + name_checksum(fingerprint.function)
     )
 
 
 def split_attachment(data: bytes) -> tuple[bytes, CallFingerprint | None]:
     """Return the attachment and its fingerprint, which is None if an older release wrote it."""
-    end = len(data) - _MARKER_LENGTH - _SIZE_LENGTH
+    end = len(data) - _CHECKSUM_LENGTH - _SIZE_LENGTH
     size = _decode_whitespace(data[end : end + _SIZE_LENGTH]) if end > 0 else None
     if size is None:
         return data, None

@@ -48,7 +48,7 @@ from ..runtime.log_setup import log_transaction
 from ..runtime.retry import Backoff
 from ..values.codec import ValueCodec
 from ..values.errors import CodecError
-from .fingerprint_codec import function_marker, split_attachment
+from .fingerprint_codec import name_checksum, split_attachment
 from .key_origin import warn_if_foreign
 from .transaction import GRACE_SECONDS
 
@@ -357,7 +357,7 @@ class ResultCodec:
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function
         self._name = name
-        self._marker = function_marker(name)
+        self._name_checksum = name_checksum(name)
         self._local_names = get_definition_locals(_DECORATOR_MODULES)
 
     def encode(self, result: object) -> bytes:
@@ -374,11 +374,11 @@ class ResultCodec:
                 f"the result of {self._name} has {len(data)} bytes: at most {MAX_RESULT_BYTES} can "
                 "be recorded; return an id and read the rest by it"
             )
-        return data + self._marker
+        return data + self._name_checksum
 
     def matches_function(self, data: bytes) -> bool:
         """Return False if a different function recorded `data`."""
-        return data.endswith(self._marker)
+        return data.endswith(self._name_checksum)
 
     def decode(self, data: bytes) -> Any:
         """Decode a result. Raises `TransactionError` if it does not match the annotation."""

@@ -23,7 +23,7 @@ from ..engine.driver import TransactionDriver
 from ..engine.names import NameKind
 from ..errors import ConfigurationError, TransactionAborted, TransactionError
 from ..events import CommitRequested, Enlisted
-from ..log.base import CompletionMark, Log, Proposal
+from ..log.base import CompletionRecord, Log, Proposal
 from ..model import Branch, BranchId, Decision, Phase, SagaStart, TransactionId, Vote, VoteKind, Xid
 from ..passwords import mask_passwords
 from ..protocol import TransactionStateMachine
@@ -81,7 +81,7 @@ class _CalleeContext:
         self.proposed.set_result(proposal.decision)
         await asyncio.get_running_loop().create_future()
 
-    def record_completion(self, mark: CompletionMark) -> None:
+    def record_completion(self, completion: CompletionRecord) -> None:
         """Do nothing: the caller records the completion of branches."""
 
     def on_driver_done(self, driver: TransactionDriver) -> None:

@@ -145,12 +145,12 @@ def _flatten(annotation: Any) -> list[UnionMember | None]:
         )
     if isinstance(annotation, TypeVar) and annotation.__bound__ is not None:
         return _flatten(annotation.__bound__)
-    if not isinstance(cls, type) or cls in (Any, object) or _is_pydantic_marker(cls):
+    if not isinstance(cls, type) or cls in (Any, object) or _is_pydantic_annotation(cls):
         return [None]
     return [UnionMember(cls, args)]
 
 
-def _is_pydantic_marker(cls: type) -> bool:
+def _is_pydantic_annotation(cls: type) -> bool:
     """Detect classes such as `EmailStr`, whose values are instances of another class."""
     is_pydantic = cls.__module__.startswith("pydantic")
     return is_pydantic and cls.__bases__ == (object,) and "__init__" not in vars(cls)

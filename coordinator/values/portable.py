@@ -31,22 +31,22 @@ def to_input(data: bytes, annotation: Any) -> bytes:
 def _convert(node: Any, annotation: Any, bytes_format: str) -> Any:
     if node is None:
         return None
-    for marker in _list_pydantic_markers(annotation):  # these decode their input
-        if type(marker).__name__ == "Json" or getattr(marker, "__name__", "") == "Json":
+    for item in _list_pydantic_metadata(annotation):  # these decode their input
+        if type(item).__name__ == "Json" or getattr(item, "__name__", "") == "Json":
             return msgspec.json.encode(_convert_content(node, annotation, bytes_format)).decode()
-        if hasattr(marker, "encoder") and isinstance(node, str):
+        if hasattr(item, "encoder") and isinstance(node, str):
             content = b64decode(node) if describe(annotation).implied is bytes else node.encode()
-            return marker.encoder.encode(content).decode()
+            return item.encoder.encode(content).decode()
     return _convert_content(node, annotation, bytes_format)
 
 
-def _list_pydantic_markers(annotation: Any) -> list[Any]:
+def _list_pydantic_metadata(annotation: Any) -> list[Any]:
     """Return pydantic's metadata in `Annotated[...]`, which may be optional."""
     parts = get_args(annotation)
     if get_origin(annotation) is Annotated:
-        return [marker for part in parts for marker in _list_pydantic_markers(part)]
+        return [item for part in parts for item in _list_pydantic_metadata(part)]
     if len(parts) == 2 and describe(annotation).is_optional:
-        return _list_pydantic_markers(next(part for part in parts if part is not type(None)))
+        return _list_pydantic_metadata(next(part for part in parts if part is not type(None)))
     return [annotation] if getattr(annotation, "__module__", "") == "pydantic.types" else []
 
 

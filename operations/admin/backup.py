@@ -4,9 +4,9 @@ Databases that are backed up separately could each hold a different part of a gl
 `syncpoint backup` uses this module to capture all of them at one consistent point.
 
 A backup is a snapshot (see `coordinator.snapshot`) that outlives its process. While the log is
-frozen, it commits a *marker* in every database, exports a snapshot or creates a restore point, and
-deletes the marker. So only a database that was restored to a moment of that freeze has the marker,
-whatever its server and name. See `backup_sentinels`.
+frozen, it commits a *sentinel* in every database, exports a snapshot or creates a restore point,
+and deletes the sentinel. So only a database that was restored to a moment of that freeze has the
+sentinel, whatever its server and name. See `backup_sentinels`.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class _Database:
     log_schema: str = ""
     position: str = ""
     """The exported snapshot, or the LSN of the restore point."""
-    is_marked: bool = False
+    has_sentinel: bool = False
     needs_commits: bool = False
     sessions: list[ServerConnection] = field(default_factory=list)
     """The first runs statements, and the second holds the exported snapshot."""
@@ -168,7 +168,7 @@ class _Database:
             self.sessions.append(await connect_checked(self.name, self.factory))
         self.info = self.sessions[0].server_info
         self.server = self.info.system_identifier, self.info.incarnation or self.factory.dsn.address
-        await self.unmark()
+        await self.delete_sentinel()
         return self
 
     async def query(self, sql: str, session: int = 0) -> list[tuple[str, ...]]:
@@ -194,22 +194,22 @@ class _Database:
         while self.sessions:
             self.sessions.pop().close()
 
-    async def mark(self, backup: str, then: str = "") -> None:
-        """Commit the marker. The query `then` shares its round trip, and selects `position`."""
-        self.is_marked = True
+    async def create_sentinel(self, backup: str, then: str = "") -> None:
+        """Commit the sentinel. The query `then` shares its round trip, and selects `position`."""
+        self.has_sentinel = True
         sql = f"{backup_sentinels.create_sql(backup, self.name)}; {then}"
         if rows := await self.query(sql, session=1):
             ((self.position,),) = rows
 
-    async def unmark(self) -> None:
-        if self.is_marked:
+    async def delete_sentinel(self) -> None:
+        if self.has_sentinel:
             await self.query(backup_sentinels.delete_sql(self.run))
-            self.is_marked = False
+            self.has_sentinel = False
 
     async def release(self) -> None:
-        """Disconnect, and try to delete the marker of an interrupted attempt."""
+        """Disconnect, and try to delete the sentinel of an interrupted attempt."""
         await self.close()
-        if self.is_marked:
+        if self.has_sentinel:
             with suppress(TransactionError, TimeoutError):
                 await asyncio.wait_for(self.open(), 5)
             await self.close()
@@ -442,12 +442,12 @@ class Backup:
             await self._check_no_delegation(freeze)
 
         if self.kind == "dump":
-            captures = [database.mark(self._id, _EXPORT) for database in self._databases]
+            captures = [database.create_sentinel(self._id, _EXPORT) for database in self._databases]
         else:
             captures = [self._create_restore_point(first) for first in self._servers()]
-        # A cancelled statement could commit its marker after the cleanup has looked for it.
+        # A cancelled statement could commit its sentinel after the cleanup has looked for it.
         await gather_all([read_resources(), *captures])
-        await run_concurrently(*(database.unmark() for database in self._databases))
+        await run_concurrently(*(database.delete_sentinel() for database in self._databases))
         self._match(resources)  # a service may have registered another database
 
     async def _check_no_delegation(self, freeze: LogFreeze) -> None:
@@ -462,10 +462,10 @@ class Backup:
                 )
 
     async def _create_restore_point(self, first: _Database) -> None:
-        """Mark all databases on the server of `first`, and then create its restore point."""
+        """Create a sentinel in all databases on the server of `first`, then its restore point."""
         others = [each for each in self._databases if each.server == first.server and each != first]
-        await gather_all(database.mark(self._id) for database in others)
-        await first.mark(self._id, f"SELECT pg_create_restore_point('{self._id}')")
+        await gather_all(database.create_sentinel(self._id) for database in others)
+        await first.create_sentinel(self._id, f"SELECT pg_create_restore_point('{self._id}')")
         for database in others:
             database.position = first.position
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.log.base import (
-    CompletionMark,
+    CompletionRecord,
     DecisionRecord,
     Incident,
     Log,
@@ -163,7 +163,7 @@ class OriginalBranches:
                     details = outcome.kind, evidence, now_ms()
                     await self._log.report(Incident(str(branch.xid), participant.name, *details))
                     self._report(f"Recorded an incident in {participant.name}: {evidence}.")
-                await self._log.finish([CompletionMark(branch.xid.transaction, branch.id)])
+                await self._log.finish([CompletionRecord(branch.xid.transaction, branch.id)])
 
     async def _count_open(self, participant: Participant, abort: bool) -> int:
         """Return the number of open branches, after aborting them if that is requested."""

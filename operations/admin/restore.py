@@ -1,19 +1,19 @@
 """Verify the restored parts of a consistent backup, and make its decision log usable.
 
 `syncpoint log restored` runs this after the operator has restored the databases. A *part* is one
-database or log file of the backup, and its *marker* shows that it was restored to the moment of the
-backup; see `backup`.
+database or log file of the backup, and its *sentinel* shows that it was restored to the moment of
+the backup; see `backup`.
 
-To ordinary recovery, the restored copy looks damaged: completion marks lag, and its servers have
+To ordinary recovery, the restored copy looks damaged: completion records lag, and its servers have
 other identities and timelines. But while the backup was taken, no commit had a prepared database
-branch, and no decision could be recorded. So once every part has proved its origin by its marker,
+branch, and no decision could be recorded. So once every part has proved its origin by its sentinel,
 the database branches of all commits are finished, and all other prepared branches can be rolled
 back.
 
 The log's first change is a new id, which separates it from its original; see `original`. The
 participants are opened with the original's id, to end the branches that were copied with them.
 
-The log stores how far the procedure has come. Its markers are removed last, so that a database
+The log stores how far the procedure has come. Its sentinels are removed last, so that a database
 which has one again was restored again.
 """
 
@@ -32,7 +32,7 @@ from syncpoint.coordinator.engine.engine import generate_member_id
 from syncpoint.coordinator.engine.participants import LogBackedMetadata
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import CompletionMark, Log
+from syncpoint.coordinator.log.base import CompletionRecord, Log
 from syncpoint.coordinator.log.directory import read_directory
 from syncpoint.coordinator.log.incidents import ServerTimeline, decode_timeline, timeline_key
 from syncpoint.coordinator.log.postgresql import PostgreSQLLog
@@ -74,7 +74,7 @@ class _RestoredDatabase(msgspec.Struct, frozen=True):
     part: BackupPart
     execute: Callable[[str], Awaitable[_Rows]]
 
-    async def find_markers(self, backup: str) -> list[object]:
+    async def find_sentinels(self, backup: str) -> list[object]:
         query = backup_sentinels.find_sql(backup, self.part.name)
         return [oid for (oid,) in await self.execute(query)]
 
@@ -123,15 +123,17 @@ async def complete_restore(
             databases.append(await _connect_to_log(stack, log, log_part))
         backup, _, stage = (await _read_stage(log)).rpartition(" ")
         stage = stage if backup == manifest.id else ""
-        unmarked = [each.label for each in databases if not await each.find_markers(manifest.id)]
+        without_sentinel = [
+            each.label for each in databases if not await each.find_sentinels(manifest.id)
+        ]
         stack.push_async_callback(log.close)
-        if stage == _DONE and len(unmarked) == len(databases):
+        if stage == _DONE and len(without_sentinel) == len(databases):
             if abort_original or await original.are_reported():
                 await original.settle(abort=abort_original)
             return False
         if stage != _USABLE:
-            if unmarked:
-                raise _unmarked_error(manifest.id, unmarked)
+            if without_sentinel:
+                raise _missing_sentinel_error(manifest.id, without_sentinel)
             if alive := await members.alive():
                 raise ConfigurationError(
                     f"the decision log has live members ({', '.join(alive)}): stop all processes "
@@ -152,9 +154,9 @@ async def complete_restore(
             report("The log now refers to the restored databases.")
         await original.settle(abort=abort_original)
         for database in databases:
-            for oid in await database.find_markers(manifest.id):
+            for oid in await database.find_sentinels(manifest.id):
                 await database.execute(backup_sentinels.cancel_sql(oid))
-                report(f"Removed the backup's marker from {database.label}.")
+                report(f"Removed the backup's sentinel from {database.label}.")
         await log.set_metadata(_STAGE, f"{manifest.id} {_DONE}")
         for participant, part in parts.items():
             if not (participant.can_prepare or part.holds_log):  # a dump has no server settings
@@ -162,7 +164,7 @@ async def complete_restore(
     return True
 
 
-def _unmarked_error(backup: str, databases: Sequence[str]) -> ConfigurationError:
+def _missing_sentinel_error(backup: str, databases: Sequence[str]) -> ConfigurationError:
     return ConfigurationError(
         f"not restored from backup {backup}: {', '.join(databases)}. Restore every part of this "
         "backup, as the configured role or exactly to its restore point, and name the restored "
@@ -283,9 +285,10 @@ async def _finish_transactions(log: Log, parts: Mapping[PostgreSQL, BackupPart])
         )
 
     finished = filter(is_restored, unfinished)
-    marks = [CompletionMark(branch.xid.transaction, branch.id) for branch in finished]
-    await log.finish(marks)
-    return f"Marked {len(marks)} committed branches finished, and rolled back {rolled_back} others."
+    completions = [CompletionRecord(branch.xid.transaction, branch.id) for branch in finished]
+    await log.finish(completions)
+    count = len(completions)
+    return f"Marked {count} committed branches finished, and rolled back {rolled_back} others."
 
 
 async def _reset_servers(log: Log, parts: Mapping[PostgreSQL, BackupPart], backup_ms: int) -> None:

@@ -275,7 +275,7 @@ def _classify_event(event: model.JournalEvent) -> Iterator[str]:
                 yield "saga-lock"
             if DECIMAL_CONTEXT.encode() in event.context:
                 yield "decimal-context"
-        case model.ChildLinked() if model.REMOTE_ID_MARK in event.saga:
+        case model.ChildLinked() if model.REMOTE_ID_SEPARATOR in event.saga:
             yield "remote-call"  # code without the declaration would start it under another id
         case model.CancellationRaised():
             yield "deferred-cancellation"

@@ -36,7 +36,7 @@ from syncpoint.saga.core.model import (
     StepStarted,
 )
 from syncpoint.saga.journal import codec
-from syncpoint.saga.journal.codec import LRA_MARKER, is_lra
+from syncpoint.saga.journal.codec import LRA_TAG, is_lra
 from syncpoint.saga.journal.envelopes import without_payload_codec
 
 from .model import (
@@ -68,8 +68,8 @@ _decoder = msgspec.msgpack.Decoder(LRAEntry)
 
 def build_start_record(run: RunId, client: str) -> SagaStart:
     """Build an LRA's start record. Its saga id is its run id."""
-    body = codec.encode_start(codec.SagaStartRecord(b"", LRA_MARKER), run=run)
-    return SagaStart(run, run, f"{LRA_MARKER} {client:.200}".strip(), body)
+    body = codec.encode_start(codec.SagaStartRecord(b"", LRA_TAG), run=run)
+    return SagaStart(run, run, f"{LRA_TAG} {client:.200}".strip(), body)
 
 
 def extract_lra_id(text: str) -> str:

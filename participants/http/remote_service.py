@@ -27,7 +27,7 @@ import httpcore
 from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.coordinator.participant import BranchActivity
-from syncpoint.coordinator.runtime.temporary_errors import FaultKind, mark
+from syncpoint.coordinator.runtime.temporary_errors import FaultKind, record_fault
 from syncpoint.coordinator.transaction.remote import adopt_deadlock, enlist_votes, get_decision_log
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -186,7 +186,7 @@ class RemoteService:
             retryable = status in _UNAVAILABLE_STATUSES
             cause = TransactionAborted(reason, transaction_id=self._id, retryable=retryable)
             if retryable:
-                mark(cause, FaultKind.NO_RESPONSE)
+                record_fault(cause, FaultKind.NO_RESPONSE)
             transaction.doom(cause)
             if may_be_outside and not await self._had_no_outside_effect(call, status):
                 raise transaction.hooks.unknown_outcomes[call.call] from None

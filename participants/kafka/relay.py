@@ -239,7 +239,7 @@ class Relay:
                             await send(rows)
                             return rows
                         batch = await self._batches.create(connection, rows)
-            # The marker has committed by now, so that the next relay finds it after a crash.
+            # The intent has committed by now, so that the next relay finds it after a crash.
             if await self._batches.publish(batch, send) and batch.rows:
                 return batch.rows
 

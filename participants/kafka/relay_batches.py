@@ -34,24 +34,24 @@ from .outbox import (
 RETENTION_FRACTION = 0.9
 """The part of `key_retention` in which a batch's key certainly exists, allowing for clock skew."""
 CLEANUP_TIMEOUT = 5.0
-"""How many seconds a cancelled relay may spend on removing its marker."""
+"""How many seconds a cancelled relay may spend on removing its intent."""
 _CANCELLED = b"cancelled"
 
-_INSERT_MARKER = f"""
+_INSERT_INTENT = f"""
 INSERT INTO {TABLE} (id, participant, topic, key, value) OVERRIDING SYSTEM VALUE
-VALUES (0, %(marker)s, %(key)s, %(log)s, %(ids)s) RETURNING id
+VALUES (0, %(intent)s, %(key)s, %(log)s, %(ids)s) RETURNING id
 """
-_SELECT_MARKER = f"""
+_SELECT_INTENT = f"""
 SELECT topic, key, value, extract(epoch FROM clock_timestamp() - created_at)::float8
-  FROM {TABLE} WHERE participant = %(marker)s AND id = 0
+  FROM {TABLE} WHERE participant = %(intent)s AND id = 0
 """
-_DELETE_MARKER = f"""
-WITH marker AS (
-    DELETE FROM {TABLE} WHERE participant = %(marker)s AND id = 0 AND topic = %(key)s RETURNING id
+_DELETE_INTENT = f"""
+WITH intent AS (
+    DELETE FROM {TABLE} WHERE participant = %(intent)s AND id = 0 AND topic = %(key)s RETURNING id
 )
 DELETE FROM {TABLE}
  WHERE participant = %(participant)s AND id = ANY (%(ids)s::bigint[])
-   AND EXISTS (SELECT FROM marker)
+   AND EXISTS (SELECT FROM intent)
 RETURNING id
 """
 
@@ -62,36 +62,36 @@ class BatchPublisher:
     The relay cannot delete rows and send their records atomically there, so it takes three steps,
     each of which any relay may repeat:
 
-    1. A marker row in the outbox table names the rows of the next batch and an idempotency key.
+    1. An *intent* row in the outbox table names the rows of the next batch and an idempotency key.
     2. A transaction under that key sends the records, or cancels the batch. The key commits once.
-    3. The marker is deleted, together with the rows if they were sent.
+    3. The intent is deleted, together with the rows if they were sent.
 
-    A participant has at most one marker, which keeps the batches in order.
+    A participant has at most one intent, which keeps the batches in order.
 
-    Each round leaves its key in the log for `key_retention`. If a marker belongs to another log, or
-    is older than 90% of `key_retention`, the outcome of its batch is unknown. The relay then stops
-    publishing, and its error names the rows to check and the statement that removes the marker. A
-    relay that is stopped removes its marker first.
+    Each round leaves its key in the log for `key_retention`. If an intent belongs to another log,
+    or is older than 90% of `key_retention`, the outcome of its batch is unknown. The relay then
+    stops publishing, and its error names the rows to check and the statement that removes the
+    intent. A relay that is stopped removes its intent first.
 
     A batch can be published twice after a crash if its relay, or a process of release 0.4.0 or
     earlier, has a shorter `key_retention` than the next relay, or if a relay of release 0.2.0,
-    which ignores markers, takes over.
+    which ignores intents, takes over.
     """
 
     def __init__(self, coordinator: Coordinator, outbox: Outbox) -> None:
         self._coordinator = coordinator
         self._outbox = outbox
         # A participant's name is printable, so none has a tab.
-        self._names = {"participant": outbox.name, "marker": f"{outbox.name}\tbatch"}
+        self._names = {"participant": outbox.name, "intent": f"{outbox.name}\tbatch"}
         self._unfinished: RelayBatch | None = None
 
     async def find(self, connection: Any) -> RelayBatch | None:
         """Return the unfinished batch, if any. The caller holds the relay lock."""
-        markers = await fetch_rows(connection, _SELECT_MARKER, self._names)
-        if not markers:
+        intents = await fetch_rows(connection, _SELECT_INTENT, self._names)
+        if not intents:
             self._unfinished = None
             return None
-        ((key, log, ids, age),) = markers
+        ((key, log, ids, age),) = intents
         created_at = asyncio.get_running_loop().time() - age
         parameters = {**self._names, "ids": msgspec.json.decode(ids)}
         rows = await fetch_rows(connection, SELECT_BY_ID, parameters)
@@ -99,13 +99,13 @@ class BatchPublisher:
         return self._unfinished
 
     async def create(self, connection: Any, rows: Sequence[OutboxRow]) -> RelayBatch:
-        """Write the marker of a new batch. The caller holds the relay lock, and must commit."""
+        """Write the intent of a new batch. The caller holds the relay lock, and must commit."""
         key = f"{TABLE}:{secrets.token_hex(16)}"
         log = self._coordinator.engine().identity.id
         batch = RelayBatch(key, log, asyncio.get_running_loop().time(), rows)
         ids = msgspec.json.encode([row.id for row in rows])
         parameters = {**self._names, "key": key, "log": log.encode(), "ids": ids}
-        await fetch_rows(connection, _INSERT_MARKER, parameters)
+        await fetch_rows(connection, _INSERT_INTENT, parameters)
         self._unfinished = batch
         return batch
 
@@ -119,17 +119,17 @@ class BatchPublisher:
         try:
             return await self._decide(batch, send)
         except Exception:
-            with suppress(TransactionError):  # the next round finds the marker
+            with suppress(TransactionError):  # the next round finds the intent
                 await self._decide(batch, None)
             raise
 
     async def abandon(self) -> None:
-        """Cancel the current batch unless it was sent, and remove its marker if possible.
+        """Cancel the current batch unless it was sent, and remove its intent if possible.
 
-        A marker that outlives the batch's key blocks the outbox until an operator removes it.
+        An intent that outlives the batch's key blocks the outbox until an operator removes it.
         """
         if self._unfinished is not None:
-            with suppress(Exception):  # the next relay finds the marker
+            with suppress(Exception):  # the next relay finds the intent
                 async with asyncio.timeout(CLEANUP_TIMEOUT):
                     await self._decide(self._unfinished, None)
 
@@ -176,17 +176,17 @@ class BatchPublisher:
             connection = await self._outbox.database.connection()
             with self._outbox.translate_errors():
                 parameters = {**self._names, "key": batch.key, "ids": ids}
-                await fetch_rows(connection, _DELETE_MARKER, parameters)
+                await fetch_rows(connection, _DELETE_INTENT, parameters)
         self._unfinished = None
 
 
 class RelayBatch(msgspec.Struct, frozen=True):
-    """The rows that a marker names.
+    """The rows that an intent names.
 
     Attributes:
         key: The idempotency key under which the batch is sent or cancelled.
         log: The id of the decision log that has the key.
-        created_at: When the marker was written, in event loop time.
+        created_at: When the intent was written, in event loop time.
     """
 
     key: str

@@ -26,7 +26,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from .client.cluster import KafkaCluster, ProducerIdAndEpoch, RequestRefused
 from .client.pool import RequestRetryBudget
 from .client.requests import KafkaErrorCode
-from .client.responses import marked_timeout
+from .client.responses import timeout_with_suffix
 from .client.schemas import LIST_TRANSACTIONS_KEY
 from .config import OTHER_MODES, KafkaMode
 from .producer.producer import SEND_AFTER_COMMIT, BranchProducer
@@ -149,9 +149,9 @@ class KafkaResourceManager:
         if is_last_resource:
             seconds = max(transaction.deadline - self.loop.time(), 0.0) + DECISION_GRACE_SECONDS
             assert self._max_timeout_ms is not None
-            timeout_ms = marked_timeout(int(seconds * 1000), self._max_timeout_ms)
+            timeout_ms = timeout_with_suffix(int(seconds * 1000), self._max_timeout_ms)
             # An id's timeout is fixed, so round up to let a few ids serve all transactions.
-            pooled_timeout_ms = marked_timeout(
+            pooled_timeout_ms = timeout_with_suffix(
                 1000 << int(seconds).bit_length(), self._max_timeout_ms
             )
 

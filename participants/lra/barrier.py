@@ -5,9 +5,9 @@ HTTP requests can be repeated, and a compensation can arrive before the work tha
 work also writes a row for its participant and action. A callback that finds no row has nothing to
 do, and inserts one that rejects late work.
 
-Rows whose `action` has a suffix after `#` are markers in the state `done`: one for each block that
-has committed, and one with an empty suffix which says that the action's blocks have markers. A
-marker that ends in `:irregular` names, in its state, a request that continued after a rollback.
+Rows whose `action` has a suffix after `#` are *receipts* in the state `done`: one for each block
+that has committed, and one with an empty suffix which says that the action's blocks have receipts.
+A receipt that ends in `:irregular` names, in its state, a request that continued after a rollback.
 Release 0.2.0 writes none, ignores them, and deletes them like other old rows.
 """
 
@@ -39,8 +39,8 @@ _INSERT = """\
 INSERT INTO syncpoint_lra (participant, action, state) VALUES (%s, %s, %s)
 ON CONFLICT DO NOTHING RETURNING state"""
 _READ = "SELECT state FROM syncpoint_lra WHERE participant = %s AND action = %s FOR UPDATE"
-# After 30 days the markers may have been deleted.
-_LACKS_MARKERS = """\
+# After 30 days the receipts may have been deleted.
+_LACKS_RECEIPTS = """\
 SELECT state FROM syncpoint_lra AS work
  WHERE participant = %s AND action = %s AND changed_at >= now() - interval '30 days'
    AND NOT EXISTS (SELECT FROM syncpoint_lra
@@ -163,7 +163,7 @@ class LRABarrier:
         if self._task == "work":
             return await self._decide_work()
         if self._task == "after":
-            return await self._mark("after")
+            return await self._insert_receipt("after")
         await self._local.execute(_CLEAN)
         # Without work neither callback has anything to do, and `compensated` stops both.
         if await self._fetch_state(_INSERT, *self._row, "compensated"):
@@ -175,26 +175,26 @@ class LRABarrier:
 
     async def _decide_work(self) -> bool:
         name, action = self._row
-        marker = self._claim_marker()
+        receipt = self._claim_receipt()
         if await self._fetch_state(_INSERT, *self._row, "open"):
-            await self._mark("")
+            await self._insert_receipt("")
         elif (state := await self._fetch_state(_READ, *self._row)) != "open":
             raise self._record_rejection(
                 ActionRefused(410, f"{action} was {state} before this could be done")
             )
-        elif marker and await self._fetch_state(_LACKS_MARKERS, *self._row):
+        elif receipt and await self._fetch_state(_LACKS_RECEIPTS, *self._row):
             reason = (
                 f"{name} did work for {action} under Syncpoint 0.2.0, which did not record the "
                 "request, so this one may be a repeat: cancel the action and start another"
             )
             raise self._record_rejection(PossibleDuplicate(409, reason))
-        is_new = not marker or await self._mark(marker)
+        is_new = not receipt or await self._insert_receipt(receipt)
         if self._request is not None and self._number is not None:
             await self._check_numbering(self._request, self._number, is_new=is_new)
         return is_new
 
     async def _check_numbering(self, request: RequestState, number: int, *, is_new: bool) -> None:
-        """Reject a block without a marker if another copy of the request numbered it differently.
+        """Reject a block without a receipt if another copy of the request numbered it differently.
 
         The block after a rollback may be a retry or other work, so from there on the numbers of
         two copies need not match. Only the first copy that records a rollback may add work.
@@ -203,7 +203,7 @@ class LRABarrier:
         prefix = f"{action}#{request.fingerprint}"
         owner = f"done:{request.id}"
         irregular = (name, f"{prefix}:irregular")
-        # The rollback of an enclosing transaction shows only as a missing marker.
+        # The rollback of an enclosing transaction shows only as a missing receipt.
         if request.has_rolled_back or (
             number and not await self._fetch_state(_READ, name, f"{prefix}:{number - 1}")
         ):
@@ -215,15 +215,15 @@ class LRABarrier:
             )
             raise self._record_rejection(PossibleDuplicate(409, reason))
 
-    async def _mark(self, marker: str) -> bool:
-        """Insert a marker, and return whether it is new."""
+    async def _insert_receipt(self, receipt: str) -> bool:
+        """Insert a receipt, and return whether it is new."""
         name, action = self._row
-        is_new = bool(await self._fetch_state(_INSERT, name, f"{action}#{marker}", "done"))
-        if marker:
+        is_new = bool(await self._fetch_state(_INSERT, name, f"{action}#{receipt}", "done"))
+        if receipt:
             await self._local.execute(_CLEAN)
         return is_new
 
-    def _claim_marker(self) -> str:
+    def _claim_receipt(self) -> str:
         """Return the name that this block also has in a repeat, or "" if there is none."""
         if self._key is not None:
             return f"key:{hashlib.sha256(ascii(self._key).encode()).hexdigest()}"

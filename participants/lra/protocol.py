@@ -78,8 +78,8 @@ def encode_query(url: str) -> str:
     Camel copies step options into its links verbatim. `#` is data too: a callback has no use for
     a fragment, and cutting there would drop the parameter that names Camel's compensation.
     """
-    base, mark, query = url.partition("?")
-    return base + mark + _UNSAFE.sub(lambda match: quote(match[0], safe=""), query)
+    base, separator, query = url.partition("?")
+    return base + separator + _UNSAFE.sub(lambda match: quote(match[0], safe=""), query)
 
 
 def parse_links(text: str) -> Links:

@@ -210,15 +210,15 @@ class PostgreSQLBarriers:
         raise DatabaseUnavailable(f"barrier query on {self._name} failed: {reply}")
 
 
-_marker_numbers = itertools.count()
-"""A marker ends with its transaction, so it only has to be unique within this process."""
+_canary_numbers = itertools.count()
+"""A canary ends with its transaction, so it only has to be unique within this process."""
 
 
 class BarrierTransaction:
     """Context manager that implements `Barrier`. `deadline` is in `time.monotonic` seconds.
 
     It runs on the step's own connection, with one message before the step's statements and one
-    after them. A marker detects a commit inside the block, so that partial work is never recorded
+    after them. A canary detects a commit inside the block, so that partial work is never recorded
     as the complete step.
 
     On psycopg those messages include BEGIN and COMMIT. Other libraries must send them themselves,
@@ -242,7 +242,7 @@ class BarrierTransaction:
         self._sends_commit = can_reject_commit(connection)
         self._guard = ""
         """The name of the cursor that makes the server reject a commit in the block, if needed."""
-        self._marker = f"{next(_marker_numbers):016x}"
+        self._canary = f"{next(_canary_numbers):016x}"
         self._result = b""
 
     def result(self, value: bytes) -> None:
@@ -314,16 +314,16 @@ class BarrierTransaction:
         if remaining <= 0:
             raise TransactionError(f"the step's deadline passed before its barrier: {self._row}")
         limit_ms = max(int(remaining * 1000), 1)
-        statements = self._table.enter_sql(self._row, self._marker, limit_ms)
+        statements = self._table.enter_sql(self._row, self._canary, limit_ms)
         if self._sends_commit and self._connection.autocommit:  # otherwise psycopg begins
             statements = f"BEGIN; {statements}"
         if not local.rejects_commit and not is_from_package(self._connection, "sqlalchemy"):
-            self._guard = f"syncpoint_{self._marker}"
+            self._guard = f"syncpoint_{self._canary}"
             statements += f"; {DECLARE_GUARD.format(name=self._guard)}"
-        return f"{statements}; {self._table.admit_sql(self._row, self._marker)}"
+        return f"{statements}; {self._table.admit_sql(self._row, self._canary)}"
 
     def _finish_sql(self) -> str:
-        return self._as_last_message(self._table.finish_sql(self._row, self._marker, self._result))
+        return self._as_last_message(self._table.finish_sql(self._row, self._canary, self._result))
 
     def _as_last_message(self, statements: str) -> str:
         """Complete the last message, with the commit or so that the server accepts one."""

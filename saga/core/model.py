@@ -37,7 +37,7 @@ CHILD_STEP_PREFIX = "child:"
 REMOTE_STEP_PREFIX = f"{CHILD_STEP_PREFIX}remote:"
 """The same for another service's saga. It precedes the service, a slash and the function's name."""
 
-REMOTE_ID_MARK = "/remote:"
+REMOTE_ID_SEPARATOR = "/remote:"
 """Follows the idempotency key in the id of a remote saga that a step or compensation starts."""
 
 MARKED_AS_FAILED = "MarkedAsFailed"

@@ -47,7 +47,7 @@ from ..core.model import (
 )
 from ..core.service import ServiceIdentity
 
-LRA_MARKER = "LRA"
+LRA_TAG = "LRA"
 """Stored in the start record of an LRA in place of a saga's argument digest."""
 
 DELIVERY_FUNCTION = "syncpoint:send"
@@ -250,10 +250,10 @@ def peek_arguments(data: bytes) -> bytes:
 
 def is_lra(start: SagaStart) -> bool:
     """Return whether a start record belongs to an LRA rather than a saga."""
-    if start.saga != start.run or not start.definition.startswith(LRA_MARKER):
+    if start.saga != start.run or not start.definition.startswith(LRA_TAG):
         return False
     try:
-        return decode_start(start.body, run=start.run).digest == LRA_MARKER
+        return decode_start(start.body, run=start.run).digest == LRA_TAG
     except ValueError:
         return False
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.transaction.fingerprint_codec import function_marker
+from syncpoint.coordinator.transaction.fingerprint_codec import name_checksum
 from syncpoint.coordinator.values import plain, records, stored
 from syncpoint.coordinator.values.codec import ValueCodec, encode_with_tags
 from syncpoint.coordinator.values.errors import CodecError, UnknownClass, UnknownToThisCode
@@ -50,7 +50,7 @@ def _encode_by_class(name: str, value: object) -> bytes:
     cls = type(value)
     data = RecordedValueCodec(cls, f"the value of event {name}").encode(value, with_aliases=True)
     if records.field_names(cls) is not None:
-        return data + _class_mark(cls)
+        return data + _class_checksum(cls)
     if data.startswith(stored.EXACT):  # with a type tag, since the receiver may expect another type
         return RecordedValueCodec(Any, f"the value of event {name}").encode(
             value, with_aliases=True
@@ -58,8 +58,8 @@ def _encode_by_class(name: str, value: object) -> bytes:
     return data
 
 
-def _class_mark(cls: type) -> bytes:
-    return function_marker(cls.__name__)
+def _class_checksum(cls: type) -> bytes:
+    return name_checksum(cls.__name__)
 
 
 class EventValue(NamedTuple):
@@ -119,7 +119,7 @@ class EventType:
             return None
         members = [m.cls for m in self._hint.members if records.field_names(m.cls) is not None]
         candidates = [*members, *with_subclasses(filter(records.is_pydantic, members))]
-        return next((cls for cls in candidates if data.endswith(_class_mark(cls))), None)
+        return next((cls for cls in candidates if data.endswith(_class_checksum(cls))), None)
 
     def _validate(self, data: bytes) -> Any:
         if not stored.is_exact(data):
@@ -151,7 +151,7 @@ def explain_invalid_event(schema: bytes, data: bytes) -> str:
     event_type = _types_by_schema.get(schema) or _loaded_type(schema)
     if event_type is None:
         class_name = values.class_tag(schema).rpartition(":")[2].rpartition(".")[2]
-        if class_name and data.endswith(function_marker(class_name)):
+        if class_name and data.endswith(name_checksum(class_name)):
             return ""
         return values.explain_schema_violation(
             schema, msgspec.json.encode(stored.to_plain(data, reveal_secrets=True))

@@ -118,8 +118,8 @@ def _schema_generator() -> Any:
         def function_after_schema(self, schema: Any) -> Any:
             # pydantic marks SecretStr and SecretBytes as write-only, but not Secret[T].
             validator = getattr(schema["function"]["function"], "__qualname__", "")
-            mark = {"writeOnly": True} if validator.startswith("Secret.") else {}
-            return {**super().function_after_schema(schema), **mark}
+            flags = {"writeOnly": True} if validator.startswith("Secret.") else {}
+            return {**super().function_after_schema(schema), **flags}
 
         def default_schema(self, schema: Any) -> Any:
             return self.generate_inner(schema["schema"])  # a default may be a secret

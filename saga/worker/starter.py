@@ -20,7 +20,7 @@ from syncpoint.coordinator.transaction.context import (
 )
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ..core.model import REMOTE_ID_MARK, ChildLinked, ChildStart, OperationKind, ParentLink
+from ..core.model import REMOTE_ID_SEPARATOR, ChildLinked, ChildStart, OperationKind, ParentLink
 from ..core.service import ServiceIdentity
 from ..definition.remote import RemoteSaga
 from ..definition.saga import SagaFunction
@@ -126,7 +126,9 @@ class SagaStarter:
         step = current_step()
         if saga_id is None and step is not None and active_transaction() is None:
             call = f"{remote.full_name}:{body.digest}"
-            prefix = f"{step.key(step.operation)}{REMOTE_ID_MARK}{call}:{step.number_child(call)}"
+            prefix = (
+                f"{step.key(step.operation)}{REMOTE_ID_SEPARATOR}{call}:{step.number_child(call)}"
+            )
             saga_id = await choose_remote_id(self.runtime.engine().journal, remote, prefix)
         if (saga := remote.substitute) is not None:
             enqueued = codec.Enqueued(at_ms) if at_ms else None

@@ -3,7 +3,7 @@
 `kv.store` lists the keys. Their approximate sizes in etcd's file, for planning its quota:
 
     a decision with two branches    360 bytes for `retention`
-    its marks and its deletion      120 bytes until compaction, ten minutes at most
+    its completion and deletion     120 bytes until compaction, ten minutes at most
     an idempotency key              650 bytes for `key_retention`, with a short call
     the id of a purged saga         340 bytes for `saga_id_retention`, a million at most
 

@@ -38,8 +38,8 @@ class EtcdCompactor:
     def __init__(self, etcd: EtcdStore, prefix: str) -> None:
         self._etcd = etcd
         self._key = f"{prefix}/compaction".encode()
-        self._marker: KeyValue | None = None
-        self._marker_seen_at = 0.0
+        self._checkpoint: KeyValue | None = None
+        self._checkpoint_seen_at = 0.0
         self._uncompacted: tuple[int, float] | None = None
         """A revision that this process may not compact, and when monitoring of it started."""
 
@@ -48,11 +48,13 @@ class EtcdCompactor:
         key = self._key
         now = asyncio.get_running_loop().time()
         (pair,) = await store.read_keys(key)
-        if pair is not None and (self._marker is None or pair.modified != self._marker.modified):
-            self._marker = pair
-            self._marker_seen_at = now
+        if pair is not None and (
+            self._checkpoint is None or pair.modified != self._checkpoint.modified
+        ):
+            self._checkpoint = pair
+            self._checkpoint_seen_at = now
             return
-        if pair is not None and now - self._marker_seen_at < HISTORY_SECONDS:
+        if pair is not None and now - self._checkpoint_seen_at < HISTORY_SECONDS:
             return
         step = KVTransaction((is_unchanged(key, pair),), (Put(key, b""),))
         try:
@@ -60,7 +62,7 @@ class EtcdCompactor:
             is_ours = result.succeeded
         except LogFull:
             # Every process compacts then, which is harmless.
-            self._marker_seen_at = now
+            self._checkpoint_seen_at = now
             is_ours = True
         if is_ours and pair is not None:
             try:

@@ -36,7 +36,7 @@ class KeyValueImporter:
         self._location = location
         self._layout = layout
         self._origin = origin
-        self._marker = layout.everything.start + b"copying"
+        self._copying_key = layout.everything.start + b"copying"
         self._batch: list[Put] = []
         self._bytes = 0
         self.count = 0
@@ -44,10 +44,10 @@ class KeyValueImporter:
     async def begin(self, log: LogId) -> None:
         """Reserve the location, which must be empty or hold an interrupted copy of the same log."""
         is_empty = is_absent(*self._layout.everything)
-        mark = Put(self._marker, log.encode())
-        is_same_log = has_value(self._marker, log.encode())
-        resume = KVTransaction((is_same_log, is_absent(self._layout.identity)), (mark,))
-        first = await self._client.perform(KVTransaction((is_empty,), (mark,)))
+        begin = Put(self._copying_key, log.encode())
+        is_same_log = has_value(self._copying_key, log.encode())
+        resume = KVTransaction((is_same_log, is_absent(self._layout.identity)), (begin,))
+        first = await self._client.perform(KVTransaction((is_empty,), (begin,)))
         if not first.succeeded and not (await self._client.perform(resume)).succeeded:
             raise ConfigurationError(
                 f"{self._location} holds a log, or unrelated keys: use an empty location"
@@ -76,7 +76,7 @@ class KeyValueImporter:
         changes = (
             Put(self._layout.horizon, horizon),
             Put(self._layout.identity, msgspec.json.encode(label)),
-            Delete(self._marker),
+            Delete(self._copying_key),
         )
         await self._client.perform(KVTransaction(then=changes))
 
@@ -110,9 +110,9 @@ class KeyValueExporter:
 
     async def release(self) -> None:
         """Remove the fence after a failed copy."""
-        (marked,) = (await self._client.get(Get(self._layout.identity))).pairs
-        label = msgspec.json.decode(marked.value, type=LogLabel)
-        await self._write_label(marked, msgspec.structs.replace(label, format=FORMAT))
+        (stored_label,) = (await self._client.get(Get(self._layout.identity))).pairs
+        label = msgspec.json.decode(stored_label.value, type=LogLabel)
+        await self._write_label(stored_label, msgspec.structs.replace(label, format=FORMAT))
 
     async def _write_label(self, pair: KeyValue, label: LogLabel) -> None:
         step = KVTransaction(

@@ -47,7 +47,7 @@ from ...runtime.scheduling import stop_tasks
 from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack, opened
 from ...stores.operations import Compare, CompareOperator, CompareTarget, Get, KVTransaction, Put
 from ..base import (
-    CompletionMark,
+    CompletionRecord,
     Incident,
     KeyAttempt,
     KeyState,
@@ -361,9 +361,9 @@ class KeyValueLog(ABC):
             self._require_open(), after, limit, unfinished_only=unfinished_only
         )
 
-    async def finish(self, marks: Sequence[CompletionMark]) -> None:
-        if marks:
-            await self._run_write(records.finish(self._require_open(), tuple(marks)))
+    async def finish(self, completions: Sequence[CompletionRecord]) -> None:
+        if completions:
+            await self._run_write(records.finish(self._require_open(), tuple(completions)))
 
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
         return await self._run_write(raise_horizon(self._require_open(), to))

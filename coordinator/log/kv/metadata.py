@@ -17,7 +17,7 @@ from ...model import TransactionId, Xid
 from ...stores.operations import Delete, Get, GetResult, KeyValue, KVTransaction, Put
 from ..base import (
     PAGE_SIZE,
-    CompletionMark,
+    CompletionRecord,
     Incident,
     LogMaintenance,
     OperatorDecision,
@@ -136,7 +136,7 @@ async def acknowledge(store: LogStore, gid: str) -> bool:
         return False
     xid = Xid.parse(gid)
     if xid is not None:
-        await records.finish(store, [CompletionMark(xid.transaction, xid.branch)])
+        await records.finish(store, [CompletionRecord(xid.transaction, xid.branch)])
     # Ignore the result: a retry after a lost response finds the key already deleted.
     await store.write(KVTransaction(then=(Delete(key),)), adds=False)
     return True

@@ -1,7 +1,7 @@
 """Read, scan, resolve, complete and purge the decision records of a key-value log.
 
 A write that depends on a read compares that the value is unchanged, and is recomputed otherwise. A
-mark or deletion that another process made concurrently counts as success.
+completion or deletion that another process made concurrently counts as success.
 
 A decision's bytes are written once. The branches that remain to be completed are in a separate
 small key, which is the one that completion records change.
@@ -29,7 +29,7 @@ from ...stores.operations import (
     KVTransaction,
     Put,
 )
-from ..base import CompletionMark, DecisionRecord, ReadResult, RecordPage, UndecodableRecord
+from ..base import CompletionRecord, DecisionRecord, ReadResult, RecordPage, UndecodableRecord
 from ..codec import FORMAT_VERSION, pack_branches, split_branch_ids, unpack_transaction
 from ..rows import pack_id
 from . import journals
@@ -179,7 +179,7 @@ async def record_answer(
             for index_entry in claims.pairs:
                 name = layout.claims_by_age.name(index_entry.key)[len(id) :]
                 changes += [Delete(index_entry.key), Delete(layout.claims.key(name))]
-        # A concurrent answer or completion mark fails the write, and the loop reads again.
+        # A concurrent answer or completion record fails the write, and the loop reads again.
         unchanged = is_unchanged(record_key, record), is_unchanged(pending_key, pending)
         (outcome,) = await store.write(KVTransaction(unchanged, tuple(changes)))
         if outcome.succeeded:
@@ -191,14 +191,16 @@ def _update_pending(pending: KeyValue, remaining: bytes) -> Put | Delete:
     return Put(pending.key, remaining) if remaining else Delete(pending.key)
 
 
-# Completion marks.
+# Completion records.
 
 
-async def finish(store: LogStore, marks: Sequence[CompletionMark]) -> None:
+async def finish(store: LogStore, completions: Sequence[CompletionRecord]) -> None:
     ended: dict[bytes, set[bytes]] = {}
-    for mark in marks:
-        ended.setdefault(pack_id(mark.transaction), set()).add(pack_branches([mark.branch]))
-    # Usually all pending branches are marked together, so the value is known without a read.
+    for completion in completions:
+        ended.setdefault(pack_id(completion.transaction), set()).add(
+            pack_branches([completion.branch])
+        )
+    # Usually all pending branches complete together, so the value is known without a read.
     steps = {}
     for id, branches in ended.items():
         key = store.layout.pending.key(id)
@@ -213,11 +215,11 @@ async def finish(store: LogStore, marks: Sequence[CompletionMark]) -> None:
             for result in item.results
             if isinstance(result, GetResult) and result.pairs
         }
-        steps = dict(_build_mark_steps(mismatched, ended))
+        steps = dict(_build_completion_steps(mismatched, ended))
         adds = any(isinstance(item, Put) for step in steps.values() for item in step.then)
 
 
-def _build_mark_steps(
+def _build_completion_steps(
     pending_pairs: Mapping[bytes, KeyValue], ended: Mapping[bytes, set[bytes]]
 ) -> Iterator[tuple[bytes, KVTransaction]]:
     """Yield a compare-and-set for each pending key that still lists a completed branch."""

@@ -1,7 +1,7 @@
 """The keys of a log in a key-value store, and snapshot reads and conditional writes on them.
 
 `record/ID` holds a decision, whose bytes never change. The *pending key* `left/ID` exists while the
-record is unfinished and lists its incomplete branches, eight bytes each, so a completion mark
+record is unfinished and lists its incomplete branches, eight bytes each, so a completion record
 changes or deletes only this small key. ID is the packed 16-byte transaction id, so keys sort in id
 order. The key `horizon` holds the transaction id below which the log rejects new decisions.
 

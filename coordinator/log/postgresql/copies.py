@@ -1,11 +1,11 @@
 """Keep coordinators off a log that is a copy from a backup, until `syncpoint log restored` has run.
 
 Such a copy still has its original's id, so its recovery would end the original's branches. The
-marker that a backup puts into the database (see `backup_sentinels`) does not prove a copy, because a
-killed backup leaves one in the original. So each backup first stores the log's *origin*, which
-identifies its table and server, and a log is refused only for a change that a restart, a rename, a
-failover and an upgrade to a new major version cannot cause. If the evidence is unclear, the log
-opens.
+sentinel that a backup puts into the database (see `backup_sentinels`) does not prove a copy,
+because a killed backup leaves one in the original. So each backup first stores the log's *origin*,
+which identifies its table and server, and a log is refused only for a change that a restart, a
+rename, a failover and an upgrade to a new major version cannot cause. If the evidence is unclear,
+the log opens.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ import msgspec
 
 from ...errors import ConfigurationError, LogFull
 from ...stores.operations import KVTransaction, Put
-from ...stores.postgresql.backup_sentinels import MAY_HAVE_MARKER
+from ...stores.postgresql.backup_sentinels import MAY_HAVE_SENTINEL
 from ...stores.postgresql.client import PostgresStore
 from ..kv.store import Keyspace, LogStore, raise_as_unavailable
 
 _INSPECT = f"""
 SELECT '{{schema}}.log'::regclass::oid::bigint, current_setting('recovery_target_name'),
-       {MAY_HAVE_MARKER}
+       {MAY_HAVE_SENTINEL}
 """
 
 
@@ -69,8 +69,8 @@ async def reject_copy(store: LogStore, client: PostgresStore) -> None:
     if pair is None or not pair.value:
         return
     stored = msgspec.json.decode(pair.value, type=LogOrigin)
-    origin, may_have_marker = await _inspect(store, client)
-    if may_have_marker and origin.is_copy_of(stored):
+    origin, may_have_sentinel = await _inspect(store, client)
+    if may_have_sentinel and origin.is_copy_of(stored):
         raise ConfigurationError(
             f"the decision log {client.url} is a copy from backup {stored.backup}, and could end "
             "the transactions of its original: run `syncpoint log restored --manifest FILE` "
@@ -84,7 +84,7 @@ def _origin_key(layout: Keyspace) -> bytes:
 
 async def _inspect(store: LogStore, client: PostgresStore) -> tuple[LogOrigin, bool]:
     query = _INSPECT.format(schema=client.url.schema)
-    ((table, target, may_have_marker),) = await raise_as_unavailable(client.select(query))
+    ((table, target, may_have_sentinel),) = await raise_as_unavailable(client.select(query))
     server = client.state
     origin = LogOrigin(store.identity.id, table, server.cluster, server.version // 10000, target)
-    return origin, may_have_marker
+    return origin, may_have_sentinel

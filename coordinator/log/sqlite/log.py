@@ -38,7 +38,7 @@ from ...model import Claim, RunId, SagaStart, TransactionId, Verdict
 from ...participant import LogCheck
 from ...runtime.scheduling import NotifyingFuture
 from ..base import (
-    CompletionMark,
+    CompletionRecord,
     DecisionRecord,
     FrozenLog,
     Incident,
@@ -270,10 +270,10 @@ class SQLiteLog:
         more = len(rows) > limit and bool(records)
         return RecordPage(tuple(records), unpack_transaction(rows[limit - 1].id) if more else None)
 
-    async def finish(self, marks: Sequence[CompletionMark]) -> None:
-        marks = tuple(marks)
-        if marks:
-            await self._write(lambda store: store.finish(marks))
+    async def finish(self, completions: Sequence[CompletionRecord]) -> None:
+        completions = tuple(completions)
+        if completions:
+            await self._write(lambda store: store.finish(completions))
 
     async def raise_horizon(self, to: TransactionId) -> TransactionId:
         key = pack_id(to)

@@ -32,7 +32,7 @@ from ..base import (
     PERMANENT_TIMEOUT_MS,
     BelowHorizon,
     ClaimHeld,
-    CompletionMark,
+    CompletionRecord,
     Incident,
     KeyAttempt,
     KeyState,
@@ -452,10 +452,10 @@ class SQLiteStore:
         )
         return [RecordRow(*row) for row in rows]
 
-    def finish(self, marks: Sequence[CompletionMark]) -> None:
+    def finish(self, completions: Sequence[CompletionRecord]) -> None:
         branches: dict[TransactionId, set[BranchId]] = {}
-        for mark in marks:
-            branches.setdefault(mark.transaction, set()).add(mark.branch)
+        for completion in completions:
+            branches.setdefault(completion.transaction, set()).add(completion.branch)
         ended = [(pack_transaction(key), pack_branches(sorted(branches[key]))) for key in branches]
         for unmatched in self.bulk.finish(ended):
             self._finish(*unmatched)
@@ -607,7 +607,7 @@ class SQLiteStore:
             return False
         xid = Xid.parse(gid)
         if xid is not None:
-            self.finish([CompletionMark(xid.transaction, xid.branch)])
+            self.finish([CompletionRecord(xid.transaction, xid.branch)])
         return True
 
     def record_operator_decision(self, decision: OperatorDecision) -> OperatorDecision:

@@ -233,9 +233,9 @@ def read_logouts(revoked_dir: Path) -> dict[str, int]:
     if not revoked_dir.is_dir():
         return {}
     return {
-        marker.name: int((marker.stat().st_mtime + MAX_SESSION_SECONDS) * 1000)
-        for marker in revoked_dir.iterdir()
-        if re.fullmatch("[0-9a-f]{32}", marker.name)
+        file.name: int((file.stat().st_mtime + MAX_SESSION_SECONDS) * 1000)
+        for file in revoked_dir.iterdir()
+        if re.fullmatch("[0-9a-f]{32}", file.name)
     }
 
 

@@ -53,7 +53,7 @@ from .saga_chart import build_saga_chart
 
 STATIC_DIR = Path(__file__).parent / "static"
 MAX_VALUE_LENGTH = 400
-CONTENT_MARKER = b"<!--content-->"
+CONTENT_DELIMITER = b"<!--content-->"
 """Precedes the content of a page, in `page.html`."""
 
 
@@ -143,7 +143,7 @@ class Dashboard:
     def render_opening(self, request: Request, endpoint: ActionEndpoint) -> bytes:
         """Render an action's page up to its content, while the result is not yet known."""
         page = self._render(request, "page.html", found=None, live=False, act=endpoint)
-        return bytes(page.body).partition(CONTENT_MARKER)[0]
+        return bytes(page.body).partition(CONTENT_DELIMITER)[0]
 
     def render_progress(self, phase: str, done: int, total: int | None) -> bytes:
         """Render a progress bar, which the style sheet hides once anything follows it."""

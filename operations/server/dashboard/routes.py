@@ -34,7 +34,7 @@ from ..api.endpoints import (
     QueryEndpoint,
 )
 from ..errors import HTTPProblem
-from .renderer import CONTENT_MARKER, STATIC_DIR, Dashboard
+from .renderer import CONTENT_DELIMITER, STATIC_DIR, Dashboard
 
 PROGRESS_SECONDS = 0.5
 """Interval between progress reports to a browser. A faster action shows none."""
@@ -137,7 +137,7 @@ def _form_handler(
             while not task.done():
                 yield dashboard.render_progress(**latest)
                 await is_running()
-            yield bytes(task.result().body).partition(CONTENT_MARKER)[2]
+            yield bytes(task.result().body).partition(CONTENT_DELIMITER)[2]
 
         while await is_running():
             if latest:

@@ -24,13 +24,13 @@ FENCE_TIMEOUT_MS = 1009
 The unusual value distinguishes our fence from a foreign producer.
 """
 
-_TIMEOUT_MARKER_MS = 9
+_TIMEOUT_SUFFIX_MS = 9
 """Millisecond part of each finite timeout that we set, which marks a transaction as ours."""
 
 
-def marked_timeout(requested_ms: int, max_ms: int) -> int:
-    """Return the longest timeout within both limits that ends in `_TIMEOUT_MARKER_MS`."""
-    return (min(requested_ms, max_ms) - _TIMEOUT_MARKER_MS) // 1000 * 1000 + _TIMEOUT_MARKER_MS
+def timeout_with_suffix(requested_ms: int, max_ms: int) -> int:
+    """Return the longest timeout within both limits that ends in `_TIMEOUT_SUFFIX_MS`."""
+    return (min(requested_ms, max_ms) - _TIMEOUT_SUFFIX_MS) // 1000 * 1000 + _TIMEOUT_SUFFIX_MS
 
 
 class ProducerIdAndEpoch(msgspec.Struct, frozen=True):
@@ -105,7 +105,7 @@ def transaction_status(
     transaction. A foreign producer that initializes the id bumps the epoch by two if the
     transaction was open, aborting it, and by one if it had finished either way. A timeout abort and
     every EndTxn v5 bump it by one, so they are not mistaken for a foreign producer. Kafka 4.0.0
-    bumps it by two on a timeout abort; the timeout marker identifies that case.
+    bumps it by two on a timeout abort; the timeout's suffix identifies that case.
 
     A pooled id (`is_pooled`) is always finished with EndTxn v5, so a completed state at the saved
     epoch belongs to the previous transaction.
@@ -130,7 +130,7 @@ def transaction_status(
                 else KafkaTransactionStatus.UNKNOWN
             )
         case "PrepareAbort" | "CompleteAbort":
-            has_timed_out = epoch_delta == 2 and description.timeout_ms % 1000 == _TIMEOUT_MARKER_MS
+            has_timed_out = epoch_delta == 2 and description.timeout_ms % 1000 == _TIMEOUT_SUFFIX_MS
             return (
                 KafkaTransactionStatus.ABORTED
                 if epoch_delta in expected_deltas or has_timed_out

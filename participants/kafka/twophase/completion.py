@@ -75,7 +75,7 @@ Recovery may wait only half of `scan_timeout`, and its timeout would hide the br
 _POOLED_ID_SUFFIX = re.compile("[0-9a-f]{16}")
 
 
-_POOLED_ID_MARKER = b"\xc1"
+_POOLED_ID_PREFIX = b"\xc1"
 """Prefix of the token of a branch with a pooled id.
 
 The byte is invalid MessagePack, so a release without id pooling leaves the branch to other
@@ -549,7 +549,7 @@ class KafkaBranchToken(msgspec.Struct, frozen=True, array_like=True):
 
     def encode(self) -> bytes:
         encoded = msgspec.msgpack.encode(self)
-        return _POOLED_ID_MARKER + encoded if self.transactional_id else encoded
+        return _POOLED_ID_PREFIX + encoded if self.transactional_id else encoded
 
     @classmethod
     def decode(cls, token: bytes) -> KafkaBranchToken | None:
@@ -557,7 +557,7 @@ class KafkaBranchToken(msgspec.Struct, frozen=True, array_like=True):
         if not token:
             return None
         try:
-            return msgspec.msgpack.decode(token.removeprefix(_POOLED_ID_MARKER), type=cls)
+            return msgspec.msgpack.decode(token.removeprefix(_POOLED_ID_PREFIX), type=cls)
         except msgspec.DecodeError as error:
             raise ProtocolError(f"{token!r} is not a token of a Kafka branch") from error
 

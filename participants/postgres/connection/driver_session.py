@@ -76,7 +76,7 @@ SELECT pg_catalog.set_config('default_transaction_read_only', nullif(saved, 'def
 FROM pg_catalog.current_setting('syncpoint.read_only', true) AS saved WHERE saved <> '';
 RESET syncpoint.read_only; """
 _NEEDS_CHECK = "the branch needs a separate check, which Syncpoint makes now"
-# Returns the marker and the xid of an intact branch that has written, and otherwise fails.
+# Returns the canary and the xid of an intact branch that has written, and otherwise fails.
 _REQUIRE_WRITER = f"""SAVEPOINT syncpoint_check; COPY (
 SELECT current_setting('syncpoint.branch', true), CASE WHEN {{}} AND xid IS NOT NULL THEN xid::text
 ELSE current_setting('{_NEEDS_CHECK}') END FROM pg_current_xact_id_if_assigned() AS xid
@@ -302,14 +302,14 @@ class DriverSession:
         return CLOSE_GUARD + message
 
     async def prepare_writer(
-        self, statement: bytes, has_marker: str, seconds: float
+        self, statement: bytes, has_canary: str, seconds: float
     ) -> PostgresReply | None:
-        """Send a PREPARE whose reply has the marker and the xid; see `Driver.merges_messages`.
+        """Send a PREPARE whose reply has the canary and the xid; see `Driver.merges_messages`.
 
         Returns None, with the branch as it was, if it is not intact or has not written.
         """
         guard = self.guard
-        check = _REQUIRE_WRITER.format(has_marker)
+        check = _REQUIRE_WRITER.format(has_canary)
         reply = await self.execute(statement, seconds, check=check)
         if reply.connected and _NEEDS_CHECK in reply.message:
             await self.execute(b"ROLLBACK TO syncpoint_check")  # or the separate check fails too

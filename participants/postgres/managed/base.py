@@ -598,7 +598,7 @@ def fail_savepoint_if_unusable(savepoint: psycopg.Transaction | psycopg.AsyncTra
 
 
 def raw_commit_reason(name: str) -> str:
-    """Explain that the session has left its branch, or that the branch's marker has disappeared."""
+    """Explain that the session has left its branch, or that the branch's canary has disappeared."""
     return (
         f"{RAW_COMMIT} to {name}, so that part of the work may no longer be in the transaction: "
         f"{RAW_COMMIT_FIX}; reset settings one by one"

@@ -53,7 +53,7 @@ _HORIZON = f"run = '{_NO_RUN}' AND step = '' AND operation = ''"
 _RANGES = f"run = '{_NO_RUN}' AND step > ''"
 
 ENDED_INSIDE_BLOCK = "the transaction of the barrier was ended inside its block"
-"""Part of the server's error message if `finish_sql` finds that the marker is gone."""
+"""Part of the server's error message if `finish_sql` finds that the canary is gone."""
 
 _COMMIT_DURABLY = (
     "CASE WHEN current_setting('synchronous_commit') NOT IN ('on', 'remote_apply') "
@@ -93,10 +93,10 @@ class BarrierTable:
         if incarnation:
             self._same_database += f" AND {INCARNATION} = {incarnation:d}"
 
-    def enter_sql(self, row: BarrierRow, marker: str, limit_ms: int) -> str:
+    def enter_sql(self, row: BarrierRow, canary: str, limit_ms: int) -> str:
         """Build the statements that start an operation; `admit_sql` must follow them.
 
-        `marker` is a hexadecimal string. It is set if the row is inserted, and locally, so that a
+        `canary` is a hexadecimal string. It is set if the row is inserted, and locally, so that a
         raw COMMIT or ROLLBACK clears it.
         """
         return (
@@ -105,16 +105,16 @@ class BarrierTable:
             f"SET LOCAL idle_in_transaction_session_timeout = {limit_ms:d}; "
             f"INSERT INTO {self._table} (run, step, operation, result) "
             f"VALUES ({_key_literal(row)}, '') ON CONFLICT DO NOTHING "
-            f"RETURNING set_config('syncpoint.barrier', '{marker}', true), {_COMMIT_DURABLY}"
+            f"RETURNING set_config('syncpoint.barrier', '{canary}', true), {_COMMIT_DURABLY}"
         )
 
-    def admit_sql(self, row: BarrierRow, marker: str) -> str:
+    def admit_sql(self, row: BarrierRow, canary: str) -> str:
         """Build a query that returns a row if the operation may run; `status_sql` says why not.
 
         Every step runs it, and it takes the server much less time to plan than `status_sql`.
         """
         return (
-            f"SELECT WHERE {_has_marker(marker)} AND {self._same_database} "
+            f"SELECT WHERE {_has_canary(canary)} AND {self._same_database} "
             f"AND ({self._is_purged(row)}) IS NOT TRUE"
         )
 
@@ -157,16 +157,16 @@ class BarrierTable:
             f"ON (run, step, operation) = ({_key_literal(row)})"
         )
 
-    def finish_sql(self, row: BarrierRow, marker: str, result: bytes) -> str:
+    def finish_sql(self, row: BarrierRow, canary: str, result: bytes) -> str:
         """Build the statements that precede the commit and store the result.
 
-        If the marker is gone they fail with `ENDED_INSIDE_BLOCK`, as the name of an unknown
+        If the canary is gone they fail with `ENDED_INSIDE_BLOCK`, as the name of an unknown
         setting, so their results need not be read.
         """
         statements = (
             # So that a cancelled wait of the commit is reported, whatever the step has set.
             f"{SHOW_WARNINGS}; SELECT {_COMMIT_DURABLY}, current_setting(CASE WHEN "
-            f"{_has_marker(marker)} THEN 'syncpoint.barrier' ELSE '{ENDED_INSIDE_BLOCK}' END)"
+            f"{_has_canary(canary)} THEN 'syncpoint.barrier' ELSE '{ENDED_INSIDE_BLOCK}' END)"
         )
         if not result:  # the row was inserted with an empty one
             return statements
@@ -223,8 +223,8 @@ def text_literal(text: str) -> str:
     return f"convert_from(decode('{text.encode().hex()}', 'hex'), 'UTF8')"
 
 
-def _has_marker(marker: str) -> str:
-    return f"current_setting('syncpoint.barrier', true) = '{marker}'"
+def _has_canary(canary: str) -> str:
+    return f"current_setting('syncpoint.barrier', true) = '{canary}'"
 
 
 def _short_literal(text: str) -> str:

@@ -8,7 +8,7 @@ A commit becomes visible when its wait for a standby is cancelled or its session
 replicated in order, so a later commit whose wait completes confirms all earlier ones.
 
 The participant confirms before it acknowledges such a commit, completes a branch that is gone, or
-uses an existing barrier row. The outbox relay need not: its PREPARE, or its marker's commit,
+uses an existing barrier row. The outbox relay need not: its PREPARE, or its intent row's commit,
 follows the rows in the WAL. If the role hides warnings, every COMMIT PREPARED costs one more
 round trip.
 
@@ -367,7 +367,7 @@ class PrecommitState(msgspec.Struct, frozen=True):
     """Result of the pre-commit check of a branch.
 
     Attributes:
-        marker: The branch id that BEGIN set; it is gone after a raw COMMIT or ROLLBACK.
+        canary: The branch id that BEGIN set; it is gone after a raw COMMIT or ROLLBACK.
         xid8: The branch's xid, or None if it has not written.
         replicated: The commit will wait for synchronous standbys.
         login_role: The current role is the login role.
@@ -378,7 +378,7 @@ class PrecommitState(msgspec.Struct, frozen=True):
         is_same_server: False if a pooler has changed servers since the last identification.
     """
 
-    marker: str
+    canary: str
     xid8: int | None
     replicated: bool
     login_role: bool
@@ -391,9 +391,9 @@ class PrecommitState(msgspec.Struct, frozen=True):
     @classmethod
     def from_reply(cls, reply: PostgresReply) -> PrecommitState:
         row = reply.rows[0]
-        marker, xid8, synchronous, login_role, xmax, servers, foreign_writes, cursors, *same = row
+        canary, xid8, synchronous, login_role, xmax, servers, foreign_writes, cursors, *same = row
         return cls(
-            marker=marker or "",
+            canary=canary or "",
             xid8=None if xid8 is None else int(xid8),
             replicated=synchronous in REPLICATED,
             login_role=login_role == "t",
@@ -407,9 +407,9 @@ class PrecommitState(msgspec.Struct, frozen=True):
     @classmethod
     def from_one_phase_reply(cls, reply: PostgresReply) -> PrecommitState:
         """Parse the reply to `ONE_PHASE_CHECK`, which reads neither the role nor the cursors."""
-        marker, xid8, synchronous, xmax, foreign_tables, *same = reply.rows[0]
+        canary, xid8, synchronous, xmax, foreign_tables, *same = reply.rows[0]
         return cls(
-            marker=marker or "",
+            canary=canary or "",
             xid8=None if xid8 is None else int(xid8),
             replicated=synchronous in REPLICATED,
             login_role=False,
@@ -515,7 +515,7 @@ class BeginOptions(msgspec.Struct, frozen=True):
         *,
         will_reset: bool = False,
     ) -> bytes:
-        """Build one message with `begin`, the branch's marker and its local settings.
+        """Build one message with `begin`, the branch's canary and its local settings.
 
         The limit ends the session and its locks if this process vanishes; see `time_limits`. If
         `synchronous_commit` is on by default, the pre-commit check detects and undoes any change by
@@ -557,14 +557,14 @@ def leave_role(login_role: bytes, server_info: PostgresServerInfo) -> bytes:
 
 
 def check_and_prepare(xid: Xid, login_role: bytes) -> bytes:
-    """Build the check and PREPARE of a known writer. The reply has the marker and the xid."""
+    """Build the check and PREPARE of a known writer. The reply has the canary and the xid."""
     return (
         f"{_WRITER_CHECK}; {login_role.decode()}; {_REPLICATE_AND_WARN}; "
         f"PREPARE TRANSACTION '{format_gid(xid)}'"
     ).encode()
 
 
-def has_marker(xid: Xid) -> str:
+def has_canary(xid: Xid) -> str:
     """Build a condition that holds while the session is in the branch that was begun."""
     return f"current_setting('syncpoint.branch', true) = '{format_gid(xid)}'"
 
@@ -585,7 +585,7 @@ def if_login_role(condition: str) -> str:
 
 def require_can_record(xid: Xid, may_write: str) -> bytes:
     """Like `can_record_decision`, but fail with `CANNOT_RECORD`, in a way that can be undone."""
-    conditions = " AND ".join((*_RECORD_CONDITIONS, has_marker(xid), may_write))
+    conditions = " AND ".join((*_RECORD_CONDITIONS, has_canary(xid), may_write))
     return (
         f"SAVEPOINT syncpoint_record; SELECT CASE WHEN {conditions} THEN NULL "
         f"ELSE current_setting('{CANNOT_RECORD}') END"
@@ -603,7 +603,7 @@ def commit_with_decision(
     close = "COMMIT AND CHAIN; CLOSE syncpoint_decision; " if is_enlisted else ""
     return (
         f"{login_role.decode()}; {_REPLICATE_AND_WARN}; DECLARE syncpoint_decision NO SCROLL "
-        f"CURSOR WITH HOLD FOR SELECT {write(has_marker(xid))}; {close}COMMIT"
+        f"CURSOR WITH HOLD FOR SELECT {write(has_canary(xid))}; {close}COMMIT"
     ).encode()
 
 

@@ -5,8 +5,8 @@ by `prepare` (and then perhaps `commit` or `roll_back`), by `commit_one_phase`, 
 The first of these invalidates the user's connection permanently. In every case the session either
 returns to its owner clean or is closed.
 
-BEGIN sets a marker in the transaction, and the check before the vote reads it back, which reveals a
-commit by the user's code. A known writer is checked and prepared in one exchange; if its marker is
+BEGIN sets a canary in the transaction, and the check before the vote reads it back, which reveals a
+commit by the user's code. A known writer is checked and prepared in one exchange; if its canary is
 gone it votes no, and its rollback removes what was prepared. If that response is lost, so is the
 xid: the session is terminated first, and only then is ROLLBACK PREPARED conclusive. So the check is
 a separate exchange behind a pooler, and if the role cannot see when a session began.
@@ -344,8 +344,8 @@ class PostgresBranch:
 
         def prepare(role: bytes) -> Awaitable[PostgresReply | None]:
             text = b"; ".join((role, statements.REPLICATE, statements.prepare(self.xid)))
-            marker = statements.has_marker(self.xid)
-            return session.prepare_writer(text, marker, self._commit_timeout)
+            canary = statements.has_canary(self.xid)
+            return session.prepare_writer(text, canary, self._commit_timeout)
 
         # The xid arrives only with the reply. Until then, the backend identifies the PREPARE.
         self.in_doubt = info
@@ -462,8 +462,8 @@ class PostgresBranch:
             return False
         conditions = log_location.may_write
         if not is_checked:
-            marker = statements.has_marker(self.xid)
-            conditions = f"{statements.if_login_role(conditions)}, {marker}"
+            canary = statements.has_canary(self.xid)
+            conditions = f"{statements.if_login_role(conditions)}, {canary}"
         reply = await session.execute(statements.can_record_decision(conditions))
         if not reply.connected and not is_checked:
             raise votes.reject_failed_check(self._name, reply)
@@ -781,8 +781,8 @@ class PostgresBranch:
                 f"{self._name} was lost while it prepared branch {self.xid}: {reply}"
             )
         self.in_doubt = None
-        marker, xid8 = reply.rows[0][:2] if state is None else (state.marker, state.xid8)
-        if marker != statements.format_gid(self.xid):
+        canary, xid8 = reply.rows[0][:2] if state is None else (state.canary, state.xid8)
+        if canary != statements.format_gid(self.xid):
             # The rollback that follows removes the prepared branch.
             votes.log_rejection(self._name, self.xid, votes.RAW_COMMIT)
             return Vote(VoteKind.ABORTED, reason=votes.raw_commit_reason(self._name))

@@ -375,11 +375,11 @@ class LibpqConnection:
                 # Prepared statements may refer to objects that the rollback removes.
                 session.statement_cache.forget(session.raw)
                 end = statements.COMMIT if session.is_pinned else statements.ROLLBACK
-                # The marker reveals a raw COMMIT, but a failed transaction cannot read it.
+                # The canary reveals a raw COMMIT, but a failed transaction cannot read it.
                 if status == TransactionStatus.INTRANS and not session.is_pinned:
                     end = statements.CHECK_AND_ROLLBACK
                 reply = await session.execute(end, ROLLBACK_TIMEOUT)
-                if reply.rows == (("",),):  # the marker is gone
+                if reply.rows == (("",),):  # the canary is gone
                     self.managed.report_early_end()
                 if session.is_external and session.is_clean:
                     await session.deallocate_for_owner(ROLLBACK_TIMEOUT)

@@ -135,8 +135,8 @@ class PrecommitChecker:
             expects_prepare=expects_prepare,
             is_one_phase=is_one_phase,
         )
-        # BEGIN set the marker with SET LOCAL, so any end of that transaction has removed it.
-        if state.marker != str(context.xid):
+        # BEGIN set the canary with SET LOCAL, so any end of that transaction has removed it.
+        if state.canary != str(context.xid):
             raise BranchRejected(raw_commit_reason(self._name), RAW_COMMIT)
         # The current role will own the prepared branch, which recovery must be able to complete.
         if login_role and not state.login_role:

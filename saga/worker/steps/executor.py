@@ -44,7 +44,7 @@ from syncpoint.coordinator.runtime.temporary_errors import (
     FaultKind,
     classify,
     find_read_only_errors,
-    get_mark,
+    get_recorded_fault,
     is_database_conflict,
     is_network_error,
     is_rejected_connection,
@@ -548,7 +548,7 @@ class StepExecutor:
             return True
         if not is_transactional:  # a transaction has asked its own participants
             await mark_participant_outage(error, participants, start)
-        return any(map(get_mark, find_read_only_errors(error)))
+        return any(map(get_recorded_fault, find_read_only_errors(error)))
 
 
 class RetryObserver(ABC):

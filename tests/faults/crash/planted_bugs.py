@@ -123,7 +123,7 @@ def _sweep_every_log() -> None:
     PostgresBranchCompleter.recover = greedy  # type: ignore[method-assign]
 
 
-def _delete_with_the_mark() -> None:
+def _delete_on_completion() -> None:
     def careless(self: SQLiteStore, marks: Any) -> None:
         self._connection.execute("DELETE FROM record")
 
@@ -153,6 +153,6 @@ PLANTED = {
     ),
     "a commit names one branch only": Bug(_name_one_branch, _killed_at("decide:after"), "I2"),
     "the sweep takes every log's branches": Bug(_sweep_every_log, _killed_at("decide:after"), "I8"),
-    "a record goes with its mark": Bug(_delete_with_the_mark, _killed_at("decide:after"), "I11"),
+    "a record goes with its mark": Bug(_delete_on_completion, _killed_at("decide:after"), "I11"),
 }
 """The bugs by description."""

@@ -171,7 +171,7 @@ async def test_older_copy_of_a_file_takes_the_id_of_the_log_that_it_replaces(
 
 
 @pytest.mark.parametrize("event", ["failover", long("rename"), long("move")])
-async def test_marker_of_a_killed_backup_does_not_stop_the_original(stack, tmp_path, event):
+async def test_sentinel_of_a_killed_backup_does_not_stop_the_original(stack, tmp_path, event):
     server = stack.enter_context(PrivateServer({}))
     urls = {name: server.create_database(name) for name in ("accounts", "ledger")}
     source = Deployment(tmp_path, "colocated", urls)
@@ -201,7 +201,7 @@ def test_new_server_with_the_same_table_oid_is_a_copy_unless_it_was_upgraded():
     assert not LogOrigin("log", 16390, cluster=2, major_version=17, backup="").is_copy_of(stored)
 
 
-async def test_copy_is_refused_although_its_marker_is_unreadable(stack, deploy):
+async def test_copy_is_refused_although_its_sentinel_is_unreadable(stack, deploy):
     server = stack.enter_context(PrivateServer({}))
     source = deploy("colocated", server)
     copy = deploy("colocated", server)

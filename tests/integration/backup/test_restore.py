@@ -40,7 +40,7 @@ from tests.support.servers.postgres import gids, query
 
 
 async def leave_unfinished(source, *, prepares=False):
-    """Leave a commit without its marks, a delegated decision, and maybe prepared branches."""
+    """Leave a commit without completion records, a delegated decision, and maybe prepared work."""
     async with open_existing_log(source.log) as log:
         identity = await log.open()
 
@@ -231,9 +231,9 @@ async def test_restored_can_be_repeated_after_interruption(postgres_server, depl
 
 @pytest.mark.long
 @pytest.mark.parametrize("layout", ["sqlite", "colocated"])
-@pytest.mark.parametrize("owns_markers", [True, False])
+@pytest.mark.parametrize("owns_sentinels", [True, False])
 async def test_restored_changes_nothing_after_services_have_resumed(
-    stack, deploy, capsys, layout, owns_markers
+    stack, deploy, capsys, layout, owns_sentinels
 ):
     server = stack.enter_context(PrivateServer())
     source, admin = deploy(layout, server), deploy(layout, server)
@@ -241,7 +241,7 @@ async def test_restored_changes_nothing_after_services_have_resumed(
     manifest = await source.back_up("dump", server)
     query(server.url(), f"CREATE ROLE app LOGIN PASSWORD '{server.password}'")
     query(server.url(), "GRANT pg_read_all_data, pg_write_all_data TO app")
-    role = "//postgres:" if owns_markers else "//app:"
+    role = "//postgres:" if owns_sentinels else "//app:"
     urls = {part: url.replace("//postgres:", role) for part, url in admin.urls.items()}
     copy = Deployment(admin.directory, layout, urls)
     for _ in range(2):  # the same backup is restored over its first copy

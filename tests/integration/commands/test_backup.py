@@ -22,7 +22,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log import base
 from syncpoint.coordinator.log.registers import open_existing_log
 from syncpoint.coordinator.snapshot import Snapshotter, _Retry
-from syncpoint.coordinator.stores.postgresql.backup_sentinels import marker_text
+from syncpoint.coordinator.stores.postgresql.backup_sentinels import sentinel_text
 from syncpoint.participants.postgres.embedded import find_binaries
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.round_trips import RoundTripCounter
@@ -31,7 +31,7 @@ from tests.support.waiting import PATIENCE, until_blocking
 
 from .running import ENVIRONMENT
 
-COUNT_MARKERS = "SELECT count(*) FROM pg_largeobject_metadata"
+COUNT_SENTINELS = "SELECT count(*) FROM pg_largeobject_metadata"
 WAITING_DUMPS = "SELECT pid FROM pg_locks WHERE NOT granted AND relation = 'item'::regclass"
 
 
@@ -93,15 +93,15 @@ class Site:
         return code, *self._capsys.readouterr()
 
     def fails(self, code: int, *arguments: object) -> str:
-        """Run a command that must leave no file and no marker, and return its error."""
+        """Run a command that must leave no file and no sentinel, and return its error."""
         actual, output, errors = self.run(*(arguments or ("dump", self.target)))
         assert (actual, output) == (code, ""), errors
         assert not self.target.exists()
-        self.assert_no_markers()
+        self.assert_no_sentinels()
         return errors.splitlines()[-1]
 
-    def assert_no_markers(self) -> None:
-        assert all(query(url, COUNT_MARKERS) == [(0,)] for url in self.participants.values())
+    def assert_no_sentinels(self) -> None:
+        assert all(query(url, COUNT_SENTINELS) == [(0,)] for url in self.participants.values())
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ def install_pg_dump(monkeypatch: pytest.MonkeyPatch, directory: Path, script: st
     monkeypatch.setenv("PATH", f"{directory}{os.pathsep}{os.environ['PATH']}")
 
 
-def test_dump_has_markers_and_no_password(site, server, tmp_path, monkeypatch):
+def test_dump_has_sentinels_and_no_password(site, server, tmp_path, monkeypatch):
     calls, real = tmp_path / "calls", find_binaries(server.major) / "pg_dump"
     script = f'echo "$@" $(ls "{site.target}") >> "{calls}"; exec "{real}" "$@"'
     install_pg_dump(monkeypatch, tmp_path, script)
@@ -144,7 +144,7 @@ def test_dump_has_markers_and_no_password(site, server, tmp_path, monkeypatch):
     assert hashlib.sha256((site.target / log.file).read_bytes()).hexdigest() == log.sha256
     for part in databases:
         script = read_dump(site.target / part.file)
-        assert marker_text(manifest.id, part.name) in script and "first row" in script
+        assert sentinel_text(manifest.id, part.name) in script and "first row" in script
         assert f"dumping {part.name}" in errors and f"dumped {part.name}" in errors
     assert "events is not in this backup" in errors
     files = {file.name: file.stat().st_mode & 0o777 for file in site.target.iterdir()}
@@ -152,7 +152,7 @@ def test_dump_has_markers_and_no_password(site, server, tmp_path, monkeypatch):
     assert calls.read_text().count("--snapshot=") == 2 and "manifest" not in calls.read_text()
     written = (site.target / "manifest.json").read_text()
     assert server.password not in calls.read_text() + output + errors + written
-    site.assert_no_markers()
+    site.assert_no_sentinels()
 
 
 @pytest.mark.parametrize("home", ["logs", "ledger"])
@@ -164,7 +164,7 @@ def test_dump_contains_postgresql_log(site, urls, home):
     manifest = backup.read_manifest(site.target)
     (part,) = (part for part in manifest.parts if part.holds_log)
     script = read_dump(site.target / part.file)
-    assert "COPY dumped.log" in script and marker_text(manifest.id, part.name) in script
+    assert "COPY dumped.log" in script and sentinel_text(manifest.id, part.name) in script
     assert ("first row" in script, len(manifest.parts)) == (
         (False, 3) if home == "logs" else (True, 2)
     )
@@ -184,7 +184,7 @@ def test_dump_uses_only_the_validated_attempt(site, urls, monkeypatch):
     assert site.run("dump", site.target)[0] == 0
     script, manifest = read_dump(site.target / "ledger.dump"), backup.read_manifest(site.target)
     assert "between attempts" in script and script.count("syncpoint backup ") == 1
-    assert marker_text(manifest.id, "ledger") in script and not manifest.id.endswith("_1")
+    assert sentinel_text(manifest.id, "ledger") in script and not manifest.id.endswith("_1")
 
 
 @pytest.mark.long
@@ -316,7 +316,7 @@ def test_interrupted_dump_leaves_nothing(site, urls, number):
         assert process.returncode == 128 + number and b"Traceback" not in errors
         until_blocking(lambda: not query(urls["ledger"], WAITING_DUMPS))
     assert not site.target.exists()
-    site.assert_no_markers()
+    site.assert_no_sentinels()
 
 
 def test_cancelled_dump_is_not_cancelled_again_during_its_cleanup(site, monkeypatch):
@@ -346,7 +346,7 @@ def test_cancelled_dump_is_not_cancelled_again_during_its_cleanup(site, monkeypa
     assert not site.target.exists()
 
 
-def test_backup_deletes_markers_of_failed_attempt(site, monkeypatch):
+def test_backup_deletes_sentinels_of_failed_attempt(site, monkeypatch):
     monkeypatch.setattr(backup, "_EXPORT", "SELECT 1 / 0")
     assert "division by zero" in site.fails(2)
 
@@ -378,7 +378,7 @@ def test_restore_point_waits_for_the_archive(site, server, urls, tmp_path):
     is_archived = f"SELECT last_archived_wal >= pg_walfile_name('{lsn}') FROM pg_stat_archiver"
     assert query(server.url(), is_archived) == [(True,)]
     assert server.password not in output
-    site.assert_no_markers()
+    site.assert_no_sentinels()
 
 
 @pytest.mark.long

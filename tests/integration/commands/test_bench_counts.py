@@ -17,7 +17,7 @@ from syncpoint._bench.workload import LogUsage, LogUsageCounter
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.base import (
     PAGE_SIZE,
-    CompletionMark,
+    CompletionRecord,
     KeyAttempt,
     Proposal,
     scan_all_records,
@@ -91,7 +91,7 @@ async def test_lazy_writes_are_counted_separately(tmp_path: Path) -> None:
         transaction = new_transaction_id()
         decision = commits.create_decision(transaction)
         await log.propose(Proposal(transaction, decision))
-        await log.finish([CompletionMark(transaction, branch.id) for branch in decision.branches])
+        await log.finish([CompletionRecord(transaction, branch.id) for branch in decision.branches])
     usage = counter.usage().since(before)
     assert usage == LogUsage(decisions=3, writes=6, lazy_calls=3, lazy_ended=3, checkpoints=0)
     assert (usage.decision_writes, usage.fsyncs) == (3, 6)
@@ -158,7 +158,7 @@ async def test_prefilled_log_matches_real_log(tmp_path: Path) -> None:
     for record in records:
         await log.propose(Proposal(record.transaction, record.decision))
         marks = [
-            CompletionMark(record.transaction, branch.id) for branch in record.decision.branches
+            CompletionRecord(record.transaction, branch.id) for branch in record.decision.branches
         ]
         await log.finish(marks)
     await log.close()

@@ -8,7 +8,7 @@ from random import Random
 from typing import Any
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.coordinator.log.base import CompletionMark, KeyAttempt, Log, Proposal
+from syncpoint.coordinator.log.base import CompletionRecord, KeyAttempt, Log, Proposal
 from syncpoint.coordinator.model import ABORT, Claim, HeldLock, Verdict, id_time_ms
 from tests.integration.conformance.log_suite import MEMBER, LogHarness, purge
 
@@ -55,7 +55,7 @@ class CallGenerator:
         expected = rng.choice((None, other))
         named = [*self.decisions[transaction][1].named, *self.decisions[transaction][2].named]
         marks = [
-            CompletionMark(transaction, branch.id)
+            CompletionRecord(transaction, branch.id)
             for branch in (*named, self.strangers[transaction])
             if rng.random() < 0.5
         ]

@@ -15,7 +15,7 @@ import pytest
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
-    CompletionMark,
+    CompletionRecord,
     DecisionRecord,
     KeyState,
     Log,
@@ -110,7 +110,7 @@ async def purge(log: Log, limit: int, *, keys_before_ms: int) -> int:
 
 async def finish_all(log: Log, decision: Decision) -> None:
     await log.finish(
-        [CompletionMark(branch.xid.transaction, branch.id) for branch in decision.branches]
+        [CompletionRecord(branch.xid.transaction, branch.id) for branch in decision.branches]
     )
 
 

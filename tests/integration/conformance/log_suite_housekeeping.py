@@ -1,4 +1,4 @@
-"""Conformance checks for scans, completion marks, purging, resources, incidents and closing."""
+"""Conformance checks for scans, completion records, purging, resources, incidents and closing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, ProtocolError
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
-    CompletionMark,
+    CompletionRecord,
     DecisionRecord,
     Incident,
     KeyAttempt,
@@ -80,7 +80,7 @@ async def scan_returns_current_records(harness: LogHarness) -> None:
     transaction = harness.draw()
     decision = harness.delegated(transaction, "orders", "stock")
     await log.propose(Proposal(transaction, decision, attachment=b"result"))
-    await log.finish([CompletionMark(transaction, decision.branches[1].id)])
+    await log.finish([CompletionRecord(transaction, decision.branches[1].id)])
     await log.record_answer(transaction, Verdict.COMMIT)
     expected = DecisionRecord(
         transaction, decision, b"result", Verdict.COMMIT, frozenset({decision.branches[1].id})
@@ -90,7 +90,7 @@ async def scan_returns_current_records(harness: LogHarness) -> None:
 
 
 @check
-async def completion_marks_finish_commit_per_branch(harness: LogHarness) -> None:
+async def completion_records_finish_commit_per_branch(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     decision = harness.commit(transaction, "orders", "stock", "mail")
@@ -102,7 +102,7 @@ async def completion_marks_finish_commit_per_branch(harness: LogHarness) -> None
         ([first, second], {first, second}),
         ([third], {first, second, third}),
     ):
-        await log.finish([CompletionMark(transaction, branch) for branch in marks])
+        await log.finish([CompletionRecord(transaction, branch) for branch in marks])
         record = (await log.read(transaction)).record
         assert record is not None
         assert record.ended == ended
@@ -111,7 +111,7 @@ async def completion_marks_finish_commit_per_branch(harness: LogHarness) -> None
 
 
 @check
-async def completion_mark_of_unknown_branch_is_ignored(harness: LogHarness) -> None:
+async def completion_record_of_unknown_branch_is_ignored(harness: LogHarness) -> None:
     log = await harness.open()
     transaction, delegated, aborted, absent = (harness.draw() for _ in range(4))
     decisions = {
@@ -119,14 +119,16 @@ async def completion_mark_of_unknown_branch_is_ignored(harness: LogHarness) -> N
         delegated: harness.delegated(delegated, "orders"),
         aborted: ABORT,
     }
-    unknown_marks = [CompletionMark(absent, harness.branch(absent, "orders").id)]
+    unknown_completions = [CompletionRecord(absent, harness.branch(absent, "orders").id)]
     for transaction, decision in decisions.items():
         await log.propose(Proposal(transaction, decision))
-        unknown_marks.append(CompletionMark(transaction, harness.branch(transaction, "orders").id))
+        unknown_completions.append(
+            CompletionRecord(transaction, harness.branch(transaction, "orders").id)
+        )
     last_resource = decisions[delegated].last_resource
     assert last_resource is not None
-    unknown_marks.append(CompletionMark(delegated, last_resource.id))
-    await log.finish(unknown_marks)
+    unknown_completions.append(CompletionRecord(delegated, last_resource.id))
+    await log.finish(unknown_completions)
     for transaction, decision in decisions.items():
         assert (await log.read(transaction)).record == DecisionRecord(transaction, decision)
     assert (await log.read(absent)).record is None
@@ -147,7 +149,7 @@ async def purge_deletes_only_finished_records_below_horizon(harness: LogHarness)
     await log.propose(Proposal(above, ABORT))
     await finish_all(log, done)
     await finish_all(log, delegated)
-    await log.finish([CompletionMark(partial, half.branches[0].id)])
+    await log.finish([CompletionRecord(partial, half.branches[0].id)])
     assert await log.forget(100) == 0, "the horizon is below all of them"
     await log.raise_horizon(above)
     assert await log.forget(100) == 2
@@ -263,7 +265,7 @@ async def resource_identity_is_not_pinned_by_ended_branches(harness: LogHarness)
     decision = harness.delegated(transaction, "orders", "stock")
     await log.propose(Proposal(transaction, decision))
     await log.record_answer(transaction, Verdict.COMMIT)
-    await log.finish([CompletionMark(transaction, decision.branches[0].id)])
+    await log.finish([CompletionRecord(transaction, decision.branches[0].id)])
     for name in ("orders", "kafka"):
         assert (await log.register(name, "new", REGISTERED_MS)).identity == "new"
     with pytest.raises(ConfigurationError, match="stock"):
@@ -368,7 +370,7 @@ async def reopening_keeps_everything(harness: LogHarness) -> None:
     ).record
     unfinished = harness.delegated(pending, "orders", "stock")
     await log.propose(Proposal(pending, unfinished))
-    await log.finish([CompletionMark(pending, unfinished.branches[0].id)])
+    await log.finish([CompletionRecord(pending, unfinished.branches[0].id)])
     await log.record_answer(pending, Verdict.COMMIT)
     horizon = await log.raise_horizon(harness.draw())
     resource = await log.register("orders", "system 7", REGISTERED_MS)

@@ -13,7 +13,7 @@ import msgspec
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
     ClaimHeld,
-    CompletionMark,
+    CompletionRecord,
     KeyAttempt,
     KeyState,
     LockNotHeld,
@@ -105,14 +105,14 @@ class ClaimsDieWithTheRecord(LogState):
         return super().forget_keys(limit, since_ms=since_ms, before_ms=1 << 47)
 
 
-class MarksAreWholeCommits(LogState):
-    def finish(self, marks: Sequence[CompletionMark]) -> None:
-        for mark in marks:
-            record = self._records.get(mark.transaction)
+class CompletesWholeCommits(LogState):
+    def finish(self, completions: Sequence[CompletionRecord]) -> None:
+        for completion in completions:
+            record = self._records.get(completion.transaction)
             if record is not None:
                 super().finish(
                     [
-                        CompletionMark(mark.transaction, branch.id)
+                        CompletionRecord(completion.transaction, branch.id)
                         for branch in record.decision.branches
                     ]
                 )
@@ -282,13 +282,13 @@ class KeyPurgeIgnoresLimit(LogState):
         return purged
 
 
-class AcceptsUnknownMarks(LogState):
-    def finish(self, marks: Sequence[CompletionMark]) -> None:
-        for mark in marks:
-            record = self._records.get(mark.transaction)
+class CompletesUnknownBranches(LogState):
+    def finish(self, completions: Sequence[CompletionRecord]) -> None:
+        for completion in completions:
+            record = self._records.get(completion.transaction)
             if record is not None:
-                ended = record.ended | {mark.branch}
-                self._records[mark.transaction] = msgspec.structs.replace(record, ended=ended)
+                ended = record.ended | {completion.branch}
+                self._records[completion.transaction] = msgspec.structs.replace(record, ended=ended)
 
 
 class AlwaysReportsCreated(LogState):
@@ -409,7 +409,7 @@ STATE_BUGS: dict[type[LogState], str] = {
     ClaimsOfAborts: "abort_is_finished_and_keeps_no_attachment",
     ClaimsBeforeExistingRecord: "repeated_proposal_finds_its_own_record",
     ClaimsDieWithTheRecord: "claims_outlive_their_records_and_the_horizon",
-    MarksAreWholeCommits: "completion_marks_finish_commit_per_branch",
+    CompletesWholeCommits: "completion_records_finish_commit_per_branch",
     LocksIgnored: "commit_requires_its_locks",
     AnyTicketWillDo: "commit_requires_its_locks",
     LocksOfAborts: "abort_needs_no_lock",
@@ -430,7 +430,7 @@ STATE_BUGS: dict[type[LogState], str] = {
     AttemptsIgnoreRetention: "attempts_have_the_retention_of_claims",
     AttemptsPurgedAboveHorizon: "attempts_have_the_retention_of_claims",
     KeyPurgeIgnoresLimit: "key_purge_is_limited_and_oldest_first",
-    AcceptsUnknownMarks: "completion_mark_of_unknown_branch_is_ignored",
+    CompletesUnknownBranches: "completion_record_of_unknown_branch_is_ignored",
     AlwaysReportsCreated: "racing_proposals_agree",
     OperatorDecisionOverwritten: "operator_decision_is_written_once",
     ReturnsProposedOperatorDecision: "operator_decision_race_has_one_winner",

@@ -73,7 +73,7 @@ async def test_every_write_is_held(harness: LogHarness) -> None:
         "commit with keys": lambda: log.propose(keyed),
         "group commit": aborts,
         "answer": lambda: log.record_answer(second, Verdict.COMMIT),
-        "completion marks": lambda: finish_all(log, commit),
+        "completion records": lambda: finish_all(log, commit),
         "start": lambda: log.start_saga(new_start(harness, "new"), b"first"),
         "bulk entries": lambda: asyncio.gather(*(log.append(run, 1, b"next") for run in runs)),
         "due mark": lambda: log.set_due_time(runs[0], 2, 2**41),

@@ -15,7 +15,7 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.log.base import (
-    CompletionMark,
+    CompletionRecord,
     DecisionRecord,
     Incident,
     KeyAttempt,
@@ -127,7 +127,7 @@ async def test_format_1_log_is_read_and_used(client: EtcdStore, url: EtcdURL) ->
         assert tuple(await log.entries(SAGA.run, 0, 10)) == ENTRIES
 
         assert not assert_recorded(await log.propose(Proposal(COMMITTED, ABORT))).created
-        await log.finish([CompletionMark(COMMITTED, OTHER), CompletionMark(RESOLVED, ONE)])
+        await log.finish([CompletionRecord(COMMITTED, OTHER), CompletionRecord(RESOLVED, ONE)])
         assert await log.record_answer(DELEGATED, Verdict.ABORT) is Verdict.ABORT
         assert (await log.scan(None, 10)).records == ()
     finally:
@@ -147,7 +147,7 @@ async def test_current_writes_match_format_1(client: EtcdStore, url: EtcdURL) ->
             Proposal(RESOLVED, delegated(RESOLVED)),
         ):
             assert assert_recorded(await log.propose(proposal)).created
-        await log.finish([CompletionMark(COMMITTED, ONE)])
+        await log.finish([CompletionRecord(COMMITTED, ONE)])
         await log.record_answer(RESOLVED, Verdict.COMMIT)
         for number, entry in enumerate(ENTRIES):
             await log.append(SAGA.run, number, entry)

@@ -29,7 +29,7 @@ from tests.support.participants.kafka.relay_process import RelayCrashPlan, Relay
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import query
 
-# The first commit in one phase writes the marker, and the second removes it.
+# The first commit in one phase writes the intent, and the second removes it.
 POINTS = [
     ("ask:after", 1),
     *(
@@ -114,7 +114,7 @@ async def test_relay_does_not_guess_the_outcome_of_a_batch(
 ) -> None:
     async with shop.coordinator:
         await shop.send(topic, [("key", 1)])
-        # The marker exists at this point, whichever way its transaction committed.
+        # The intent exists at this point, whichever way its transaction committed.
         plan = RelayCrashPlan(database=shop.database, servers=shop.servers, log=log, point="sent")
         await asyncio.to_thread(relays.kill, plan)
         query(shop.database, f"UPDATE {TABLE} SET {change} WHERE id = 0")

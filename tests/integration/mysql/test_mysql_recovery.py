@@ -10,7 +10,7 @@ import pytest
 from syncpoint import ConfigurationError, Coordinator, OutcomeUnknown, TransactionAborted
 from syncpoint.adapter import FINISHED, Branch, BranchOutcomeKind, Level, Settings, Verdict
 from syncpoint.coordinator.engine.participants import LogBackedMetadata
-from syncpoint.coordinator.log.base import CompletionMark, Proposal
+from syncpoint.coordinator.log.base import CompletionRecord, Proposal
 from syncpoint.coordinator.model import Decision, id_floor, id_time_ms
 from syncpoint.mysql import DatabaseUnavailable, MySQL
 from syncpoint.participants import conformance
@@ -293,7 +293,7 @@ async def test_purge_keeps_what_the_log_needs(mysql_database, monkeypatch):
                 outcome = await stock.commit(branch)
                 assert outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
 
-            await log.finish([CompletionMark(unfinished.xid.transaction, unfinished.id)])
+            await log.finish([CompletionRecord(unfinished.xid.transaction, unfinished.id)])
             await table.purge(binding.log, metadata)
             assert count_markers(mysql_database) == 1  # that of the other log
 

@@ -20,7 +20,7 @@ from syncpoint._operations.admin.snapshot import TransactionViewState, iter_all_
 from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import (
-    CompletionMark,
+    CompletionRecord,
     DecisionRecord,
     Proposal,
     RecordUnreadable,
@@ -177,7 +177,7 @@ async def purge_skips_unreadable_record(
 ) -> None:
     records = (await log.scan(None, 100)).records
     marks = [
-        CompletionMark(record.transaction, branch.id)
+        CompletionRecord(record.transaction, branch.id)
         for record in records
         if isinstance(record, DecisionRecord)
         for branch in record.decision.branches

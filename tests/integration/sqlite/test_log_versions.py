@@ -9,7 +9,7 @@ import pytest
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.base import CompletionMark, Proposal, UndecodableRecord
+from syncpoint.coordinator.log.base import CompletionRecord, Proposal, UndecodableRecord
 from syncpoint.coordinator.log.sqlite import SQLiteLog, file, schema
 from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.participant import Level
@@ -93,7 +93,7 @@ def test_newer_record_format_parks_only_its_transaction(tmp_path: Path) -> None:
             with pytest.raises(LogUnavailable, match=r"format 2.*newer version"):
                 await log.propose(Proposal(transaction, ABORT))
         await log.finish(
-            [CompletionMark(ids[1], record.id) for record in records[ids[1]].decision.branches]
+            [CompletionRecord(ids[1], record.id) for record in records[ids[1]].decision.branches]
         )
         await log.raise_horizon(await id_above_all(log))
         assert await log.forget(1) == 1, "those in front hold it up"

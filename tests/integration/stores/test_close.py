@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint import Coordinator, LogUnavailable
-from syncpoint.coordinator.log.base import CompletionMark, Proposal
+from syncpoint.coordinator.log.base import CompletionRecord, Proposal
 from syncpoint.coordinator.log.kv import proposals
 from syncpoint.coordinator.log.sqlite import writer
 from syncpoint.coordinator.model import ABORT, BranchId
@@ -117,7 +117,7 @@ def test_blocking_close_abandons_requests_to_frozen_log(kind, request, monkeypat
 
     async def start_requests():
         engine = coordinator.engine()
-        engine.record_completion(CompletionMark(engine.generate_id(), BranchId("1" * 16)))
+        engine.record_completion(CompletionRecord(engine.generate_id(), BranchId("1" * 16)))
         requests = [engine.log.propose(Proposal(engine.generate_id(), ABORT)) for _ in range(200)]
         requests.append(engine.log.set_metadata("name", "value"))
         return asyncio.gather(*requests, return_exceptions=True)

@@ -30,7 +30,7 @@ from syncpoint.coordinator.events import (
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
     ClaimHeld,
-    CompletionMark,
+    CompletionRecord,
     KeyState,
     LockNotHeld,
     Proposal,
@@ -96,7 +96,7 @@ _SERVE = {
     AskLastResource: "ask",
     CommitOnePhase: "commit_one_phase",
     Became: "what_became",
-    CompletionMark: "mark",
+    CompletionRecord: "mark",
     ReportHeuristic: "report",
     Serve: "serve",
     Settle: "settle",
@@ -412,7 +412,7 @@ class Deliveries(World):
         """Lose a request. Return None if that only amounts to a delay."""
         mail = self.mails[number]
         original = 0 <= mail.sender < self.originals
-        if original and not isinstance(mail.what, (*ON_SESSION, CompletionMark, Serve, Slow)):
+        if original and not isinstance(mail.what, (*ON_SESSION, CompletionRecord, Serve, Slow)):
             return None  # it is sent again
         draft = Draft(state)
         draft.mail.remove(number)
@@ -429,7 +429,7 @@ class Deliveries(World):
 
     def miss(self, draft: Draft, mail: Message) -> None:
         """Handle a timeout of a request that is no longer in flight."""
-        if isinstance(mail.what, CompletionMark):
+        if isinstance(mail.what, CompletionRecord):
             return
         if isinstance(mail.what, Serve):
             self.rest(draft, mail.sender)

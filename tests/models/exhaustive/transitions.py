@@ -16,7 +16,7 @@ from syncpoint.coordinator.events import (
     Published,
     Rollback,
 )
-from syncpoint.coordinator.log.base import CompletionMark
+from syncpoint.coordinator.log.base import CompletionRecord
 from syncpoint.coordinator.model import ABORT, TransactionId
 from syncpoint.coordinator.protocol import Phase
 from tests.models.exhaustive.bounds import (
@@ -83,7 +83,7 @@ class SearchWorld(Sweeping):
                 mail = self.mails[number]
                 if isinstance(mail.what, Commit | Rollback):
                     again = self._has_ended(draft, number, mail)
-                elif isinstance(mail.what, CompletionMark):
+                elif isinstance(mail.what, CompletionRecord):
                     record = view.records[mail.transaction]
                     again = (
                         mail.what.branch in record.ended if record else self._is_closed(draft, mail)
@@ -327,7 +327,7 @@ class SearchWorld(Sweeping):
 def _brief(what: Any) -> str:
     from tests.unit.protocol.values import describe, describe_event
 
-    if isinstance(what, CompletionMark):
+    if isinstance(what, CompletionRecord):
         return f"mark {bytes.fromhex(what.branch).lstrip(bytes(1)).decode()}"
     for words in (lambda: describe(what, {}), lambda: describe_event(what)):
         try:

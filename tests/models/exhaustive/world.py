@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import Any
 
 from syncpoint.coordinator.events import Action, Enlisted, Event, Forget, Published
-from syncpoint.coordinator.log.base import CompletionMark, KeyAttempt, Proposal
+from syncpoint.coordinator.log.base import CompletionRecord, KeyAttempt, Proposal
 from syncpoint.coordinator.model import BranchId, Decision, Outcome, Verdict, id_floor
 from syncpoint.coordinator.protocol import Phase
 from tests.models.exhaustive.bounds import (
@@ -136,12 +136,14 @@ class World:
         number = self._mail_numbers.setdefault(mail, len(self.mails))
         if number == len(self.mails):
             self.mails.append(mail)
-            self.waiting.append(NO_SENDER if isinstance(mail.what, CompletionMark) else mail.sender)
+            self.waiting.append(
+                NO_SENDER if isinstance(mail.what, CompletionRecord) else mail.sender
+            )
         return number
 
     def send(self, draft: Draft, mail: Message) -> None:
         number = self.mail_number(mail)
-        if number not in draft.mail or not isinstance(mail.what, CompletionMark):
+        if number not in draft.mail or not isinstance(mail.what, CompletionRecord):
             draft.mail.append(number)  # completion records are idempotent
 
     def feed(self, draft: Draft, original: int, event: Event) -> None:
@@ -163,7 +165,7 @@ class World:
         for action in actions:
             what: Any = action
             if isinstance(action, Forget):
-                what = CompletionMark(IDS[transaction], action.branch)
+                what = CompletionRecord(IDS[transaction], action.branch)
             self.send(draft, Message(sender, transaction, what))
 
     def waits(self, draft: Draft, sender: int) -> bool:

@@ -36,7 +36,7 @@ from syncpoint.coordinator.events import (
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
     ClaimHeld,
-    CompletionMark,
+    CompletionRecord,
     Incident,
     LockNotHeld,
     Proposal,
@@ -377,7 +377,7 @@ class Driver:
         self.post(Finished(action.branch.xid.branch, ending))
 
     def forget(self, action: Forget) -> None:
-        self.process.mark(CompletionMark(self.core.id, action.branch))
+        self.process.mark(CompletionRecord(self.core.id, action.branch))
 
     def report(self, action: ReportHeuristic) -> None:
         slot = self.process.world.slots[action.branch.xid.branch]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.log.base import (
     BelowHorizon,
-    CompletionMark,
+    CompletionRecord,
     DecisionRecord,
     Incident,
     KeyAttempt,
@@ -134,7 +134,7 @@ class LogServer:
             return page
         return RecordPage(tuple(self._as_read(entry) for entry in page.records), page.after)
 
-    def finish(self, marks: Sequence[CompletionMark]) -> bool | None:
+    def finish(self, marks: Sequence[CompletionRecord]) -> bool | None:
         if self.full:
             return None
         self.register.finish([mark for mark in marks if mark.transaction not in self.poisoned])

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
-from syncpoint.coordinator.log.base import CompletionMark, ReadResult
+from syncpoint.coordinator.log.base import CompletionRecord, ReadResult
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import Claim, MemberId, TransactionId, id_floor, id_time_ms
 from syncpoint.coordinator.protocol import Phase, Published
@@ -58,7 +58,7 @@ class Process:
         self.seen_horizon_at = 0.0
         self.latest_clock_ms = 0
         self._heartbeat_count = 0
-        self._marks: list[CompletionMark] = []
+        self._marks: list[CompletionRecord] = []
         self._marking = False
 
     def __repr__(self) -> str:
@@ -254,7 +254,7 @@ class Process:
         self.latest_clock_ms = max(self.latest_clock_ms, clock_ms)
         return Heartbeat(clock_ms, self._heartbeat_count, in_flight)
 
-    def mark(self, mark: CompletionMark) -> None:
+    def mark(self, mark: CompletionRecord) -> None:
         """Queue a completion record, to be written later in a batch."""
         self._marks.append(mark)
         if not self._marking:
@@ -275,7 +275,7 @@ class Process:
             return
         world.network.call(self, self.log, self.log.finish, marks, self._marked, marks)
 
-    def _marked(self, marks: list[CompletionMark], response: bool | None) -> None:
+    def _marked(self, marks: list[CompletionRecord], response: bool | None) -> None:
         if response is None:
             for mark in marks:
                 self.mark(mark)

@@ -253,10 +253,10 @@ async def test_planted_bug_early_horizon_check_is_detected(
 ) -> None:
     enter_sql, is_purged = BarrierTable.enter_sql, BarrierTable._is_purged
 
-    def compared_early(self: BarrierTable, row: BarrierRow, marker: str, limit_ms: int) -> str:
+    def compared_early(self: BarrierTable, row: BarrierRow, canary: str, limit_ms: int) -> str:
         """Compare in the snapshot of the INSERT."""
-        early = f"CASE WHEN {is_purged(self, row)} THEN '' ELSE '{marker}' END"
-        return enter_sql(self, row, marker, limit_ms).replace(f"'{marker}'", early)
+        early = f"CASE WHEN {is_purged(self, row)} THEN '' ELSE '{canary}' END"
+        return enter_sql(self, row, canary, limit_ms).replace(f"'{canary}'", early)
 
     monkeypatch.setattr(BarrierTable, "enter_sql", compared_early)
     monkeypatch.setattr(BarrierTable, "_is_purged", lambda self, row: "false")

@@ -38,7 +38,7 @@ from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until, until_blocking
 
 TAKE_AMOUNT = "UPDATE account SET balance = balance - %s WHERE id = 'alice'"
-MARKER = "SELECT current_setting('syncpoint.branch', true) <> ''"
+CANARY = "SELECT current_setting('syncpoint.branch', true) <> ''"
 
 
 class Client:
@@ -114,7 +114,7 @@ async def take_by_copy(connection):
 
 async def take_after_named_cursor(connection):
     earlier = connection.cursor()
-    assert await within(connection.cursor("named"), lambda named: fetch(named, MARKER)) == (True,)
+    assert await within(connection.cursor("named"), lambda named: fetch(named, CANARY)) == (True,)
     await resolve(earlier.execute(TAKE))
 
 
@@ -164,7 +164,7 @@ async def test_first_exchange_of_any_kind_runs_once_in_branch(client, proxy, dat
             if is_dead:
                 proxy.on(b"BEGIN", Fault.LOSE_REQUEST)
             await resolve(take(connection))
-            assert await fetch(connection, MARKER) == (True,)
+            assert await fetch(connection, CANARY) == (True,)
             return await fetch(connection, BALANCE), query(database, BALANCE)
 
         assert await client.run(body) == ((99 - balance,), [(100 - balance,)]), name
@@ -367,7 +367,7 @@ async def test_exception_while_first_statement_is_built_is_not_retried(client):
     async def body(connection):
         with pytest.raises(TimeoutError):
             await fetch(connection, "SELECT %s", (Json(1, dumps=dump_once),))
-        return await fetch(connection, MARKER)
+        return await fetch(connection, CANARY)
 
     assert await client.run(body) == (True,) and calls == [1]
 
@@ -525,7 +525,7 @@ def test_signal_in_first_statement_stops_it(database):
             client.run_blocking(lambda connection: fetch(connection, SLOW))
         thread.join()
         until_blocking(lambda: not is_statement_running(database, "pg_sleep"))
-        assert client.run_blocking(lambda connection: fetch(connection, MARKER)) == (True,)
+        assert client.run_blocking(lambda connection: fetch(connection, CANARY)) == (True,)
 
 
 @pytest.mark.parametrize("is_blocking", [False])

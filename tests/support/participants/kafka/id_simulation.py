@@ -19,7 +19,7 @@ from uuid_utils import uuid7
 
 from syncpoint.coordinator.engine.participants import LogBackedMetadata
 from syncpoint.coordinator.log.base import (
-    CompletionMark,
+    CompletionRecord,
     Proposal,
     Recorded,
     UndecodableRecord,
@@ -274,7 +274,7 @@ class SimulatedProcess:
         self.ids.release(branch_id)
         await broker.pause(0.5)  # completion records are written lazily
         if commits:
-            await simulation.log.finish([CompletionMark(transaction, branch_id)])
+            await simulation.log.finish([CompletionRecord(transaction, branch_id)])
 
     async def _hesitate(self) -> None:
         """Sleep, sometimes long enough for other processes to presume this one dead."""
@@ -301,4 +301,4 @@ class SimulatedProcess:
 
     async def _commit(self, branch: Branch) -> None:
         assert await self.finisher.commit(branch, recent=True) == FINISHED
-        await self.village.log.finish([CompletionMark(branch.xid.transaction, branch.id)])
+        await self.village.log.finish([CompletionRecord(branch.xid.transaction, branch.id)])

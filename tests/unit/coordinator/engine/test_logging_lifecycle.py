@@ -72,7 +72,7 @@ def test_loop_ending_without_close_is_logged(records: CapturedRecords) -> None:
 
 
 async def test_completion_and_heartbeat_write_failures_are_logged(records: CapturedRecords) -> None:
-    class NoMarks(MemoryLog):
+    class NoCompletions(MemoryLog):
         async def finish(self, marks: object) -> None:
             raise LogUnavailable("no marks now")
 
@@ -83,7 +83,7 @@ async def test_completion_and_heartbeat_write_failures_are_logged(records: Captu
         return [each.levelno for each in records.all if vars(each)["what"] == what]
 
     a = ScriptedParticipant("a")
-    async with open_engine(a, log=NoMarks()) as bench:
+    async with open_engine(a, log=NoCompletions()) as bench:
         async with bench.scope() as transaction:
             assert transaction.id
             await transaction.enlist(a)

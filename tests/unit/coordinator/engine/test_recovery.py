@@ -14,7 +14,7 @@ from syncpoint.coordinator.engine.recovery import RecoveryLoop, read_record
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.log.base import (
-    CompletionMark,
+    CompletionRecord,
     DecisionRecord,
     LogIdentity,
     Proposal,
@@ -282,7 +282,7 @@ async def test_only_finished_records_below_horizon_are_purged() -> None:
         done = Branch(Xid(bench.engine.identity.id, DEAD, old, BranchId("2" * 16)), "a")
         await record(bench, older, gone)
         await record(bench, old, done)
-        await bench.log.finish([CompletionMark(old, done.id)])
+        await bench.log.finish([CompletionRecord(old, done.id)])
         bench.engine.newest_id = new_id()
         await RecoveryLoop(bench.engine, {}).sweep()
         assert await settle(bench, a, older) is not None
@@ -313,7 +313,7 @@ async def test_round_purges_more_than_one_page(monkeypatch: pytest.MonkeyPatch) 
         for number, item in enumerate(old):
             xid = Xid(bench.engine.identity.id, DEAD, item, BranchId(f"{number:016x}"))
             await record(bench, item, Branch(xid, "a"))
-            await bench.log.finish([CompletionMark(item, xid.branch)])
+            await bench.log.finish([CompletionRecord(item, xid.branch)])
         bench.engine.newest_id = new_id()
         await RecoveryLoop(bench.engine, {}).sweep()
         assert [await settle(bench, a, item) for item in old] == [None] * len(old)

@@ -26,7 +26,7 @@ from syncpoint._operations.server.monitor.poller import PollResult
 from syncpoint.coordinator import testing
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.errors import TransactionAborted
-from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
+from syncpoint.coordinator.log.base import CompletionRecord, Incident, Proposal
 from syncpoint.coordinator.model import ABORT, Decision, TransactionId, Verdict
 from syncpoint.testing import Memory
 from tests.support.marks import long_except
@@ -121,7 +121,7 @@ class RandomIncidents:
         else:
             for item in (stock, bins):
                 item.prepared.pop(str(branch.xid), None)
-            await log.finish([CompletionMark(transaction, branch.id)])
+            await log.finish([CompletionRecord(transaction, branch.id)])
 
 
 @pytest.mark.parametrize("seed", long_except(range(12), 0, 1, 2, 3))

@@ -16,8 +16,8 @@ from syncpoint.participants.kafka.client.responses import (
     TransactionDescription,
     classify_end_txn,
     format_evidence,
-    marked_timeout,
     may_still_write,
+    timeout_with_suffix,
     transaction_status,
 )
 from syncpoint.participants.kafka.diagnostics.hanging import infer_verdict
@@ -91,7 +91,7 @@ def test_unexpected_epoch_means_foreign_producer(state: str, raised: int) -> Non
 def test_timeout_abort_on_kafka_4_0_0(most_ms: int) -> None:
     """It raises the epoch by two, like a foreign producer. The timeout distinguishes them."""
     for requested_ms in (5_000, 41_234, 8_000_000):
-        ours = marked_timeout(requested_ms, most_ms)
+        ours = timeout_with_suffix(requested_ms, most_ms)
         assert min(requested_ms, most_ms) - 1000 < ours <= min(requested_ms, most_ms)
         for state in ("PrepareAbort", "CompleteAbort"):
             assert (

@@ -13,7 +13,7 @@ import pytest
 
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.monitor.poller import ClusterPoller
-from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
+from syncpoint.coordinator.log.base import CompletionRecord, Incident, Proposal
 from syncpoint.coordinator.model import (
     ABORT,
     BranchOutcome,
@@ -77,7 +77,7 @@ async def test_finished_transactions_are_listed_by_outcome_newest_first(
             await log.propose(Proposal(transaction, ABORT))
             continue
         await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, (branch,))))
-        await log.finish([CompletionMark(transaction, branch.id)])
+        await log.finish([CompletionRecord(transaction, branch.id)])
         committed.append(transaction)
     await place.look()
     listed: list[str] = []

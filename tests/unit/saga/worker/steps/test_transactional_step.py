@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from syncpoint import Coordinator, OutcomeUnknown, Sagas, TransactionAborted
-from syncpoint.coordinator.log.base import CompletionMark, Proposal
+from syncpoint.coordinator.log.base import CompletionRecord, Proposal
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import (
     Branch,
@@ -66,7 +66,7 @@ async def purge_log(worker: Worker) -> None:
     log = worker.coordinator.engine().log
     for record in (await log.scan(None, 10)).records:
         await log.finish(
-            [CompletionMark(record.transaction, branch.id) for branch in record.decision.branches]
+            [CompletionRecord(record.transaction, branch.id) for branch in record.decision.branches]
         )
     await log.raise_horizon(id_floor(FAR_FUTURE_MS))
     await log.forget(10)
