@@ -5,13 +5,11 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.runtime.log_setup import emit
 
 logger = logging.getLogger("syncpoint.sagas")
 
 
 def log_saga(level: int, what: str, saga: str, run: str, message: str, **fields: Any) -> None:
-    """Log the event `what`. The fields, except `exc_info`, fill in the message, in order."""
-    arguments = (saga, run, *(value for name, value in fields.items() if name != "exc_info"))
-    message = f"saga %s (run %s): {message}"
-    log_event(logger, level, what, message, *arguments, saga=saga, run=run, **fields)
+    """Call `emit` with the fields `saga` and `run`, which also begin the message."""
+    emit(logger, level, what, "saga {saga} (run {run}): " + message, saga=saga, run=run, **fields)

@@ -24,7 +24,7 @@ from rich.table import Table
 from rich.text import Text
 
 from syncpoint.coordinator.passwords import mask_passwords
-from syncpoint.coordinator.runtime.log_setup import LogFormat, log_event
+from syncpoint.coordinator.runtime.log_setup import LogFormat, emit
 from syncpoint.coordinator.sanitize import dump_safe_json, escape_text
 
 MIN_WIDTH = 80
@@ -198,7 +198,7 @@ def notify(text: str, level: int = logging.ERROR) -> None:
     """Print a message on stderr, as one plain line or as a JSON log record of this `level`."""
     text = mask_passwords(text)  # usage errors quote their arguments
     if _message_format == "json":
-        log_event(logger, level, "told", "%s", text)
+        emit(logger, level, "told", "{text}", text=text)
     else:
         print(f"syncpoint: {escape_text(text)}", file=sys.stderr, flush=True)
 

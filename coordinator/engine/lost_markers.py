@@ -53,7 +53,7 @@ async def _report_lost_marker(log: Log, xid: Xid, incident: Incident) -> None:
     stored = next((old.evidence for old in await log.incidents() if old.gid == str(xid)), "")
     if stored != text:
         log_args = logger, logging.ERROR, incident.participant, xid
-        log_branch(*log_args, "lost-marker", "%s: %s", evidence=text)
+        log_branch(*log_args, "lost-marker", "{participant}: {evidence}", evidence=text)
         if text.partition(". ")[0] in stored:
             await log.acknowledge(incident.gid)
         await log.report(incident)

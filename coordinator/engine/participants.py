@@ -21,7 +21,7 @@ from ..members.releases import Feature, all_support
 from ..model import ABORT, BranchId, MemberId, TransactionId, Verdict, Xid, id_floor
 from ..participant import CloneDetector, OptionalPrepare, Participant, ParticipantBinding
 from ..passwords import redacted_repr
-from ..runtime.log_setup import emit, log_event
+from ..runtime.log_setup import emit
 from ..runtime.scheduling import run_concurrently
 from ..runtime.temporary_errors import is_outage_at_open
 from .prepare_support import ModeAdvisor
@@ -214,8 +214,8 @@ class ParticipantRegistry:
                 self.left_out[name] = LeftOutParticipant(
                     participant, reason, is_outage, is_optional=tolerate_unreachable
                 )
-                message = "%s cannot be opened and is left out: %s"
-                log_event(logger, logging.INFO, "left-out", message, name, reason, participant=name)
+                message = "{participant} cannot be opened and is left out: {reason}"
+                emit(logger, logging.INFO, "left-out", message, participant=name, reason=reason)
             elif isinstance(result, BaseException):
                 raise result
             else:

@@ -41,16 +41,9 @@ from ..log.base import (
 from ..log.polls import polling
 from ..members.base import Heartbeat, drop_disconnected
 from ..members.jobs import ElectedJob, Pause, RoundResult
-from ..model import (
-    Branch,
-    MemberId,
-    Outcome,
-    Phase,
-    TransactionId,
-    id_floor,
-)
+from ..model import Branch, MemberId, Outcome, Phase, TransactionId, id_floor
 from ..participant import Participant
-from ..runtime.log_setup import log_branch, log_event, log_transaction
+from ..runtime.log_setup import emit, log_branch, log_transaction
 from ..runtime.scheduling import now_ms, run_concurrently
 from .circuit_breaker import UnlistedParticipant
 from .driver import TransactionDriver
@@ -225,7 +218,7 @@ class RecoveryLoop:
             self._logger.warn("the log", str(error))
         else:
             message = "a round of the sweep failed"
-            log_event(logger, logging.ERROR, "sweep-failed", message, exc_info=error)
+            emit(logger, logging.ERROR, "sweep-failed", message, exc_info=error)
 
     async def _finish_overdue_commits(self) -> None:
         """Finish recorded commits, which needs neither the members nor a list of branches."""
@@ -674,7 +667,7 @@ class RecoveryLoop:
                 report.aborted += 1
             log_args = logger, logging.INFO, case.transaction
             fields = {"outcome": outcome, **driver.log_fields()}
-            log_transaction(*log_args, "recovered", "recovered: %s", outcome, **fields)
+            log_transaction(*log_args, "recovered", "recovered: {outcome}", **fields)
         elif not self._has_done_own_part(case, driver):
             self._logger.record_failure(
                 case.transaction, f"not ended yet: {_describe_unfinished(driver)}"
@@ -713,7 +706,7 @@ class RecoveryLoop:
             )
             await self._engine.log.report(incident)
             log_args = logger, logging.ERROR, branch.participant, branch.xid
-            message = "quarantined: prepared in %s, but the log has forgotten it"
+            message = "quarantined: prepared in {participant}, but the log has forgotten it"
             log_branch(*log_args, "quarantined", message)
             report.quarantined += 1
             self._engine.stats.quarantined += 1
@@ -862,11 +855,17 @@ class RecoveryLogger:
             names = sorted(prepared.get(transaction, ()))
             record = records.get(transaction)
             verdict = None if record is None else record.answer or record.decision.verdict
-            message = "seen, open in %s; recorded in the log: %s"
+            message = "seen, open in {open_in}; recorded in the log: {recorded}"
             fields: dict[str, Any] = {"participants": names, "verdict": verdict}
-            arguments = (", ".join(names) or "no participant that answers", verdict or "nothing")
             log_transaction(
-                logger, logging.DEBUG, transaction, "seen", message, *arguments, **fields
+                logger,
+                logging.DEBUG,
+                transaction,
+                "seen",
+                message,
+                open_in=", ".join(names) or "no participant that answers",
+                recorded=verdict or "nothing",
+                **fields,
             )
         self._previously_seen = elsewhere
 
@@ -879,13 +878,12 @@ class RecoveryLogger:
         for case in cases:
             reason = _describe_recovery_reason(case, alive)
             log_args = logger, logging.DEBUG, case.transaction
-            log_transaction(*log_args, "driven", "is being recovered: %s", reason, reason=reason)
+            log_transaction(*log_args, "driven", "is being recovered: {reason}", reason=reason)
 
 
 def _warn(subject: str, reason: str, **fields: Any) -> None:
-    log_event(
-        logger, logging.WARNING, "complaint", "%s: %s", subject, reason, reason=reason, **fields
-    )
+    message = "{subject}: {reason}"
+    emit(logger, logging.WARNING, "complaint", message, reason=reason, subject=subject, **fields)
 
 
 def _describe_recovery_reason(case: RecoveryCase, alive: Mapping[MemberId, Heartbeat]) -> str:

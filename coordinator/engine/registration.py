@@ -23,7 +23,7 @@ from ..log.state import identity_conflict_error
 from ..members.base import Heartbeat, Membership
 from ..model import FINISHED, Branch, MemberId
 from ..participant import Participant, Promotable
-from ..runtime.log_setup import log_event
+from ..runtime.log_setup import emit
 from ..runtime.retry import Backoff
 from ..runtime.scheduling import now_ms
 from .names import find_service
@@ -82,7 +82,8 @@ class Registrar:
             "If they belong to different services, give each coordinator its own `service`"
         )
         log_args = logger, logging.WARNING
-        log_event(*log_args, "complaint", "%s: %s", name, reason, reason=reason, participant=name)
+        message = "{participant}: {reason}"
+        emit(*log_args, "complaint", message, reason=reason, participant=name)
 
     async def _add_member(
         self, participant: Participant, identity: str, *, has_conflict: bool = False

@@ -24,7 +24,7 @@ from ..log.incidents import (
 )
 from ..model import Branch, BranchOutcomeKind, Verdict, id_time_ms
 from ..participant import Promotable, RestoreDetector
-from ..runtime.log_setup import emit, log_event
+from ..runtime.log_setup import emit
 from ..runtime.scheduling import now_ms
 from ..time_format import format_clock
 from .engine import TransactionEngine
@@ -71,14 +71,14 @@ async def check_timeline(
     updated = advance_timeline(stored, timeline, promotion)
     metadata[key] = await engine.log.exchange(key, updated, stored)
     if promotion is not None and metadata[key] == updated:
-        log_event(
+        emit(
             logger,
             logging.WARNING,
             "promoted",
-            "%s",
-            promotion.evidence,
+            "{evidence}",
             participant=name,
             incident=promotion.gid,
+            evidence=promotion.evidence,
         )
 
 

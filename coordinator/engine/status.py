@@ -45,10 +45,8 @@ async def request_abort(engine: TransactionEngine, transaction: TransactionId) -
         response = await engine.log.propose(await _build_abort(engine, transaction))
         is_purged = isinstance(response, BelowHorizon)
         result = Status.FORGOTTEN if is_purged else await _read_status(engine.log, transaction)
-    message = "abort() was called with its id; the transaction is now: %s"
-    log_transaction(
-        logger, logging.INFO, transaction, "abort-asked", message, result, status=result
-    )
+    message = "abort() was called with its id; the transaction is now: {status}"
+    log_transaction(logger, logging.INFO, transaction, "abort-asked", message, status=result)
     return result
 
 

@@ -65,57 +65,54 @@ class TransactionLogger:
         self._core = core
         self._get_names = get_names
 
-    def log(
-        self, level: int, event_name: str, message: str, *arguments: object, **fields: Any
-    ) -> None:
+    def log(self, level: int, event_name: str, message: str, **fields: Any) -> None:
+        """Call `log_transaction` for this transaction."""
         if logger.isEnabledFor(level):
             fields = self._get_names() | fields
-            log_transaction(logger, level, self._core.id, event_name, message, *arguments, **fields)
+            log_transaction(logger, level, self._core.id, event_name, message, **fields)
 
     def abort_requested(self, level: int, reason: str) -> None:
         """Log an abort request unless it is too late. Call before posting the event."""
         if self._core.phase in _ABORTABLE_PHASES:
-            self.log(level, "abort-requested", "abort requested: %s", reason, reason=reason)
+            self.log(level, "abort-requested", "abort requested: {reason}", reason=reason)
 
     def prepare_failed(self, branch: Branch, error: Exception) -> None:
         """Log a failed prepare. The error's text is omitted, because it may quote user data."""
-        message = "%s did not answer prepare: %s"
+        message = "{participant} did not answer prepare: {error}"
         kind = describe_error_type(error)
         fields = {
             **branch_fields(branch),
             "error": kind,
             "place": format_traceback_locations(error),
         }
-        self.log(logging.WARNING, "no-answer", message, branch.participant, kind, **fields)
+        self.log(logging.WARNING, "no-answer", message, **fields)
 
     def fast_path_failed(self, branch: Branch, error: Exception) -> None:
         """Log a participant's bug on the fast path. The driver falls back to the regular path."""
         kind = describe_error_type(error)
         location = format_traceback_locations(error)
-        message = "%s raised on the fast path: %s at %s"
+        message = "{participant} raised on the fast path: {error} at {place}"
         fields = {**branch_fields(branch), "error": kind, "place": location}
-        arguments = (branch.participant, kind, location)
-        self.log(logging.WARNING, "not-at-once", message, *arguments, **fields)
+        self.log(logging.WARNING, "not-at-once", message, **fields)
 
     def attempt_failed(self, target: str, attempt: int, error: Exception) -> None:
         """Log a failed request to a participant or the log, which will be retried."""
         level = retry_level(attempt)
-        message = "%s did not answer, attempt %d: %s"
+        message = "{asked} did not answer, attempt {attempt}: {error}"
         fields = {"asked": target, "attempt": attempt, "error": get_error_message(error)}
-        self.log(level, "retry", message, *fields.values(), **fields)
+        self.log(level, "retry", message, **fields)
 
     def heuristic(self, branch: Branch, ending: BranchOutcome) -> None:
-        message = "%s ended with a %s: %s"
+        message = "{participant} ended with a {ending}: {evidence}"
         fields = {**branch_fields(branch), "ending": ending.kind, "evidence": ending.evidence}
-        arguments = (branch.participant, ending.kind, ending.evidence)
-        self.log(logging.ERROR, "heuristic", message, *arguments, **fields)
+        self.log(logging.ERROR, "heuristic", message, **fields)
 
     def fatal_error(self, error: BaseException) -> None:
         """Log a bug that stopped the driver. Its text may quote a vote, so it is omitted."""
-        message = "cannot continue, recovery will finish it: %s at %s"
+        message = "cannot continue, recovery will finish it: {error} at {place}"
         kind = describe_error_type(error)
         location = format_traceback_locations(error)
-        self.log(logging.CRITICAL, "broken", message, kind, location, error=kind, place=location)
+        self.log(logging.CRITICAL, "broken", message, error=kind, place=location)
 
     def caller_result(self, error: BaseException | None) -> None:
         """Log what the caller receives: `error`, or the result if `error` is None."""
@@ -126,9 +123,9 @@ class TransactionLogger:
         outcome = self._core.outcome or Outcome.UNKNOWN
         phase = self._core.phase
         kind = "the result" if error is None else describe_error_type(error)
-        message = "the caller gets %s; outcome: %s, phase: %s"
+        message = "the caller gets {received}; outcome: {outcome}, phase: {phase}"
         fields = {"outcome": outcome, "phase": phase, "error": kind if error else None}
-        self.log(level, "told", message, kind, outcome, phase, **fields)
+        self.log(level, "told", message, received=kind, **fields)
 
 
 class DebugTransactionLogger(TransactionLogger):
@@ -150,10 +147,12 @@ class DebugTransactionLogger(TransactionLogger):
         self._log_failed = False
         if core.phase is Phase.ACTIVE:
             key = claims[0].key if claims else None
-            message = "started with a timeout of %.3g s"
-            name = get_names().get("function")
-            message += f" as {name.replace('%', '%%')}" if name else ""
-            self.log(DEBUG, "begun", message, seconds, seconds=seconds, key=key)
+            if name := get_names().get("function"):
+                message = "started with a timeout of {seconds:.3g} s as {function}"
+                self.log(DEBUG, "begun", message, seconds=seconds, key=key, function=name)
+            else:
+                message = "started with a timeout of {seconds:.3g} s"
+                self.log(DEBUG, "begun", message, seconds=seconds, key=key)
 
     def step(self, event: Event) -> list[Action]:
         """Call the state machine's `step`, and log the event and the resulting actions."""
@@ -162,7 +161,7 @@ class DebugTransactionLogger(TransactionLogger):
         self._log_event(event)
         if self._core.phase is Phase.ENDED and before is not Phase.ENDED:
             outcome = self._core.outcome
-            self.log(DEBUG, "ended", "every branch has ended: %s", outcome, outcome=outcome)
+            self.log(DEBUG, "ended", "every branch has ended: {outcome}", outcome=outcome)
         for action in actions:
             self._log_action(action)
         return actions
@@ -180,15 +179,8 @@ class DebugTransactionLogger(TransactionLogger):
         match event:
             case Enlisted(branch=branch):
                 self._add_branches(branch)
-                message = "%s is enlisted as branch %s"
-                self.log(
-                    DEBUG,
-                    "enlisted",
-                    message,
-                    branch.participant,
-                    branch.id,
-                    **branch_fields(branch),
-                )
+                message = "{participant} is enlisted as branch {branch}"
+                self.log(DEBUG, "enlisted", message, **branch_fields(branch))
             case Published():
                 self.log(DEBUG, "published", "its id is known outside: a commit will be recorded")
             case CommitRequested():
@@ -202,26 +194,30 @@ class DebugTransactionLogger(TransactionLogger):
                 message = "the log has forgotten transactions of that age, and records nothing"
                 self.log(DEBUG, "refused", message)
             case ClaimConflict(claim=claim, holder=holder):
-                message = "not recorded: %s %r is held by %s"
+                message = "not recorded: {space} {key!r} is held by {held_by}"
                 fields = {"key": claim.key, "holder": holder}
-                arguments = (
-                    claim.space,
-                    claim.key,
-                    holder or "a transaction that is no longer running here",
+                self.log(
+                    DEBUG,
+                    "claim-held",
+                    message,
+                    space=claim.space,
+                    held_by=holder or "a transaction that is no longer running here",
+                    **fields,
                 )
-                self.log(DEBUG, "claim-held", message, *arguments, **fields)
             case NotRecorded(reason=reason):
-                self.log(DEBUG, "not-recorded", "the commit is not recorded: %s", reason)
+                self.log(
+                    DEBUG, "not-recorded", "the commit is not recorded: {reason}", reason=reason
+                )
             case ResourceDecided(verdict=verdict):
-                message = "the resource's own outcome is the decision: %s"
-                self.log(DEBUG, "answered", message, verdict, verdict=verdict)
+                message = "the resource's own outcome is the decision: {verdict}"
+                self.log(DEBUG, "answered", message, verdict=verdict)
             case Resolved(verdict=verdict):
-                message = "the log has recorded that outcome: %s"
-                self.log(DEBUG, "resolved", message, verdict, verdict=verdict)
+                message = "the log has recorded that outcome: {verdict}"
+                self.log(DEBUG, "resolved", message, verdict=verdict)
             case Finished(branch=branch_id, ending=ending):
                 fields = {**self._get_branch_fields(branch_id), "ending": ending.kind}
-                message = "%(participant)s has ended its branch: %(ending)s"
-                self.log(DEBUG, "finished", message, fields, **fields)
+                message = "{participant} has ended its branch: {ending}"
+                self.log(DEBUG, "finished", message, **fields)
 
     def _log_vote(self, branch_id: BranchId, vote: Vote) -> None:
         fields = {
@@ -229,9 +225,11 @@ class DebugTransactionLogger(TransactionLogger):
             "vote": vote.kind,
             "retryable": vote.retryable,
         }
-        message = "%(participant)s votes %(vote)s"
-        message += ", and running it again may help" if vote.retryable else ""
-        self.log(DEBUG, "voted", message, fields, **fields)
+        if vote.retryable:
+            message = "{participant} votes {vote}, and running it again may help"
+            self.log(DEBUG, "voted", message, **fields)
+        else:
+            self.log(DEBUG, "voted", "{participant} votes {vote}", **fields)
 
     def _log_decision(self, decision: Decision) -> None:
         ours: bool | None
@@ -244,20 +242,20 @@ class DebugTransactionLogger(TransactionLogger):
             # commit's branches identify its proposer, but all aborts look the same.
             may_be_ours = decision.verdict is Verdict.ABORT and self._log_failed
             ours, author = (None, "by us or another") if may_be_ours else (False, "by another")
-        message = "the decision in the log is %s, recorded %s"
+        message = "the decision in the log is {verdict}, recorded {author}"
         fields = {"verdict": decision.verdict, "ours": ours}
-        self.log(DEBUG, "decided", message, decision.verdict, author, **fields)
+        self.log(DEBUG, "decided", message, author=author, **fields)
 
     def _log_action(self, action: Action) -> None:
         match action:
             case Decide(decision=decision):
                 self._proposed.append(decision)
-                message = "%s is proposed to the log"
+                message = "{verdict} is proposed to the log"
                 fields = {"verdict": decision.verdict}
-                self.log(DEBUG, "proposed", message, decision.verdict, **fields)
+                self.log(DEBUG, "proposed", message, **fields)
             case RecordAnswer(verdict=verdict):
-                message = "recording the outcome %s"
-                self.log(DEBUG, "recording-answer", message, verdict, verdict=verdict)
+                message = "recording the outcome {verdict}"
+                self.log(DEBUG, "recording-answer", message, verdict=verdict)
             case Prepare(branch=branch):
                 self._log_request(branch, "prepare")
             case CommitOnePhase(branch=branch):
@@ -274,16 +272,8 @@ class DebugTransactionLogger(TransactionLogger):
                 self._log_request(branch, "roll back")
 
     def _log_request(self, branch: Branch, request: str) -> None:
-        message = "%s is asked to %s"
-        self.log(
-            DEBUG,
-            "asked",
-            message,
-            branch.participant,
-            request,
-            verb=request,
-            **branch_fields(branch),
-        )
+        message = "{participant} is asked to {verb}"
+        self.log(DEBUG, "asked", message, verb=request, **branch_fields(branch))
 
     def _add_branches(self, *branches: Branch) -> None:
         """Remember enlisted or decided branches, since events refer to them only by id."""

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from ..errors import ConfigurationError, LogUnavailable
 from ..model import MemberId
-from ..runtime.log_setup import emit, log_event, retry_level
+from ..runtime.log_setup import emit, retry_level
 from ..runtime.scheduling import now_ms
 from .base import RELEASE, Heartbeat, Membership, drop_disconnected
 from .drain import DrainState
@@ -87,10 +87,16 @@ class ClusterView:
         self._on_read(self.known_members)
         if self.drain_state.update(self.known_members):
             order = self.drain_state.current_order
-            message = "%s, as ordered by %s: %s"
-            arguments = ("drained" if order.drains else "resumed", order.by, order.reason)
+            message = "{state}, as ordered by {by}: {reason}"
             fields = {"drains": order.drains, "by": order.by, "reason": order.reason}
-            log_event(logger, logging.WARNING, "ordered", message, *arguments, **fields)
+            emit(
+                logger,
+                logging.WARNING,
+                "ordered",
+                message,
+                state="drained" if order.drains else "resumed",
+                **fields,
+            )
         return self.known_members
 
     def _note_departure(self) -> None:

@@ -118,7 +118,8 @@ def log_event(
 def emit(logger: logging.Logger, level: int, what: str, message: str, **fields: Any) -> None:
     """Log the event `what`, with a message that names its fields: `"{participant} is open"`.
 
-    The message must be a constant. A field may have a printf conversion, as in `{seconds:.1f}`.
+    The message must be a constant. A field may have a printf conversion, as in `{seconds:.1f}` or
+    `{key!r}`. Syncpoint logs through this function; `log_event` is the public form for adapters.
     """
     if logger.isEnabledFor(level):
         # Error trackers group records by their template, so `logging` inserts the values.
@@ -131,10 +132,10 @@ def _to_printf_style(message: str) -> tuple[str, list[str]]:
     """Return a message as a template for `logging`, and the names of its fields in order."""
     template = ""
     names = []
-    for text, name, conversion, _ in Formatter().parse(message):
+    for text, name, format_spec, conversion in Formatter().parse(message):
         template += text.replace("%", "%%")
         if name is not None:
-            template += f"%{conversion or 's'}"
+            template += f"%{format_spec or conversion or 's'}"
             names.append(name)
     # Without arguments, `logging` does not unescape the template.
     return (template if names else template % ()), names
@@ -146,13 +147,12 @@ def log_transaction(
     transaction: TransactionId,
     what: str,
     message: str,
-    *arguments: object,
     **fields: Any,
 ) -> None:
-    """Log a record about a transaction."""
+    """Call `emit` with the field `transaction`, which also begins the message."""
     if logger.isEnabledFor(level):
-        message = f"transaction {transaction}: {message}"
-        log_event(logger, level, what, message, *arguments, transaction=transaction, **fields)
+        template = "transaction {transaction}: " + message
+        emit(logger, level, what, template, transaction=transaction, **fields)
 
 
 def log_branch(
@@ -164,11 +164,10 @@ def log_branch(
     message: str,
     **fields: Any,
 ) -> None:
-    """Log a record about a branch. The participant and the fields fill in the message, in order."""
+    """Call `log_transaction` with the fields `participant` and `branch`."""
     if logger.isEnabledFor(level):
-        arguments = (participant, *fields.values())
-        all_fields = {"participant": participant, "branch": xid.branch, **fields}
-        log_transaction(logger, level, xid.transaction, what, message, *arguments, **all_fields)
+        fields = {"participant": participant, "branch": xid.branch, **fields}
+        log_transaction(logger, level, xid.transaction, what, message, **fields)
 
 
 def retry_level(attempt: int) -> int:

@@ -418,5 +418,11 @@ def report_unenlisted_write(
     _reported.add((name, call_site))
     fields = {"participant": name, "place": call_site}
     log_transaction(
-        logger, logging.WARNING, transaction.id_in_logs, "not-enlisted", "%s", reason, **fields
+        logger,
+        logging.WARNING,
+        transaction.id_in_logs,
+        "not-enlisted",
+        "{reason}",
+        reason=reason,
+        **fields,
     )

@@ -241,9 +241,8 @@ async def _acquire_key_and_begin(
         attempt = KeyAttempt(transaction, int(timeout * 1000), engine.member)
         state = await engine.log.name_attempt(claim, attempt, expected)
         if state.committed and state.holder is not None:
-            _log_debug(
-                state.holder, "repeated", "key %r was committed by it: a repeat ends here", key
-            )
+            message = "key {key!r} was committed by it: a repeat ends here"
+            log_transaction(logger, logging.DEBUG, state.holder, "repeated", message, key=key)
             subject = (
                 f"idempotency key {key!r} has committed transaction {state.holder}; its record"
             )
@@ -263,7 +262,8 @@ async def _acquire_key_and_begin(
         if state.holder is None and state.attempt == attempt:
             await engine.retention.record("key_retention")
             remaining = deadline - engine.loop.time()
-            _log_debug(transaction, "attempt", "acquired key %r", key)
+            message = "acquired key {key!r}"
+            log_transaction(logger, logging.DEBUG, transaction, "attempt", message, key=key)
             return engine.begin(remaining, (claim,), transaction, named)
         queue.blocking_transaction = state.holder or (
             state.attempt.transaction if state.attempt else None
@@ -290,13 +290,22 @@ class _PreviousAttempt:
         transaction = self._state.holder or (attempt.transaction if attempt is not None else None)
         if transaction is None:
             return None
-        _log_debug(transaction, "awaited", "has key %r, for which another attempt waits", self._key)
+        log_transaction(
+            logger,
+            logging.DEBUG,
+            transaction,
+            "awaited",
+            "has key {key!r}, for which another attempt waits",
+            key=self._key,
+        )
 
         async def is_over() -> bool:
             if not await self._is_expired():
                 return False
-            message = "its time under key %r is over, or its owner dead: abort is proposed"
-            _log_debug(transaction, "superseded", message, self._key)
+            message = "its time under key {key!r} is over, or its owner dead: abort is proposed"
+            log_transaction(
+                logger, logging.DEBUG, transaction, "superseded", message, key=self._key
+            )
             return True
 
         pause = partial(self._sleep, transaction)
@@ -322,10 +331,6 @@ class _PreviousAttempt:
         if remaining <= 0:
             raise _key_in_use_error(self._key, transaction)
         await asyncio.sleep(min(delay, remaining))
-
-
-def _log_debug(transaction: TransactionId, event_name: str, message: str, key: str) -> None:
-    log_transaction(logger, logging.DEBUG, transaction, event_name, message, key, key=key)
 
 
 def _seconds_left(attempt: KeyAttempt | None, now_ms: int) -> float:

@@ -64,17 +64,8 @@ from ..runtime.outages import (
 )
 from ..runtime.scheduling import Mutex
 from ..sanitize import get_error_message
-from .diagnosis import (
-    collect_waits,
-    describe_blocked_loop,
-    describe_thread,
-    describe_traceback,
-)
-from .hooks import (
-    AfterCompletionCallback,
-    BeforeCommitCallback,
-    TransactionHooks,
-)
+from .diagnosis import collect_waits, describe_blocked_loop, describe_thread, describe_traceback
+from .hooks import AfterCompletionCallback, BeforeCommitCallback, TransactionHooks
 from .labels import check_labels
 
 if TYPE_CHECKING:
@@ -460,7 +451,7 @@ class GlobalTransaction:
             )
         except TimeoutError as error:
             reason = str(error)
-            self._driver.event_logger.log(DEBUG, "not-admitted", "%s", reason, reason=reason)
+            self._driver.event_logger.log(DEBUG, "not-admitted", "{reason}", reason=reason)
             raise TransactionAborted(
                 reason, transaction_id=transaction_id, retryable=True
             ) from error
@@ -609,7 +600,8 @@ class GlobalTransaction:
             f"{member.function or 'another session'} in {member.participant or 'requires_new'}"
             for member in cycle
         ]
-        driver.event_logger.log(INFO, "deadlock", "deadlock of %s", ", ".join(waits), cycle=waits)
+        message = "deadlock of {waits}"
+        driver.event_logger.log(INFO, "deadlock", message, cycle=waits, waits=", ".join(waits))
 
         def roll_back() -> None:
             if driver.core.phase in _BEFORE_PROPOSAL:

@@ -126,14 +126,14 @@ def _log_decision(decision: OperatorDecision) -> None:
         "by": decision.by,
         "reason": decision.reason,
     }
-    arguments = (_describe_action(decision), decision.by, decision.reason)
+    message = "operator decision: {action}, by {by}: {reason}"
     log_transaction(
         logger,
         logging.WARNING,
         transaction,
         "word",
-        "operator decision: %s, by %s: %s",
-        *arguments,
+        message,
+        action=_describe_action(decision),
         **fields,
     )
 

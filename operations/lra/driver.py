@@ -23,7 +23,6 @@ from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
     emit,
     format_traceback_locations,
-    log_event,
     retry_level,
 )
 from syncpoint.coordinator.runtime.retry import Backoff, jitter
@@ -123,8 +122,8 @@ class LRADriver:
                 except LogUnavailable as error:
                     failures += 1
                     level = retry_level(failures)
-                    message = "action %s is waiting for the log: %s"
-                    log_event(logger, level, "waits", message, run, error, run=run)
+                    message = "action {run} is waiting for the log: {error}"
+                    emit(logger, level, "waits", message, run=run, error=str(error))
                 if not self.state.lra.has_pending_callbacks:
                     break
                 await self._notify_pass_finished()
@@ -276,13 +275,21 @@ class LRADriver:
         run = self.state.run
         attempt = self._failures[number]
         message = (
-            "callback to participant %s of action %s failed (attempt %d) and is retried: %s; if "
-            "the participant is permanently gone, run `syncpoint sagas skip %s %d --reason TEXT`"
+            "callback to participant {participant} of action {run} failed (attempt {attempt}) and "
+            "is retried: {why}; if the participant is permanently gone, run `syncpoint sagas skip "
+            "{run} {number} --reason TEXT`"
         )
-        log_event(
-            logger, retry_level(attempt), "asked-again", message, name, run, attempt, problem, run,
-            number, participant=name, run=run, why=problem, attempt=attempt,
-        )  # fmt: skip
+        emit(
+            logger,
+            retry_level(attempt),
+            "asked-again",
+            message,
+            participant=name,
+            run=run,
+            why=problem,
+            attempt=attempt,
+            number=number,
+        )
 
     async def _record_event(self, number: int, callback: CallbackType, event: LRAEvent) -> None:
         """Append an event, unless a different callback has become due for the participant."""

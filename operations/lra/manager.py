@@ -27,7 +27,6 @@ from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
     emit,
     format_traceback_locations,
-    log_event,
     retry_level,
 )
 from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job, stop_tasks
@@ -445,10 +444,17 @@ def _report_failed_scan(error: Exception, failures: int) -> None:
         emit(logger, retry_level(failures), "not-looked", message, error=str(error))
     else:
         message = (
-            "a bug stopped a scan of long running actions, and the next one tries again: %s at %s"
+            "a bug stopped a scan of long running actions, and the next one tries again: {error} "
+            "at {place}"
         )
-        where = describe_error_type(error), format_traceback_locations(error)
-        log_event(logger, logging.ERROR, "look-failed", message, *where)
+        emit(
+            logger,
+            logging.ERROR,
+            "look-failed",
+            message,
+            error=describe_error_type(error),
+            place=format_traceback_locations(error),
+        )
 
 
 def _report_failed_purge(error: Exception, _failures: int) -> None:

@@ -24,7 +24,7 @@ import msgspec
 
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError, one_line
 from syncpoint.coordinator.passwords import mask_passwords
-from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.posix import fsync_path, require_posix
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
@@ -183,8 +183,16 @@ class AuditLog:
             await self.record_outcome(entry, outcome, targets)
         except AuditUnavailable as error:
             # The action has taken effect, so raising would wrongly report a failure.
-            message = "the outcome of line %d (%s) could not be written: %s"
-            log_event(logger, logging.ERROR, "audit-failed", message, entry.number, outcome, error)
+            message = "the outcome of line {number} ({outcome}) could not be written: {error}"
+            emit(
+                logger,
+                logging.ERROR,
+                "audit-failed",
+                message,
+                number=entry.number,
+                outcome=outcome,
+                error=str(error),
+            )
 
     def write(
         self,
@@ -214,8 +222,8 @@ class AuditLog:
             ) from error
         fields = {"by": entry.by, "number": entry.number, "hash": entry.hash}
         subject = f"{entry.action} {entry.target}".strip()
-        message = "%s, by %s: line %d, %s"
-        log_event(logger, logging.INFO, "audited", message, subject, *fields.values(), **fields)
+        message = "{subject}, by {by}: line {number}, {hash}"
+        emit(logger, logging.INFO, "audited", message, subject=subject, **fields)
         return entry
 
     async def page(self, older: int | None = None, limit: int = 50) -> AuditPage:

@@ -271,14 +271,9 @@ class KafkaBranch:
             await self.producer.seal()
             return self._vote()
         except TransactionAborted as error:
+            message = "{participant} cannot commit: {reason}"
             log_branch(
-                logger,
-                logging.DEBUG,
-                self._name,
-                self.xid,
-                "refused",
-                "%s cannot commit: %s",
-                reason=str(error),
+                logger, logging.DEBUG, self._name, self.xid, "refused", message, reason=str(error)
             )
             await self.producer.abandon()
             reason = f"{self._name}: {error}"

@@ -14,8 +14,8 @@ from urllib.parse import parse_qs
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
+    emit,
     format_traceback_locations,
-    log_event,
 )
 
 from .barrier import AlreadyApplied
@@ -179,16 +179,15 @@ class CallbackInvocation:
         if isinstance(error, PermanentFailure) and task in _FAILURE_BODIES:
             return 409, _FAILURE_BODIES[task]
         name, _, id = self._key
-        message = "%s could not %s for %s: %s at %s"
+        message = "{participant} could not {task} for {action}: {error} at {place}"
         fields = {"participant": name, "task": task, "action": id}
-        log_event(
+        emit(
             logger,
             logging.WARNING,
             "callback-failed",
             message,
-            *fields.values(),
-            describe_error_type(error),
-            format_traceback_locations(error),
+            error=describe_error_type(error),
+            place=format_traceback_locations(error),
             **fields,
         )
         return 500, "the callback failed; retry it"

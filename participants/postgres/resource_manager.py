@@ -475,8 +475,8 @@ class PostgresResourceManager:
         if isinstance(transaction, GlobalTransaction):  # the conformance suite uses a stand-in
             fields = {"participant": self._name, "reason": reason}
             name = transaction.id_in_logs
-            message = "%s: %s"
-            log_transaction(logger, logging.DEBUG, name, event, message, *fields.values(), **fields)
+            message = "{participant}: {reason}"
+            log_transaction(logger, logging.DEBUG, name, event, message, **fields)
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
         """Describe what the transaction's running statements are waiting for."""

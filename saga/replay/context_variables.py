@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.values.stored import secrets_and_extras
 
 from ..core.model import ContextValue, StepId, StepStarted
@@ -71,20 +71,20 @@ _DECLARE = (
     "sagas.ignore_context_variable(variable)"
 )
 _SET_BY_CALLER = (
-    "saga %s was started with the undeclared context variable %r set; the saga and its steps will "
-    f"not see that value. {_DECLARE}"
+    "saga {saga} was started with the undeclared context variable {variable!r} set; the saga "
+    f"and its steps will not see that value. {_DECLARE}"
 )
 _SET_BY_FUNCTION = (
-    "saga %s sets the undeclared context variable %r; its steps see the value, but after a crash "
-    f"or restart their compensations may not. {_DECLARE}"
+    "saga {saga} sets the undeclared context variable {variable!r}; its steps see the value, "
+    f"but after a crash or restart their compensations may not. {_DECLARE}"
 )
 _LOST = (
-    "saga %s had set the context variable %r, undeclared, in another process; the value was not "
-    f"recorded, so a step or compensation runs here without it. {_DECLARE}"
+    "saga {saga} had set the context variable {variable!r}, undeclared, in another process; the "
+    f"value was not recorded, so a step or compensation runs here without it. {_DECLARE}"
 )
 _DECLARED_LATER = (
-    "saga %s was started by a process that did not declare the context variable %r; it continues "
-    "without the caller's value"
+    "saga {saga} was started by a process that did not declare the context variable {variable!r}; "
+    "it continues without the caller's value"
 )
 
 RecordedContext = Mapping[str, ContextValue]
@@ -163,7 +163,7 @@ class ContextVariables:
         """
         context = copy_context()
         for variable in self.find_undeclared(context):
-            self.warn(_SET_BY_CALLER, saga, variable.name)
+            self.emit_once(_SET_BY_CALLER, saga=saga, variable=variable.name)
         recorded = {}
         for name, declaration in self.declared.items():
             data = declaration.encode(context)
@@ -211,14 +211,13 @@ class ContextVariables:
                 )
             declaration.variable.set(declaration.codec.decode(data))
 
-    def warn(self, message: str, saga: str, variable: str) -> None:
+    def emit_once(self, message: str, *, saga: str, variable: str) -> None:
         """Log `message` once for this saga function and variable."""
         key = message, saga, variable
         if key in self._warned or variable in self._ignored or len(self._warned) >= MAX_WARNINGS:
             return
         self._warned.add(key)
-        fields = {"saga": saga, "variable": variable}
-        log_event(logger, logging.WARNING, "context", message, *fields.values(), **fields)
+        emit(logger, logging.WARNING, "context", message, saga=saga, variable=variable)
 
 
 class SagaContext:
@@ -258,7 +257,7 @@ class SagaContext:
     def warn_if_incomplete(self) -> None:
         """Report the variables that are declared here but were not where the saga started."""
         for name in self._variables.declared.keys() - self._recorded.keys():
-            self._variables.warn(_DECLARED_LATER, self._saga, name)
+            self._variables.emit_once(_DECLARED_LATER, saga=self._saga, variable=name)
 
     def capture(self, step: StepId, arguments: bytes, context: Context) -> bytes:
         """Encode how `context`, in which `step` is called, differs from the saga's start.
@@ -289,7 +288,7 @@ class SagaContext:
         self._call_sites[step] = _CallSite(values, undeclared)
         names = sorted(variable.name for variable in undeclared)
         for name in names:
-            self._variables.warn(_SET_BY_FUNCTION, self._saga, name)
+            self._variables.emit_once(_SET_BY_FUNCTION, saga=self._saga, variable=name)
         return msgspec.msgpack.encode(_StepChanges(values, names))
 
     def enter_step(self, started: StepStarted) -> None:
@@ -310,7 +309,7 @@ class SagaContext:
         self._variables.restore(self._initial | call_site.values | changes.values)
         available = {variable.name for variable in call_site.undeclared} | call_site.values.keys()
         for name in set(changes.undeclared) - available:
-            self._variables.warn(_LOST, self._saga, name)
+            self._variables.emit_once(_LOST, saga=self._saga, variable=name)
 
 
 def find_conflict(stored: RecordedContext, requested: RecordedContext) -> str | None:

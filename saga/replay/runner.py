@@ -242,9 +242,11 @@ class FunctionRunner(DeterministicLoop):
         if error is None and self._waiting:
             if not self._has_warned:
                 self._has_warned = True
-                message = "%s returned without awaiting %s: it is waited for"
+                message = "{function} returned without awaiting {calls}: it is waited for"
                 calls = {"function": self.saga_function, "calls": ", ".join(self._waiting)}
-                self._log(logging.WARNING, "not-awaited", message, **calls)
+                log_saga(
+                    logging.WARNING, "not-awaited", self.saga_id, self._run_id, message, **calls
+                )
             return None
         error = self.unretrieved_exception() if error is None else error  # it may be falsy
         if error is None:
@@ -263,7 +265,8 @@ class FunctionRunner(DeterministicLoop):
         """Classify the exception that ended the function, and capture its traceback."""
         place = format_traceback_locations(error)
         fields = {"error": type(error).__name__, "place": place}
-        self._log(logging.INFO, "raised", "its function raised %s at %s", **fields)
+        message = "its function raised {error} at {place}"
+        log_saga(logging.INFO, "raised", self.saga_id, self._run_id, message, **fields)
         self.traceback = capture_traceback(error, *self._seen_values, with_message=True)
         codecs = {**self._error_codecs, "": self._saga.errors}
         cause = to_cause(error, codecs.items())
@@ -272,9 +275,6 @@ class FunctionRunner(DeterministicLoop):
         is_bug = is_misconfigured or is_undeclared(error, codecs.values())
         parks = is_misconfigured or (is_bug and self._saga.undeclared_errors == "park")
         return FunctionRaised(cause, parks, is_bug, place)
-
-    def _log(self, level: int, what: str, message: str, **fields: str) -> None:
-        log_saga(level, what, self.saga_id, self._run_id, message, **fields)
 
     # Used by the saga function.
 
@@ -289,11 +289,18 @@ class FunctionRunner(DeterministicLoop):
             )
         if self._is_cancelled:
             message = (
-                "%s called step %s in `finally` or `except` after the saga was cancelled. The step "
-                "was not run: move that work into the compensation of an earlier step"
+                "{function} called step {step} in `finally` or `except` after the saga was "
+                "cancelled. The step was not run: move that work into the compensation of an "
+                "earlier step"
             )
-            self._log(
-                logging.ERROR, "step-rejected", message, function=self.saga_function, step=step.name
+            log_saga(
+                logging.ERROR,
+                "step-rejected",
+                self.saga_id,
+                self._run_id,
+                message,
+                function=self.saga_function,
+                step=step.name,
             )
             self._check_not_dropped()
         await self.raise_deferred_cancellation()
@@ -350,8 +357,10 @@ class FunctionRunner(DeterministicLoop):
                 self._newer_code_error = RecordedByNewerCode(f"event {name}", error)
                 raise self._newer_code_error from error
             except CodecError as error:
-                message = "event %s was rejected because its value is invalid"
-                self._log(logging.WARNING, "set-aside", message, event=name)
+                message = "event {event} was rejected because its value is invalid"
+                log_saga(
+                    logging.WARNING, "set-aside", self.saga_id, self._run_id, message, event=name
+                )
                 self.commands.append(RecordCommand(EventRejected(delivered.sent, str(error))))
 
     def _read_event(self, delivered: EventDelivered, expected: EventType) -> Any:

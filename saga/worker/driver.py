@@ -409,9 +409,9 @@ class SagaDriver:
             self._report_undeclared_error(event.entry)
             if CancellationRaised in map(type, event.entry.events):
                 message = (
-                    "%s was cancelled or timed out during a step that ran to its end, and its next "
-                    "wait raised that. If it was a step in `finally` or `except`, it was not run: "
-                    "move it out of the cancelled task or block, or into a compensation"
+                    "{function} was cancelled or timed out during a step that ran to its end, and "
+                    "its next wait raised that. If it was a step in `finally` or `except`, it was "
+                    "not run: move it out of the cancelled task or block, or into a compensation"
                 )
                 name = self._saga.display_name
                 log_saga(
@@ -465,12 +465,16 @@ class SagaDriver:
             self._stats.count_undeclared_error()
             # Messages that the journal encrypts must not appear in plain text here.
             traceback = None if self._host.engine.payloads.codec is not None else function.traceback
+            message = (
+                "it is {action} because {function} raised {error}, which it does not declare, at "
+                "{place}"
+            )
             log_saga(
                 logging.ERROR,
                 "undeclared",
                 self.saga_id,
                 self.run,
-                "it is %s because %s raised %s, which it does not declare, at %s",
+                message,
                 exc_info=traceback and MaskedTraceback(traceback.text),
                 action="parked" if is_parked else "compensated",
                 function=self._saga.name,
@@ -589,7 +593,7 @@ class SagaDriver:
         self, action: StartFunction | ResumeFunction, failures: int, error: ResourceExhausted
     ) -> None:
         """Retry an activation after a backoff. Nothing is recorded, and inputs queue meanwhile."""
-        message = "it waits because this process is short of resources: %s"
+        message = "it waits because this process is short of resources: {error}"
         reason = str(error)
         log_saga(retry_level(failures), "short", self.saga_id, self.run, message, error=reason)
 
@@ -644,7 +648,7 @@ class SagaDriver:
             kind = describe_error_type(error)
             location = format_traceback_locations(error)
             fields = {"error": kind, "place": location}
-            message = "a bug stops it here: %s at %s"
+            message = "a bug stops it here: {error} at {place}"
             log_saga(logging.CRITICAL, "broken", self.saga_id, self.run, message, **fields)
             self.drop(f"{kind} was raised")
 
@@ -872,6 +876,6 @@ class SagaDriver:
         )
 
     def _log_retry(self, resource: str, failures: int, error: Exception) -> None:
-        message = "it waits for %s, which has failed %d times: %s"
+        message = "it waits for {resource}, which has failed {failures} times: {error}"
         fields = {"resource": resource, "failures": failures, "error": str(error)}
         log_saga(retry_level(failures), "waits", self.saga_id, self.run, message, **fields)

@@ -27,7 +27,7 @@ from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.base import SagaWorker
 from syncpoint.coordinator.members.jobs import ElectedJob, RoundResult
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
-from syncpoint.coordinator.runtime.log_setup import emit, log_event
+from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.scheduling import (
     run_background_job,
     stop_tasks,
@@ -318,7 +318,7 @@ class SagaEngine:
         record.block = block
         if reason != PARKED_REASON:
             self.ask_for_help()
-        message = "it cannot continue in this process: %s"
+        message = "it cannot continue in this process: {why}"
         log_saga(logging.WARNING, "left", saga, run, message, why=reason)
 
     def ask_for_help(self) -> None:
@@ -473,8 +473,8 @@ class SagaEngine:
             is_used = await release_ended_saga_locks(self.engine.log)
             self._lock_rounds_to_skip = 0 if is_used else IDLE_LOCK_ROUNDS
         for name, reason in result.errors.items():
-            message = "%s still has barrier rows of purged sagas: %s"
-            log_event(logger, logging.WARNING, "rows-left", message, name, reason, participant=name)
+            message = "{participant} still has barrier rows of purged sagas: {why}"
+            emit(logger, logging.WARNING, "rows-left", message, participant=name, why=reason)
 
 
 def _report_failed_purge(error: Exception, _failures: int) -> None:

@@ -235,8 +235,13 @@ async def _append(journal: Journal, engine: SagaEngine, recipient: Recipient) ->
             break
     for sent, why in dropped:
         counts["dropped"] += 1
-        message = "event %s of a committed transaction is dropped: the saga %s"
+        message = "event {event_name} of a committed transaction is dropped: the saga {why}"
         log_saga(
-            logging.WARNING, "event-dropped", recipient.saga, recipient.run, message,
-            event_name=sent.name, why=why,
-        )  # fmt: skip
+            logging.WARNING,
+            "event-dropped",
+            recipient.saga,
+            recipient.run,
+            message,
+            event_name=sent.name,
+            why=why,
+        )

@@ -22,17 +22,10 @@ import msgspec
 
 from ...errors import ConfigurationError, one_line
 from ...model import LogId, id_floor, id_time_ms
-from ...runtime.log_setup import log_event
+from ...runtime.log_setup import emit
 from ...runtime.scheduling import now_ms
 from ...stores.base import KeyValueStore, StoreIdentity
-from ...stores.operations import (
-    Compare,
-    Get,
-    GetResult,
-    KeyValue,
-    KVTransaction,
-    Put,
-)
+from ...stores.operations import Compare, Get, GetResult, KeyValue, KVTransaction, Put
 from ...stores.postgresql.url import PostgresURL
 from ..base import METADATA_NAME, PAGE_SIZE, Incident, LogIdentity, RegisteredResource
 from ..check import TOLERANCE_MS, read_server_clocks
@@ -233,14 +226,15 @@ async def _fence(
         changes.append(_put_incident(layout, incident))
     outcome = await client.perform(KVTransaction(unchanged, tuple(changes)))
     if outcome.succeeded and incident is not None:
-        log_event(
+        message = "{evidence}, then run `{command}`"
+        emit(
             logger,
             logging.ERROR,
             "log-restored",
-            "%s, then run `%s`",
-            incident.evidence,
-            acknowledge_command(incident),
+            message,
             incident=incident.gid,
+            evidence=incident.evidence,
+            command=acknowledge_command(incident),
         )
 
 

@@ -9,15 +9,10 @@ from functools import partial
 from typing import TypeVar
 
 from ...errors import ConfigurationError, LogUnavailable, one_line
-from ...runtime.log_setup import log_event
+from ...runtime.log_setup import emit
 from ...runtime.scheduling import run_background_job, stop_tasks
 from ...stores.base import KeyValueStore, StoreRolledBack
-from ...stores.operations import (
-    Get,
-    GetResult,
-    KVTransaction,
-    KVTransactionResult,
-)
+from ...stores.operations import Get, GetResult, KVTransaction, KVTransactionResult
 
 logger = logging.getLogger("syncpoint.log")
 _Result = TypeVar("_Result")
@@ -111,16 +106,9 @@ class RollbackGuard:
 
         def report(error: Exception, failures: int) -> None:
             if failures == 1:
-                message = f"%s. {_NOT_RECORDED} (%s)"
+                message = "{cause}. " + _NOT_RECORDED + " ({error})"
                 fields = {"cause": str(finding), "error": one_line(error)}
-                log_event(
-                    logger,
-                    logging.ERROR,
-                    "restore-not-recorded",
-                    message,
-                    *fields.values(),
-                    **fields,
-                )
+                emit(logger, logging.ERROR, "restore-not-recorded", message, **fields)
 
         await run_background_job(
             "restore recording",

@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...model import Claim, LogId, TransactionId, Verdict
-from ...runtime.log_setup import log_event
+from ...runtime.log_setup import emit
 from ...stores.base import KeyValueStore
 from ...stores.operations import (
     Compare,
@@ -374,7 +374,8 @@ class LogStore:
         if key not in self._skipped_keys:
             self._skipped_keys.add(key)
             name = key.decode(errors="replace")
-            log_event(logger, logging.WARNING, "passed-over", "skipped: %s", reason, key=name)
+            message = "skipped: {reason}"
+            emit(logger, logging.WARNING, "passed-over", message, key=name, reason=reason)
 
 
 async def raise_as_unavailable(request: Awaitable[_Result]) -> _Result:

@@ -10,13 +10,11 @@ import logging
 from contextlib import closing, suppress
 
 from ...errors import LogFull
-from ...runtime.log_setup import log_event
+from ...runtime.log_setup import emit
 from ...runtime.scheduling import now_ms
 from ...stores.base import REQUEST_SECONDS, StoreRolledBack
 from ...stores.operations import Get, KVTransaction
-from ...stores.postgresql.client import (
-    build_snapshot,
-)
+from ...stores.postgresql.client import build_snapshot
 from ...stores.postgresql.session import StoreSession
 from ...stores.postgresql.sql import select_keys
 from ...stores.postgresql.url import PostgresURL
@@ -82,13 +80,13 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
     updated = advance_timeline(stored, timeline, promotion)
     with suppress(LogFull):  # a full log must still open
         if await metadata.exchange(store, key, updated, stored) == updated and promotion:
-            log_event(
+            emit(
                 logger,
                 logging.WARNING,
                 "log-promoted",
-                "%s",
-                promotion.evidence,
+                "{evidence}",
                 incident=promotion.gid,
+                evidence=promotion.evidence,
             )
 
 

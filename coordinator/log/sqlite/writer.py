@@ -24,7 +24,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 from weakref import WeakSet
 
 import apsw
@@ -33,7 +33,7 @@ import msgspec
 from ...errors import ConfigurationError, LogUnavailable, TransactionError
 from ...model import LogId
 from ...runtime.greenlets import CooperativeLock, call_in_native_thread
-from ...runtime.log_setup import log_event
+from ...runtime.log_setup import emit
 from ...runtime.posix import register_at_fork
 from ..base import LogIdentity
 from ..rows import EncodedProposal
@@ -216,7 +216,8 @@ class SQLiteWriter:
     def _clear_disk_full(self) -> None:
         if self.full:
             self.full = ""
-            self._log(logging.INFO, "room-again", "disk space is available again")
+            message = "{path}: disk space is available again"
+            emit(logger, logging.INFO, "room-again", message, path=str(self.path))
 
     def _run_batch(self, batch: WriterBatch) -> Sequence[object]:
         """Run a batch, and return one outcome per job."""
@@ -235,7 +236,10 @@ class SQLiteWriter:
             is_uncommitted = file.is_certainly_uncommitted(error)
             return [disk_full_failure(reason, error, nothing_written=is_uncommitted) for _ in jobs]
         except Exception as error:
-            self._log(logging.ERROR, "batch-failed", "a batch failed", exc_info=error)
+            message = "{path}: a batch failed"
+            emit(
+                logger, logging.ERROR, "batch-failed", message, path=str(self.path), exc_info=error
+            )
             return [
                 unavailable_failure(f"a batch of {self.path} failed: {error}", error) for _ in jobs
             ]
@@ -246,8 +250,17 @@ class SQLiteWriter:
             return
         file.check_location(self.path)
         if (kind := unknown_file_system(self.path)) is not None:
-            message = f"it is {file.describe_unknown_file_system(kind)}; {file.LOCAL_DISK_HINT}"
-            self._log(logging.WARNING, "unknown-file-system", message, kind=kind)
+            reason = f"it is {file.describe_unknown_file_system(kind)}; {file.LOCAL_DISK_HINT}"
+            message = "{path}: {reason}"
+            emit(
+                logger,
+                logging.WARNING,
+                "unknown-file-system",
+                message,
+                path=str(self.path),
+                reason=reason,
+                kind=kind,
+            )
         lock_path = self.path.with_name(self.path.name + ".lock")
         try:
             self._lock = self._lock or FileLock(lock_path)
@@ -392,7 +405,8 @@ class SQLiteWriter:
             reason = f"the disk of the decision log {self.path} is full: make space"
             if not self.full:
                 self.full = reason
-                self._log(logging.WARNING, "full", "its disk is full: make space")
+                message = "{path}: its disk is full: make space"
+                emit(logger, logging.WARNING, "full", message, path=str(self.path))
             self._next_probe_at = time.monotonic() + DISK_FULL_PROBE_INTERVAL
             return reason
         if not file.is_fatal(error, system_errno):
@@ -407,7 +421,8 @@ class SQLiteWriter:
         return reason
 
     def _disable(self, reason: str) -> None:
-        self._log(logging.ERROR, "log-broken", reason)
+        message = "{path}: {reason}"
+        emit(logger, logging.ERROR, "log-broken", message, path=str(self.path), reason=reason)
         self._fatal_reason = reason
         self._frames = 0
         if self._connection is not None:
@@ -426,17 +441,31 @@ class SQLiteWriter:
             finally:
                 self._lock.release()
         except apsw.Error as error:
-            self._log(logging.WARNING, "no-checkpoint", self._handle_error(error))
+            reason = self._handle_error(error)
+            message = "{path}: {reason}"
+            emit(
+                logger,
+                logging.WARNING,
+                "no-checkpoint",
+                message,
+                path=str(self.path),
+                reason=reason,
+            )
             return
         except Exception as error:
-            self._log(logging.WARNING, "no-checkpoint", f"no checkpoint: {error}")
+            message = "{path}: no checkpoint: {reason}"
+            emit(
+                logger,
+                logging.WARNING,
+                "no-checkpoint",
+                message,
+                path=str(self.path),
+                reason=str(error),
+            )
             return  # the next checkpoint catches up
         self._frames = 0
         if total == copied:
             self._checkpoint_at = CHECKPOINT_FRAMES
-
-    def _log(self, level: int, event: str, message: str, **fields: Any) -> None:
-        log_event(logger, level, event, "%s: %s", self.path, message, path=str(self.path), **fields)
 
     def _close(self) -> None:
         connection = self._connection

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 import psycopg
 
 from ...errors import ConfigurationError, LogUnavailable
-from ...runtime.log_setup import log_event
+from ...runtime.log_setup import emit
 from ...runtime.scheduling import log_task_failure, stop_tasks
 from ..base import RetryingStore, StoreLimits, check_not_forked, is_transient, retry_until_timeout
 from ..operations import Get, KVTransaction, KVTransactionResult, Put, PutIfAbsent
@@ -239,10 +239,16 @@ class PaxosStore(RetryingStore):
         problems = member_problems(self.proposer, self.databases)
         for index, problem in problems.items():
             if self.reported.get(index) != problem:
-                log_event(
-                    logger, logging.WARNING, "paxos-member", "%s: %s", problem.message, problem.fix,
-                    place=str(self.databases[index].url), fix=problem.fix,
-                )  # fmt: skip
+                message = "{problem}: {fix}"
+                emit(
+                    logger,
+                    logging.WARNING,
+                    "paxos-member",
+                    message,
+                    place=str(self.databases[index].url),
+                    fix=problem.fix,
+                    problem=problem.message,
+                )
         responding = self.proposer.states
         self.reported = {
             index: problem for index, problem in self.reported.items() if index not in responding

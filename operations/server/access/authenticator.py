@@ -20,7 +20,7 @@ from starlette.requests import cookie_parser
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import Log
-from syncpoint.coordinator.runtime.log_setup import emit, log_event
+from syncpoint.coordinator.runtime.log_setup import emit
 
 from ..errors import HTTPProblem
 from .hosts import (
@@ -224,8 +224,8 @@ class _LoginLink(msgspec.Struct, frozen=True):
 
 def log_refused_login(address: str, reason: str) -> None:
     """Report a failed login in the daemon's log."""
-    message = "a login from %s was refused: %s"
-    log_event(logger, logging.WARNING, "login-refused", message, address, reason, address=address)
+    message = "a login from {address} was refused: {reason}"
+    emit(logger, logging.WARNING, "login-refused", message, address=address, reason=reason)
 
 
 def get_bearer_token(headers: Headers) -> str | None:

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from syncpoint.coordinator.config import OIDCConfig, ServerConfig
 from syncpoint.coordinator.errors import install_command
 from syncpoint.coordinator.participant import Finding, Level
-from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.runtime.log_setup import emit
 
 from .hosts import is_allowed_host, is_loopback_host, normalize_authority, parse_host_name
 from .state_dir import SESSION_KEY_FILE
@@ -25,9 +25,15 @@ logger = logging.getLogger("syncpoint.server")
 def log_serve_warnings(config: ServerConfig) -> None:
     """Log the findings of `check_serve_config` as warnings."""
     for finding in check_serve_config(config):
-        arguments = (finding.subject, finding.message, finding.fix)
-        log_event(
-            logger, logging.WARNING, "set-up", "%s: %s: %s", *arguments, setting=finding.subject
+        message = "{setting}: {problem}: {fix}"
+        emit(
+            logger,
+            logging.WARNING,
+            "set-up",
+            message,
+            setting=finding.subject,
+            problem=finding.message,
+            fix=finding.fix,
         )
 
 

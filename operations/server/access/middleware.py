@@ -22,8 +22,8 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
+    emit,
     format_traceback_locations,
-    log_event,
 )
 
 from ..errors import HTTPProblem, problem_response
@@ -235,15 +235,14 @@ def _as_problem(error: Exception) -> HTTPProblem:
         case ConfigurationError():
             return HTTPProblem(500, one_line(error))
     place = format_traceback_locations(error)
-    message = "a request failed: %s at %s"
-    log_event(
+    message = "a request failed: {error} at {place}"
+    emit(
         logger,
         logging.ERROR,
         "request-failed",
         message,
-        describe_error_type(error),
-        place,
         place=place,
+        error=describe_error_type(error),
     )
     return HTTPProblem(
         500,

@@ -28,7 +28,7 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.registers import RegisterSpace, RegisterValue, read_sealed_register
-from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.posix import exclusive_file_lock, replace_file
 from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job
 
@@ -259,6 +259,6 @@ class AccessReplicator:
 
     def _report(self, problem: str) -> None:
         if problem and problem != self._problem:
-            message = "tokens are not shared with other replicas: %s"
-            log_event(logger, logging.WARNING, "tokens-not-shared", message, problem)
+            message = "tokens are not shared with other replicas: {reason}"
+            emit(logger, logging.WARNING, "tokens-not-shared", message, reason=problem)
         self._problem = problem

@@ -25,7 +25,7 @@ from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.coordinator.model import MemberId, Outcome, Status, TransactionId, id_floor
-from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job, stop_tasks
 from syncpoint.saga.journal.monitor import SagaMonitor
 
@@ -172,7 +172,7 @@ class ClusterPoller:
             result = self.latest if is_early else self._failed_result(one_line(error))
         except Exception as error:
             message = "the dashboard could not be brought up to date"
-            log_event(logger, logging.ERROR, "look-failed", message, exc_info=error)
+            emit(logger, logging.ERROR, "look-failed", message, exc_info=error)
             result = self._failed_result(f"{type(error).__name__}: see the log of the daemon")
         if result.problem:
             self._set_due_sagas(list_unknown_sagas(result.problem))

@@ -33,7 +33,7 @@ from psycopg.pq import Format, PGconn
 from psycopg.rows import tuple_row
 
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.runtime.log_setup import emit
 
 logger = logging.getLogger("syncpoint.postgres")
 
@@ -246,14 +246,13 @@ async def verify(session: ProbedSession) -> None:
             is_verified = False
             mismatch = f"{type(error).__name__}: {one_line(error)}"
             message = (
-                "psycopg %s has changed internals that Syncpoint uses for speed (%s). Transactions "
-                "remain correct, but do not use prepared statements. Fix: upgrade Syncpoint"
+                "psycopg {version} has changed internals that Syncpoint uses for speed ({error}). "
+                "Transactions remain correct, but do not use prepared statements. Fix: upgrade "
+                "Syncpoint"
             )
             fields: dict[str, Any] = {"error": mismatch}
             version = psycopg.__version__
-            log_event(
-                logger, logging.WARNING, "psycopg-fallback", message, version, mismatch, **fields
-            )
+            emit(logger, logging.WARNING, "psycopg-fallback", message, version=version, **fields)
     else:
         is_verified = not mismatch
 

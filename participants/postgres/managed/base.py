@@ -64,7 +64,7 @@ logger = logging.getLogger("syncpoint.postgres")
 
 CANCEL_TIMEOUT = 5.0
 DEADLINE_PASSED = "the transaction's deadline has passed"
-NOT_CANCELLED = "the running statement on %s was not cancelled: %s"
+NOT_CANCELLED = "the running statement on {participant} was not cancelled: {error}"
 RAW_COMMIT = "a COMMIT, ROLLBACK or RESET ALL was sent as text"
 RAW_COMMIT_FIX = "leave the end to the transactional function, and use savepoints inside it"
 _CLIENT_CURSORS = (psycopg.ClientCursor, psycopg.AsyncClientCursor)
@@ -92,7 +92,7 @@ class BranchContext(msgspec.Struct, frozen=True):
         return self.deadline - self.loop.time()
 
     def log(self, event: str, message: str, **fields: Any) -> None:
-        """Log a debug event about the branch; `fields` also fill in the message. Thread-safe."""
+        """Call `log_branch` at the level DEBUG. Thread-safe."""
         log_branch(logger, logging.DEBUG, self.participant, self.xid, event, message, **fields)
 
 
@@ -341,7 +341,8 @@ class BaseManagedConnection(BaseConnection[Row]):
             else:
                 self._session.close_socket()
             self._on_end()
-        self.context.log("connection-lost", "the connection to %s is closed: %s", reason=reason)
+        message = "the connection to {participant} is closed: {reason}"
+        self.context.log("connection-lost", message, reason=reason)
         if request is not None:
             _send_in_background(request, self.context)
 
@@ -427,13 +428,14 @@ class BaseManagedConnection(BaseConnection[Row]):
             name = self.context.participant
             reason = raw_commit_reason(name)
             self.mark_rollback_only(reason)
+            message = "{participant}: {reason}"
             log_branch(
                 logger,
                 logging.WARNING,
                 name,
                 self.context.xid,
                 "raw-commit",
-                "%s: %s",
+                message,
                 reason=reason,
             )
 
@@ -536,9 +538,8 @@ class BaseManagedConnection(BaseConnection[Row]):
             raise self._unusable_error() from error
         if self.failure and error.sqlstate == IN_FAILED_TRANSACTION:
             return  # it only refers to the earlier error
-        self.context.log(
-            "statement-failed", "a statement on %s failed: %s", error=describe_error_type(error)
-        )
+        message = "a statement on {participant} failed: {error}"
+        self.context.log("statement-failed", message, error=describe_error_type(error))
         self._session.statement_cache.forget_texts()
         if is_stale_plan_error(error):
             StatementCache.invalidate_all()

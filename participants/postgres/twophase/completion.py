@@ -364,7 +364,10 @@ class PostgresBranchCompleter:
                     if result is not None:
                         return result
             except (DatabaseUnavailable, ConfigurationError) as error:
-                message = "could not query %s for the outcome of its commit, attempt %d: %s"
+                message = (
+                    "could not query {participant} for the outcome of its commit, attempt "
+                    "{attempt}: {error}"
+                )
                 fields = {"attempt": attempt, "error": str(error)}
                 log_branch(
                     logger, retry_level(attempt), self._name, xid, "retry", message, **fields

@@ -235,7 +235,8 @@ def decision_rejected_reason(name: str) -> str:
 
 def log_rejection(name: str, xid: Xid, reason: str) -> None:
     """Log why a branch cannot commit."""
-    log_branch(logger, logging.DEBUG, name, xid, "refused", "%s cannot commit: %s", reason=reason)
+    message = "{participant} cannot commit: {reason}"
+    log_branch(logger, logging.DEBUG, name, xid, "refused", message, reason=reason)
 
 
 def no_vote(name: str, xid: Xid, reply: PostgresReply) -> Vote:
@@ -282,7 +283,8 @@ def prepare_error_hint(reply: PostgresReply) -> str:
 
 def log_unconfirmed(name: str, xid: Xid) -> None:
     """Log that the wait of a commit for the synchronous standbys was cancelled."""
-    log_branch(logger, logging.WARNING, name, xid, "unconfirmed", "%s: %s", evidence=UNCONFIRMED)
+    message = "{participant}: {evidence}"
+    log_branch(logger, logging.WARNING, name, xid, "unconfirmed", message, evidence=UNCONFIRMED)
 
 
 def failed_read_only_outcome(
@@ -299,7 +301,8 @@ def failed_read_only_outcome(
         evidence = f"the commit-time work of its WITH HOLD cursors may be missing: {reply}"
         return BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, evidence)
     evidence = f"it had written nothing; a notification that it was to send may be missing: {reply}"
-    log_branch(logger, logging.WARNING, name, xid, "unconfirmed", "%s: %s", evidence=evidence)
+    message = "{participant}: {evidence}"
+    log_branch(logger, logging.WARNING, name, xid, "unconfirmed", message, evidence=evidence)
     return BranchOutcome(BranchOutcomeKind.FINISHED, evidence)
 
 

@@ -186,7 +186,9 @@ class ChildCall(StepFunction[..., Any, Any]):
         run = current_run()
         child = step_key()
         if result is not None or await self._find_completion(child):
-            message = "its child saga %s stays completed: to undo it, use @%s.compensation"
+            message = (
+                "its child saga {child} stays completed: to undo it, use @{function}.compensation"
+            )
             saga = self._runtime.engine().drivers[run].saga_id
             fields = {"child": child, "function": self._saga.name}
             log_saga(logging.WARNING, "child-kept", saga, run, message, **fields)

@@ -149,7 +149,9 @@ class WorkerFitness:
         finally:
             self.releasing.pop(run).set()
         if driver.is_stopped:
-            message = "it is left to another worker, because this process cannot reach %s"
+            message = (
+                "it is left to another worker, because this process cannot reach {participants}"
+            )
             log_saga(
                 logging.WARNING, "released", driver.saga_id, run, message, participants=missing
             )

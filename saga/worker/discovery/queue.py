@@ -504,7 +504,10 @@ class WorkQueue:
         for name in arguments:
             if name not in parameters and (start.definition, name) not in self._ignored:
                 self._ignored.add((start.definition, name))
-                message = "%s has no parameter %r, so its caller's optional argument is ignored"
+                message = (
+                    "{function} has no parameter {argument!r}, so its caller's optional argument "
+                    "is ignored"
+                )
                 fields = {"function": start.definition, "argument": name}
                 log_saga(logging.WARNING, "argument", start.saga, start.run, message, **fields)
 

@@ -301,7 +301,7 @@ class SagaScanner:
             inactivity.has_reported_grace = True
             message = (
                 "several of its owners fell silent, perhaps because their event loops are blocked, "
-                "so member %s keeps it for up to %.0f s"
+                "so member {member} keeps it for up to {seconds:.0f} s"
             )
             start = saga_run.start
             log_saga(
@@ -375,7 +375,9 @@ class SagaScanner:
             if service.name and service.name in self._reported_services:
                 return
             self._reported_services.add(service.name)
-            message = "it waits for its own service, %s, and this process is of another one: %s"
+            message = (
+                "it waits for its own service, {service}, and this process is of another one: {why}"
+            )
             fields = {"service": service.display_name, "why": reason}
             log_saga(logging.WARNING, "foreign", saga_run.start.saga, run, message, **fields)
 

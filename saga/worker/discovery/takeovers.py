@@ -233,7 +233,7 @@ class SagaTakeovers:
         if not self._suspects:  # otherwise the task is running, and ends with the last suspect
             self._host.spawn(self._try_suspects())
         self._suspects[run] = _Suspect(crashes, self._host, saga, entries)
-        text = "%d processes died after taking it over, so it is resumed after a delay"
+        text = "{crashes} processes died after taking it over, so it is resumed after a delay"
         log_saga(logging.WARNING, "suspect", saga.start.saga, run, text, crashes=crashes.total)
 
     async def _try_suspects(self) -> None:

@@ -597,7 +597,7 @@ def _jitter_factor(run: RunId, call: CallStep, failures: int) -> float:
 
 def log_step_failure(saga: str, run: RunId, call: CallStep, error: BaseException) -> None:
     """Log a failed attempt without the exception's message, which may contain user data."""
-    message = "the %s of %s raised %s, failure number %d, at %s"
+    message = "the {operation} of {step} raised {error}, failure number {failures}, at {place}"
     fields = {
         "operation": str(call.operation),
         "step": call.started.name,

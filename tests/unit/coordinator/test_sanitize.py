@@ -76,7 +76,7 @@ def test_log_record_is_one_line_with_any_formatter(caplog: pytest.LogCaptureFixt
     logger = logging.getLogger("syncpoint.trial")
     log_event(logger, logging.WARNING, "seen", "saga %s, %d times", UNSAFE, 2, saga=UNSAFE)
     log_event(logger, logging.WARNING, "seen", f"saga {UNSAFE}, 100%")
-    log_transaction(logger, logging.WARNING, ID, "seen", "%s", ValueError(UNSAFE))
+    log_transaction(logger, logging.WARNING, ID, "seen", "{error}", error=ValueError(UNSAFE))
     first, second, third = caplog.records
     assert logging.Formatter("%(message)s").format(first) == f"saga {ESCAPED}, 2 times"
     assert second.getMessage() == f"saga {ESCAPED}, 100%"

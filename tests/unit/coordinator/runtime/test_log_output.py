@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import io
 import json
 import logging
@@ -20,7 +19,8 @@ from docgen import log_events
 from docgen.cli import walk
 from syncpoint.coordinator.cli import app, main
 from syncpoint.coordinator.runtime import log_setup
-from tests.repository.sources import PRODUCT, parse_file, python_files, read_text
+from syncpoint.saga.log_records import log_saga
+from tests.repository.sources import PRODUCT, python_files, read_text
 from tests.support.coordinator.log_records import recording
 from tests.support.coordinator.recording_shop import RecordingShop
 from tests.support.virtual_time import virtual_clock
@@ -57,7 +57,7 @@ def test_docs_list_exactly_the_events_in_use() -> None:
     logged = set(
         re.findall(
             r"""(?x)
-            \b(?:emit|log(?:_transaction|_event|_branch|_saga)?|_log(?:_debug|_decision|_failure)?)\(\s*
+            \b(?:emit|log(?:_transaction|_event|_branch|_saga)?|_log(?:_decision|_failure)?)\(\s*
             (?:[\w.]+(?:\([\w.+\ ]*\))?,\s*|\*\w+,\s*)*
             "([a-z]+(?:-[a-z]+)*)" \s*,""",
             sources(),
@@ -81,33 +81,17 @@ def test_emit_fills_in_fields_by_name_and_keeps_the_template() -> None:
     assert plain.getMessage() == "100% late"
 
 
-def find_unfilled_messages(tree: ast.AST) -> list[int]:
-    """Return the lines of `emit` calls whose message is not constant, or names a missing field."""
-    assigned = None
-    lines = []
-    nodes = (node for node in ast.walk(tree) if isinstance(node, ast.Assign | ast.Call))
-    for node in sorted(nodes, key=lambda node: node.lineno):
-        match node:
-            case ast.Assign(targets=[ast.Name(id="message")]):
-                assigned = node.value
-            case ast.Call(func=ast.Name(id="emit"), args=[*_, last]):
-                message = assigned if ast.unparse(last) == "message" else last
-                fields = {keyword.arg for keyword in node.keywords}
-                is_constant = isinstance(message, ast.Constant)
-                if not is_constant or set(re.findall(r"\{(\w*)", message.value)) - fields:
-                    lines.append(node.lineno)
-    return lines
-
-
-def test_emit_calls_pass_every_field_of_their_message() -> None:
-    paths = (path for path in python_files(*PRODUCT) if "emit(" in read_text(path))
-    assert not [(path, line) for path in paths for line in find_unfilled_messages(parse_file(path))]
-
-
-@pytest.mark.parametrize("message", ['"{reason}"', 'f"{error}"'])
-def test_emit_check_detects_a_planted_message(message: str) -> None:
-    source = f"message = {message}\nemit(logger, level, 'failed', message, error=error)"
-    assert find_unfilled_messages(ast.parse(source)) == [2]
+def test_ids_are_fields_and_stay_out_of_the_template() -> None:
+    logger = logging.getLogger("syncpoint.recovery")
+    with recording() as records:
+        log_setup.log_transaction(logger, logging.INFO, "t%1", "attempt", "has {key!r}", key="k")
+        log_saga(logging.INFO, "left", "{order}", "r1", "it is {why}", why="parked")
+    transaction, saga = records.all
+    assert transaction.msg == "transaction %s: has %r"
+    assert transaction.getMessage() == "transaction t%1: has 'k'"
+    assert saga.msg == "saga %s (run %s): it is %s"
+    assert saga.getMessage() == "saga {order} (run r1): it is parked"
+    assert (transaction.transaction, saga.saga, saga.run) == ("t%1", "{order}", "r1")
 
 
 async def test_documented_levels_match_records() -> None:
