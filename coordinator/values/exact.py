@@ -23,6 +23,7 @@ from ..sanitize import get_error_message
 from . import objects, plain, records, scalars, stored
 from .errors import CodecError, UnknownClass, UnknownToThisCode
 from .hints import TypeHint, UnionMember, describe, field_annotations
+from .older_readers import has_plain_layout, is_fixed_default
 from .tags import COLLECTIONS, MAPPINGS, find_class, name_class
 
 MAXLEN = "$maxlen"
@@ -224,7 +225,7 @@ class ValueWriter:
         node.update(self._state(value, path))
         if self._with_aliases and (aliases := records.external_names(cls)):
             node[stored.ALIASES] = aliases
-        self.is_compatible &= _has_plain_layout(cls)
+        self.is_compatible &= has_plain_layout(cls)
         return node
 
     def _add_model_state(self, model: Any, node: dict[str, Any], path: str) -> None:
@@ -234,7 +235,7 @@ class ValueWriter:
             node[stored.UNSET] = unset
             # 0.2.0 ignores the key and applies the defaults again.
             self.is_compatible &= cls.model_config.get("extra") in (None, "ignore") and all(
-                _is_fixed_default(cls.model_fields[name], vars(model)[name]) for name in unset
+                is_fixed_default(cls.model_fields[name], vars(model)[name]) for name in unset
             )
         if records.is_root_model(cls) and "root" in node:
             node[stored.VALUE] = node.pop("root")
@@ -295,20 +296,8 @@ def _without_wrapper(value: object, node: dict[str, Any]) -> Any:
     return records.MISSING if is_ambiguous else content
 
 
-def _has_plain_layout(cls: Any) -> bool:
-    if issubclass(cls, msgspec.Struct):
-        return not (cls.__struct_config__.array_like or records.external_names(cls))
-    if records.is_model(cls):
-        return records.validation_is_inert(cls)
-    return not issubclass(cls, tuple)
-
-
 def _private_default(cls: Any, name: str) -> object:
     return getattr(cls.__private_attributes__.get(name), "default", records.MISSING)
-
-
-def _is_fixed_default(field: Any, value: object) -> bool:
-    return field.default_factory is None and plain.is_identical(field.default, value)
 
 
 def _describe_lost_class(cls: type, hint: TypeHint) -> str:

@@ -28,7 +28,7 @@ from syncpoint.coordinator.model import Claim, SagaStart
 from syncpoint.coordinator.runtime.payloads import PREFIX, Payloads, is_encoded
 from syncpoint.coordinator.values.stored import EXACT, is_exact, parse
 from syncpoint.saga.core import model
-from syncpoint.saga.core.marks import NEEDS_NEWER_RELEASE
+from syncpoint.saga.core.older_readers import NEEDS_NEWER_RELEASE
 from syncpoint.saga.core.state import SagaJournalState, StepState
 from syncpoint.saga.journal import codec, envelopes
 from syncpoint.saga.journal.schedules import list_schedules

@@ -6,13 +6,7 @@ finish by itself. This is called a *mark*, and is recorded as `StepMarked`.
 As in `interventions`, each action takes the state of the whole journal and returns the events to
 append as the very next entry.
 
-Releases up to 0.2.0 skip `StepMarked`. Its entry therefore also removes the saga's owner, which
-stops such a worker, and holds an event that makes the next one carry out the mark or leave the
-operation alone.
-
-Such a worker carries out `fail` and `terminate`, for which its callers get `CompensationFailed`,
-and treats `retry` as `resume`. It parks (suspends) the saga for a newer worker after `succeed` on a
-step, or a mark on a transactional or barrier compensation. A mark interrupts its parallel steps.
+Releases up to 0.2.0 skip `StepMarked`, so its entry also has the events of `older_readers`.
 
 A mark is a request to the owner, which cancels the call, validates the result and then fences a
 transactional or barrier operation, so that its attempts in progress can no longer commit.
@@ -27,45 +21,36 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-import msgspec
-
-from syncpoint.coordinator.model import MemberId
-
 from ..serialization.event_values import explain_invalid_event
-from ..serialization.exceptions import ExceptionPayload, safe_str
+from ..serialization.exceptions import safe_str
 from ..serialization.values import MAX_VALUE_BYTES
 from .interventions import InterventionResult, describe_end
 from .model import (
     LOCK_STEP,
-    MARK_GUARD,
-    MARKED_AS_FAILED,
-    AttemptFailed,
     CancelRequested,
     CompensationCause,
-    CompensationEnded,
     CompensationSkipped,
-    DeclaredError,
     JournalEvent,
     OperationKind,
-    OwnerChanged,
     SagaCompensating,
     SagaFinished,
-    SagaParked,
     SagaResumed,
     SagaState,
     StepId,
     StepMarked,
     StepMode,
     Termination,
-    VersionChosen,
+)
+from .older_readers import (
+    NO_OWNER,
+    PARKING_FALLBACK,
+    build_compensation_fallback,
+    build_failure_fallback,
 )
 from .state import SagaJournalState, StepState
 
 MAX_LISTED_STEPS = 50
 """The steps that a termination lists by id; each repeats the reason, and an entry is limited."""
-
-_NO_OWNER = OwnerChanged(MemberId(""))
-NEEDS_NEWER_RELEASE = "an operator marked a step: only a release after 0.2.0 can continue"
 
 
 def list_active_steps(state: SagaJournalState) -> list[StepState]:
@@ -114,8 +99,7 @@ def succeed(
         return _rejected(problem)
     if rejection := _check_result(state, target, result):
         return rejection
-    guard = VersionChosen(MARK_GUARD, NEEDS_NEWER_RELEASE, 0)
-    return _mark(target, result, by, reason, guard)
+    return _mark(target, result, by, reason, PARKING_FALLBACK)
 
 
 def fail(state: SagaJournalState, step: str, by: str, reason: str) -> InterventionResult:
@@ -129,11 +113,7 @@ def fail(state: SagaJournalState, step: str, by: str, reason: str) -> Interventi
         return InterventionResult(f"already has its step {target.id} marked as failed")
     if target.forward.marked_result is not None:
         return _rejected(_already_accepted(target))
-    # Every release ends a step with a declared error, and raises `StepFailed` for an unknown one.
-    text = msgspec.Raw(msgspec.json.encode(f"{by}: {reason}"))
-    error = DeclaredError(msgspec.json.encode(ExceptionPayload(MARKED_AS_FAILED, [text], {})))
-    failure = AttemptFailed(target.id, OperationKind.STEP, error, counts=False)
-    return _mark(target, None, by, reason, failure)
+    return _mark(target, None, by, reason, build_failure_fallback(target, by, reason))
 
 
 def terminate(state: SagaJournalState | None, by: str, reason: str) -> InterventionResult:
@@ -158,7 +138,7 @@ def terminate(state: SagaJournalState | None, by: str, reason: str) -> Intervent
         skipped=tuple(skipped),
         terminated=Termination(by, reason),
     )
-    return InterventionResult("has been terminated", done, companions=(_NO_OWNER,))
+    return InterventionResult("has been terminated", done, companions=(NO_OWNER,))
 
 
 def explain_success_impossible(state: SagaJournalState, step: StepState) -> str:
@@ -220,18 +200,12 @@ def _check_result(
 def _mark_compensation(
     step: StepState, result: bytes | None, by: str, reason: str
 ) -> InterventionResult:
-    companion: JournalEvent
-    if step.mode is not StepMode.PLAIN:  # a worker must fence it first
-        companion = SagaParked(NEEDS_NEWER_RELEASE, step.id)
-    elif result is None:
-        companion = CompensationSkipped(step.id, by, reason)
-    else:
-        companion = CompensationEnded(step.id)
-    return _mark(step, result, by, reason, companion)
+    fallback = build_compensation_fallback(step, result, by, reason)
+    return _mark(step, result, by, reason, fallback)
 
 
 def _mark(
-    step: StepState, result: bytes | None, by: str, reason: str, companion: JournalEvent
+    step: StepState, result: bytes | None, by: str, reason: str, fallback: JournalEvent
 ) -> InterventionResult:
     kind = OperationKind.STEP if step.compensation is None else OperationKind.COMPENSATION
     previous = step.current.mark
@@ -239,7 +213,7 @@ def _mark(
     return InterventionResult(
         f"has {_describe_mark(mark)}",
         mark,
-        companions=(_NO_OWNER, companion),
+        companions=(NO_OWNER, fallback),
         proposal=f"would have {_describe_mark(mark)}",
     )
 

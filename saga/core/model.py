@@ -43,9 +43,6 @@ REMOTE_ID_SEPARATOR = "/remote:"
 MARKED_AS_FAILED = "MarkedAsFailed"
 """The `StepFailed.error` of a step that an operator marked as failed."""
 
-MARK_GUARD = StepId("operator's mark")
-"""The key of a `VersionChosen` that makes releases up to 0.2.0 park the saga; others skip it."""
-
 
 class OperationKind(StrEnum):
     """A step's forward action or its compensation. Each has its own key, barrier row or claim."""
@@ -198,7 +195,7 @@ class StepStarted(msgspec.Struct, frozen=True, array_like=True, tag="started", g
         attempt: The transaction of the first attempt of a transactional step.
         context: The context variables that the saga function had changed; see `SagaContext`.
         key: Its idempotency key without the operation, unless that is the default; see `StepKeys`.
-        moved_arguments: Used only in the stored form of a step with a `key`; see `journal.codec`.
+        moved_arguments: Used only to store a step with a `key`; see `journal.older_readers`.
     """
 
     step: StepId

@@ -101,7 +101,6 @@ from .events import (
     VersionResponse,
 )
 from .model import (
-    MARK_GUARD,
     AttemptFailed,
     AttemptRetried,
     CancellationRaised,
@@ -159,6 +158,7 @@ from .next_action import (
     waits_for_children,
     will_retry,
 )
+from .older_readers import is_parking_fallback
 from .state import CallWait, ChildStopSchedule, SagaJournalState, StepOperation, StepState
 from .timers import TimerMismatch, TimerTracker, to_timeout_ms
 from .tracebacks import is_same_park
@@ -342,7 +342,7 @@ class SagaStateMachine:
 
     def _on_journal_loaded(self, event: JournalLoaded) -> None:
         for entry in event.entries:
-            self._history.extend(filterfalse(_is_mark_guard, entry.events))
+            self._history.extend(filterfalse(is_parking_fallback, entry.events))
             self._read_times(entry)
         self._clock_ms = max(self._clock_ms, event.clock_ms)
         if self._history:
@@ -1371,10 +1371,6 @@ def _has_request(entry: JournalEntry) -> bool:
 def _get_termination(entry: JournalEntry) -> SagaFinished | None:
     last = entry.events[-1] if entry.events else None
     return last if isinstance(last, SagaFinished) and last.terminated is not None else None
-
-
-def _is_mark_guard(event: JournalEvent) -> bool:
-    return isinstance(event, VersionChosen) and event.key == MARK_GUARD
 
 
 def _is_deadline_cancellation(event: JournalEvent) -> bool:

@@ -12,10 +12,6 @@ later ones skip those that they do not know. Every encoding or decoding failure 
 Each failed attempt adds one event with the exception's class and message. Its appended fields
 `backoff_ms`, `traceback` and `not_before_ms` do not affect a replay. `core.tracebacks` and
 `serialization.tracebacks` limit the stored text.
-
-Releases up to 0.4.0 ignore `StepStarted.key`, and would call the step under another key. Its
-arguments are therefore stored in a field that they lack. They can still replay the step, but can
-call neither it nor its compensation.
 """
 
 from __future__ import annotations
@@ -25,7 +21,6 @@ from collections.abc import Sequence
 from typing import Any, TypeVar, get_args
 
 import msgspec
-from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import PayloadCodecError
 from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES
@@ -34,18 +29,16 @@ from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.values.stored import EXACT
 
 from ..core.model import (
-    CHILD_STEP_PREFIX,
-    AttemptFailed,
     ContextValue,
     JournalEntry,
     JournalEvent,
     OptionalEvent,
     ParentLink,
     RequiredEvent,
-    StepStarted,
     WriterToken,
 )
 from ..core.service import ServiceIdentity
+from .older_readers import holds_exact_value, restore_arguments, to_stored_event
 
 LRA_TAG = "LRA"
 """Stored in the start record of an LRA in place of a saga's argument digest."""
@@ -63,9 +56,6 @@ EXACT_VALUES_VERSION = 2
 
 _T = TypeVar("_T")
 _CHECKSUM_BYTES = 4
-_MOVED_ARGUMENTS = b'"needs Syncpoint 0.5.0"'
-_MOVED_CHILD_ARGUMENTS = b'{"needs_syncpoint_0_5_0":true}'
-"""0.4.0 passes a child's arguments on undecoded, but leaves a saga with an unknown parameter."""
 
 
 class Enqueued(msgspec.Struct, array_like=True, frozen=True):
@@ -149,14 +139,14 @@ def encode_entry(entry: JournalEntry, *, run: str, number: int) -> bytes:
     stored = _to_stored_entry(entry)
     data = frame(stored, location, FORMAT_VERSION)
     # Searching the bytes is much faster than visiting every field, and rarely finds the prefix.
-    if EXACT in data and _holds_exact_value(entry.events):
+    if EXACT in data and holds_exact_value(entry.events):
         return frame(stored, location, EXACT_VALUES_VERSION)
     return data
 
 
 def _to_stored_entry(entry: JournalEntry) -> _StoredEntry:
     token = bytes.fromhex(entry.token)
-    events: tuple[Any, ...] = tuple(map(_to_stored_event, entry.events))
+    events: tuple[Any, ...] = tuple(map(to_stored_event, entry.events))
     if _OPTIONAL_EVENTS.isdisjoint(map(type, events)):
         return _StoredEntry(token, entry.clock_ms, events)
     required = tuple(event for event in events if type(event) not in _OPTIONAL_EVENTS)
@@ -168,42 +158,13 @@ def _to_stored_entry(entry: JournalEntry) -> _StoredEntry:
     return _StoredEntryWithOptionalEvents(token, entry.clock_ms, required, (), optional)
 
 
-def _to_stored_event(event: JournalEvent) -> JournalEvent | tuple[object, ...]:
-    if isinstance(event, AttemptFailed) and not event.is_outage:  # as 0.5.0 stores it
-        return event.__struct_config__.tag, *msgspec.structs.astuple(event)[:-1]
-    if not isinstance(event, StepStarted):
-        return event
-    # `omit_defaults` ignores arrays.
-    kind = event.kind if event.kind.parks_after else msgspec.structs.astuple(event.kind)[:-1]
-    if not event.key:
-        return replace(event, kind=kind)
-    is_child_call = event.name.startswith(CHILD_STEP_PREFIX)
-    placeholder = _MOVED_CHILD_ARGUMENTS if is_child_call else _MOVED_ARGUMENTS
-    return replace(event, kind=kind, arguments=placeholder, moved_arguments=event.arguments)
-
-
-def _restore_arguments(event: JournalEvent) -> JournalEvent:
-    if not (isinstance(event, StepStarted) and event.key):
-        return event
-    return replace(event, arguments=event.moved_arguments, moved_arguments=b"")
-
-
-def _holds_exact_value(parts: tuple[object, ...]) -> bool:
-    return any(
-        part.startswith(EXACT)
-        if isinstance(part, bytes)
-        else isinstance(part, msgspec.Struct) and _holds_exact_value(msgspec.structs.astuple(part))
-        for part in parts
-    )
-
-
 def decode_entry(data: bytes, *, run: str, number: int) -> JournalEntry:
     """Decode entry `number` of a run. Raises `ValueError` if it is damaged or too new."""
     stored = unframe(
         data, _entry_decoder, f"entry {number} of saga run {run}", EXACT_VALUES_VERSION
     )
     events = _merge_events(stored.required, stored.optional) if stored.optional else stored.required
-    events = tuple(map(_restore_arguments, events))
+    events = tuple(map(restore_arguments, events))
     return JournalEntry(WriterToken(stored.token.hex()), stored.clock_ms, events)
 
 

@@ -109,7 +109,8 @@ from .concurrency.admission import Admission
 from .evictable_function import EvictableFunction
 from .stats import SagaRecorder
 from .steps.executor import StepUnavailable
-from .steps.step_context import HeldEntry, OldReaderGuardWriter
+from .steps.older_readers import OldReaderGuardWriter
+from .steps.step_context import HeldEntry
 from .steps.step_keys import StepKeys
 
 if TYPE_CHECKING:

@@ -74,14 +74,9 @@ from ..concurrency.limits import StepLimiter, derive_key
 from ..concurrency.thread_pool import StepThread
 from ..ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
 from .failure_rules import FailedAttempt, classify_failure, has_attempt_limit
+from .older_readers import OldReaderGuardWriter
 from .stalls import MonitoredCall, StallMonitor
-from .step_context import (
-    NULL_RESULT,
-    AttemptTimeout,
-    NeverAwaited,
-    OldReaderGuardWriter,
-    StepContext,
-)
+from .step_context import NULL_RESULT, AttemptTimeout, NeverAwaited, StepContext
 from .transactional import TransactionalOperation
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ The default key is `run/step`, which every release computes. Two of its parts ca
   of another.
 
 A key that differs from the default is recorded with the step's start. It is never the default key
-of another call. Releases up to 0.4.0 cannot call such a step (see `journal.codec`), so none is
-recorded while the cluster has one of their workers.
+of another call. Releases up to 0.4.0 cannot call such a step (see `journal.older_readers`), so
+none is recorded while the cluster has one of their workers.
 
 The *pivot* is the step after which a saga can only go forward. Its arguments count as *computed*
 unless they are the saga's own arguments of the same names. In a child saga they always count.
