@@ -26,7 +26,9 @@ MAIN = (
     "unit/",
     # Conventions, and the promises of the manual
     "repository/test_conventions.py",
+    "repository/test_log_calls.py",
     "repository/test_log_table.py",
+    "repository/test_release_checks.py",
     "repository/test_tidy.py",
     "repository/docs/test_guarantees.py",
     "repository/docs/test_readme.py",
