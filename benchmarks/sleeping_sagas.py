@@ -87,8 +87,8 @@ def generate(template: Template, size: int, layout: Keyspace) -> Iterator[Put]:
         for index, entry in enumerate(entries):
             data = codec.encode_entry(entry, run=run, number=index)
             yield Put(journals.entry_key(packed, index, layout), data)
-        mark = journals.encode_due_time(original.due_ms, len(entries))
-        yield Put(layout.active_runs.key(packed), mark)
+        due_time = journals.encode_due_time(original.due_ms, len(entries))
+        yield Put(layout.active_runs.key(packed), due_time)
         yield Put(journals.due_key(packed, original.due_ms, layout), name.encode())
 
 

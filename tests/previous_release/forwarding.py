@@ -15,6 +15,7 @@ from pathlib import Path
 from tests.previous_release.selection import find_definitions, find_imports
 
 RENAMED = {
+    "syncpoint.coordinator.log.base:CompletionMark": "CompletionRecord",
     "syncpoint.participants.postgres.twophase.completion:BranchCompleter": (
         "PostgresBranchCompleter"
     ),
