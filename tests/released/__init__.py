@@ -4,4 +4,4 @@ from __future__ import annotations
 
 import pytest
 
-pytest.register_assert_rewrite("tests.released.depot_scenario", "tests.released.lra_scenario")
+pytest.register_assert_rewrite("tests.released.scenario_0_2_0", "tests.released.lra_scenario")

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.released.dependencies import build_once
-from tests.released.depot_scenario import Depot
+from tests.released.scenario_0_2_0 import Depot
 from tests.released.versions import (
     FIFTH,
     FIRST,

@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.released import manual
-from tests.released.bakery_scenario import RECORDED, WITHOUT_BACKUP, Bakery
-from tests.released.hotel_scenario import VARIANTS, dump_rooms, run_hotel
+from tests.released.scenario_0_3_0 import VARIANTS, dump_rooms, run_hotel
+from tests.released.scenario_0_4_0 import RECORDED, WITHOUT_BACKUP, Bakery
 from tests.released.scenario_0_5_0 import RESTORED, Billing
 from tests.released.service import BACKUP_LOGS
 from tests.released.versions import (

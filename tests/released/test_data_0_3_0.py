@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.released.hotel_scenario import (
+from tests.released.scenario_0_3_0 import (
     FINISH,
     FINISH_WITHOUT_JWT_CONFLICTS,
     LEAVE,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.released.depot_scenario import check_takeover
+from tests.released.scenario_0_2_0 import check_takeover
 from tests.support.marks import long
 
 BACKENDS = ("sqlite", "postgresql", "paxos", "zookeeper", "consul", "etcd")

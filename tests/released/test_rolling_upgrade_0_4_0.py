@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.released.bakery_scenario import Bakery
+from tests.released.scenario_0_4_0 import Bakery
 from tests.support.marks import long_except
 from tests.support.waiting import until_blocking
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.depot_scenario import Depot, check_takeover, raises, waits_for
 from tests.released.lra_scenario import Daemon, serve_participants
 from tests.released.processes import Process
+from tests.released.scenario_0_2_0 import Depot, check_takeover, raises, waits_for
 from tests.support.marks import long
 from tests.support.servers.postgres import query
 from tests.support.waiting import until_blocking
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.parametrize(
 
 @pytest.mark.long
 def test_release_finishes_work_of_present_code(depot: Depot, release: Path, present: Path) -> None:
-    """The opposite direction is in `test_data_depot.py`."""
+    """The opposite direction is in `test_data_0_2_0.py`."""
     check_takeover(depot, writer=present, finisher=release)
 
 

@@ -6,7 +6,7 @@ import secrets
 
 import pytest
 
-from tests.released.bakery_scenario import RECORDED, WITHOUT_BACKUP, Bakery
+from tests.released.scenario_0_4_0 import RECORDED, WITHOUT_BACKUP, Bakery
 from tests.released.service import BACKUP_LOGS
 from tests.released.versions import FOURTH, unpack_data
 
