@@ -66,7 +66,7 @@ def test_runner_finds_planted_bug_in_tests_and_their_subprocesses(tmp_path):
         "tests/unit/coordinator/transaction/test_results.py::test_none_result_is_recorded",
         "tests/integration/processes/test_log_output.py::test_command_logs_text",
     ]
-    tree = build_tree(versions.FOURTH, tmp_path)
+    tree = build_tree(versions.RELEASE_0_4_0, tmp_path)
     assert run_tests(tree, tests) == dict.fromkeys(tests)
 
     installed = tree / "syncpoint/coordinator/coordinator.py"

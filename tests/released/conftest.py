@@ -12,11 +12,12 @@ import pytest
 from tests.released.dependencies import build_once
 from tests.released.scenario_0_2_0 import Depot
 from tests.released.versions import (
-    FIFTH,
-    FIRST,
-    FOURTH,
-    SECOND,
-    THIRD,
+    HERE,
+    RELEASE_0_1_0,
+    RELEASE_0_2_0,
+    RELEASE_0_3_0,
+    RELEASE_0_4_0,
+    RELEASE_0_5_0,
     build_present,
     install_release,
     run,
@@ -32,33 +33,33 @@ print(bookings, barrier_table.CREATE, fence_table.CREATE, sep=";")
 
 
 @pytest.fixture(scope="session")
-def first() -> Path:
+def v0_1_0() -> Path:
     """Version 0.1.0."""
-    return install_release(FIRST)
+    return install_release(RELEASE_0_1_0)
 
 
 @pytest.fixture(scope="session")
-def second() -> Path:
+def v0_2_0() -> Path:
     """Version 0.2.0."""
-    return install_release(SECOND)
+    return install_release(RELEASE_0_2_0)
 
 
 @pytest.fixture(scope="session")
-def third() -> Path:
+def v0_3_0() -> Path:
     """Version 0.3.0."""
-    return install_release(THIRD)
+    return install_release(RELEASE_0_3_0)
 
 
 @pytest.fixture(scope="session")
-def fourth() -> Path:
+def v0_4_0() -> Path:
     """Version 0.4.0."""
-    return install_release(FOURTH)
+    return install_release(RELEASE_0_4_0)
 
 
 @pytest.fixture(scope="session")
-def fifth() -> Path:
+def v0_5_0() -> Path:
     """Version 0.5.0."""
-    return install_release(FIFTH)
+    return install_release(RELEASE_0_5_0)
 
 
 @pytest.fixture(scope="session")
@@ -70,9 +71,21 @@ def present(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 
 @pytest.fixture
-def release(request: pytest.FixtureRequest) -> Path:
-    """An installed release. Parametrize it indirectly with a fixture's name, such as "first"."""
-    return request.getfixturevalue(request.param)
+def install_version(request: pytest.FixtureRequest) -> Callable[[str], Path]:
+    """A function that installs a release such as "0.3.0", or "present" for the current source."""
+
+    def install(name: str) -> Path:
+        if name == "present":
+            return request.getfixturevalue("present")
+        return install_release(HERE / name)
+
+    return install
+
+
+@pytest.fixture
+def release(request: pytest.FixtureRequest, install_version: Callable[[str], Path]) -> Path:
+    """An installed release. Parametrize it indirectly with its number, such as "0.1.0"."""
+    return install_version(request.param)
 
 
 @pytest.fixture
@@ -119,9 +132,9 @@ def log_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 @pytest.fixture(scope="session")
-def depot_schema(second: Path, tmp_path_factory: pytest.TempPathFactory) -> str:
+def depot_schema(v0_2_0: Path, tmp_path_factory: pytest.TempPathFactory) -> str:
     """SQL for the depot's tables, including the barrier and fence tables of release 0.2.0."""
-    return run(second, "-c", PRINT_SCHEMA, cwd=tmp_path_factory.mktemp("schema"))
+    return run(v0_2_0, "-c", PRINT_SCHEMA, cwd=tmp_path_factory.mktemp("schema"))
 
 
 @pytest.fixture

@@ -20,10 +20,10 @@ from tests.released.scenario_0_5_0 import RESTORED, Billing
 from tests.released.service import BACKUP_LOGS
 from tests.released.versions import (
     COMMITS,
-    FIFTH,
-    FIRST,
-    FOURTH,
-    THIRD,
+    RELEASE_0_1_0,
+    RELEASE_0_3_0,
+    RELEASE_0_4_0,
+    RELEASE_0_5_0,
     build_present,
     export_commit,
     leave_shop_unfinished,
@@ -58,16 +58,18 @@ def record_shop(target: Path) -> None:
     with tempfile.TemporaryDirectory() as name:
         version, shop = Path(name, "version"), Path(name, "shop")
         shop.mkdir()
-        leave_shop_unfinished(unpack_release(FIRST, version), shop)
+        leave_shop_unfinished(unpack_release(RELEASE_0_1_0, version), shop)
         pack(shop, target, EXCLUDED_SUFFIXES)
 
 
 def record_hotel(target: Path) -> None:
     """Archive the hotel directories and MySQL databases that killed processes of 0.3.0 leave."""
     with tempfile.TemporaryDirectory() as name, new_server() as server:
-        version, data = unpack_release(THIRD, Path(name, "version")), Path(name, "data")
+        version, data = unpack_release(RELEASE_0_3_0, Path(name, "version")), Path(name, "data")
         data.mkdir()
-        programs = shutil.copytree(THIRD, Path(name, "hotel"))  # the journals contain this path
+        programs = shutil.copytree(
+            RELEASE_0_3_0, Path(name, "hotel")
+        )  # the journals contain this path
         for variant in VARIANTS:
             rooms = MySQLDatabase(server, f"hotel_{variant}")
             server.create_database(rooms.name)
@@ -79,9 +81,9 @@ def record_hotel(target: Path) -> None:
 def record_bakery(target: Path) -> None:
     """Archive a log that killed processes of 0.4.0 leave, and that release's backups of others."""
     with tempfile.TemporaryDirectory() as name, postgres.new_server() as server:
-        version = unpack_release(FOURTH, Path(name, "version"))
+        version = unpack_release(RELEASE_0_4_0, Path(name, "version"))
         data = Path(name, "data")
-        programs = copy_as_foreign(FOURTH, Path(name, "bakery"))
+        programs = copy_as_foreign(RELEASE_0_4_0, Path(name, "bakery"))
         bakery = Bakery(data / WITHOUT_BACKUP, **RECORDED)
         bakery.programs = programs
         bakery.leave(version)
@@ -99,9 +101,9 @@ def record_bakery(target: Path) -> None:
 def record_billing(target: Path) -> None:
     """Archive a log that 0.5.0 has restored and used, and that release's backups of such logs."""
     with tempfile.TemporaryDirectory() as name, postgres.new_server() as server:
-        version = unpack_release(FIFTH, Path(name, "version"))
+        version = unpack_release(RELEASE_0_5_0, Path(name, "version"))
         data = Path(name, "data")
-        programs = copy_as_foreign(FIFTH, Path(name, "billing"))
+        programs = copy_as_foreign(RELEASE_0_5_0, Path(name, "billing"))
         for log in BACKUP_LOGS:
             original = Billing(Path(name, f"original_{log}"))
             restored = Billing(Path(name, f"restored_{log}"))
@@ -166,13 +168,13 @@ if __name__ == "__main__":
     release = releases[parser.parse_args().version]
     release.mkdir(exist_ok=True)
     record_source(COMMITS[release], release / "source.tar.xz")
-    if release == FIRST:
-        record_shop(FIRST / "data.tar.xz")
-    elif release == THIRD:
-        record_hotel(THIRD / "data.tar.xz")
-    elif release == FOURTH:
+    if release == RELEASE_0_1_0:
+        record_shop(RELEASE_0_1_0 / "data.tar.xz")
+    elif release == RELEASE_0_3_0:
+        record_hotel(RELEASE_0_3_0 / "data.tar.xz")
+    elif release == RELEASE_0_4_0:
         record_manual(COMMITS[release], release / manual.ARCHIVE)
-        record_bakery(FOURTH / "data.tar.xz")
-    elif release == FIFTH:
+        record_bakery(RELEASE_0_4_0 / "data.tar.xz")
+    elif release == RELEASE_0_5_0:
         record_manual(COMMITS[release], release / manual.ARCHIVE)
-        record_billing(FIFTH / "data.tar.xz")
+        record_billing(RELEASE_0_5_0 / "data.tar.xz")

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Self
 
-from tests.released.versions import SECOND, TIMEOUT, command, environment
+from tests.released.versions import RELEASE_0_2_0, TIMEOUT, command, environment
 
 
 class RemoteError(Exception):
@@ -29,7 +29,7 @@ class Process:
         *arguments: str | Path,
         cwd: Path,
         variables: Mapping[str, str],
-        programs: Path = SECOND,
+        programs: Path = RELEASE_0_2_0,
     ) -> None:
         descriptor, name = tempfile.mkstemp(".stderr", dir=cwd)
         self._stderr = Path(name)

@@ -13,11 +13,11 @@ import pytest
 
 from tests.released.lra_scenario import Daemon, finish_actions, leave_actions, serve_participants
 from tests.released.processes import Process, RemoteError
-from tests.released.versions import SECOND, run
+from tests.released.versions import RELEASE_0_2_0, run
 from tests.support.servers.postgres import gids, query
 from tests.support.waiting import until_blocking
 
-PROGRAM = SECOND / "depot.py"
+PROGRAM = RELEASE_0_2_0 / "depot.py"
 
 CRASHES = (
     "decide:before,transfer,undecided",
@@ -61,7 +61,9 @@ class Depot:
 
     def run(self, version: Path, *arguments: str | Path) -> str:
         variables = {**self.variables, "DEPOT_HOLD": "yes"}
-        return run(version, *arguments, cwd=self.folder, variables=variables, programs=SECOND)
+        return run(
+            version, *arguments, cwd=self.folder, variables=variables, programs=RELEASE_0_2_0
+        )
 
     def crash(self, version: Path) -> None:
         """Run each transaction of `CRASHES` in a process that is killed during the commit."""

@@ -6,13 +6,13 @@ import json
 from pathlib import Path
 
 from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
-from tests.released.versions import THIRD, run
+from tests.released.versions import RELEASE_0_3_0, run
 from tests.support.servers.mysql import MySQLDatabase
 from tests.support.waiting import until_blocking
 
 VARIANTS = ("plain", "encoded")
 """The names of the hotel's data directories, without and with a payload codec."""
-LEAVE, FINISH = THIRD / "leave.py", THIRD / "finish.py"
+LEAVE, FINISH = RELEASE_0_3_0 / "leave.py", RELEASE_0_3_0 / "finish.py"
 DUMP = "rooms.json"
 FINISH_WITHOUT_JWT_CONFLICTS = """
 import runpy, sys

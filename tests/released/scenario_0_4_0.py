@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.released.processes import Process
 from tests.released.service import Service
-from tests.released.versions import FOURTH
+from tests.released.versions import RELEASE_0_4_0
 
 WITHOUT_BACKUP = "killed"
 """The data directory with the SQLite log as the killed processes left it."""
@@ -33,7 +33,7 @@ RECORDED = {"BAKERY_WAIT": "75"}
 class Bakery(Service):
     """The service in `0.4.0/bakery.py`."""
 
-    release = FOURTH
+    release = RELEASE_0_4_0
     app = "bakery:coordinator"
 
     def leave(self, version: Path) -> None:
@@ -45,7 +45,7 @@ class Bakery(Service):
     def finish(self, version: Path) -> None:
         """Finish the work and check every result."""
         self._drop_later_schedule_fields()
-        assert self.run(version, FOURTH / "finish.py") == "done\n"
+        assert self.run(version, RELEASE_0_4_0 / "finish.py") == "done\n"
 
     def _drop_later_schedule_fields(self) -> None:
         """`finish.py` compares every listed field, and releases may add fields to a listing."""
@@ -58,5 +58,7 @@ class Bakery(Service):
     def start(self, version: Path, **more: str) -> Process:
         """Start a process that runs the `COMMANDS` of `serve.py`."""
         variables = self.variables | more
-        program = FOURTH / "serve.py"
-        return Process(version, program, cwd=self.folder, variables=variables, programs=FOURTH)
+        program = RELEASE_0_4_0 / "serve.py"
+        return Process(
+            version, program, cwd=self.folder, variables=variables, programs=RELEASE_0_4_0
+        )

@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 
 from tests.released.service import Service
-from tests.released.versions import FIFTH
+from tests.released.versions import RELEASE_0_5_0
 
 RESTORED = "restored"
 """The data directory with an SQLite log that 0.5.0 restored, and then used until it was killed."""
@@ -16,7 +16,7 @@ SHORT_RETENTION = "0.5"
 class Billing(Service):
     """The service in `0.5.0/billing.py`."""
 
-    release = FIFTH
+    release = RELEASE_0_5_0
     app = "billing:coordinator"
 
     def leave(self, version: Path, stage: str) -> None:

@@ -46,7 +46,7 @@ asyncio.run(main())
 """
 
 
-async def test_ranges_survive_a_rollback_to_0_4_0(fourth, accounts, database, tmp_path):
+async def test_ranges_survive_a_rollback_to_0_4_0(v0_4_0, accounts, database, tmp_path):
     old, unfinished, purged, later = rows = [
         BarrierRow(RunId(id_floor(now_ms() - age_ms)), "take", "step")
         for age_ms in (4000, 3000, 2000, 1000)
@@ -54,7 +54,7 @@ async def test_ranges_survive_a_rollback_to_0_4_0(fourth, accounts, database, tm
     for row in rows:
         await take(accounts, database, row)
     await accounts.barriers._forget_between(unfinished.run, later.run, 100)
-    output = run(fourth, "-c", PROGRAM, database, unfinished.run, cwd=tmp_path)
+    output = run(v0_4_0, "-c", PROGRAM, database, unfinished.run, cwd=tmp_path)
     assert output.splitlines() == ["ran", "1", "b'took 1'"]
     for row in (old, purged):
         with pytest.raises(TransactionError, match="have been purged"):

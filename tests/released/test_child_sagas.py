@@ -46,14 +46,14 @@ asyncio.run(main(sys.argv[1]))
 
 
 @pytest.mark.long
-def test_0_2_0_finishes_linked_parent_and_child(second, present, tmp_path):
+def test_0_2_0_finishes_linked_parent_and_child(v0_2_0, present, tmp_path):
     run(present, "-c", PROGRAM, "crash", cwd=tmp_path)
-    assert run(second, "-c", PROGRAM, "finish", cwd=tmp_path) == "COMPLETED COMPLETED\n"
+    assert run(v0_2_0, "-c", PROGRAM, "finish", cwd=tmp_path) == "COMPLETED COMPLETED\n"
 
 
 @pytest.mark.long
-def test_child_that_0_2_0_started_is_cancelled_after_its_step_ran_again(second, present, tmp_path):
-    run(second, "-c", PROGRAM, "crash", cwd=tmp_path)
+def test_child_that_0_2_0_started_is_cancelled_after_its_step_ran_again(v0_2_0, present, tmp_path):
+    run(v0_2_0, "-c", PROGRAM, "crash", cwd=tmp_path)
     assert run(present, "-c", PROGRAM, "cancel", cwd=tmp_path) == "COMPENSATED COMPENSATED\n"
 
 
@@ -99,21 +99,21 @@ asyncio.run(main())
 """
 
 
-def test_parent_that_0_3_0_started_replays_with_its_rounding(third, present, tmp_path):
-    run(third, "-c", ROUNDING, "crash", "ROUND_HALF_UP", cwd=tmp_path)
+def test_parent_that_0_3_0_started_replays_with_its_rounding(v0_3_0, present, tmp_path):
+    run(v0_3_0, "-c", ROUNDING, "crash", "ROUND_HALF_UP", cwd=tmp_path)
     assert run(present, "-c", ROUNDING, "finish", "ROUND_HALF_UP", cwd=tmp_path) == "0.12 None\n"
 
 
 @pytest.mark.long
-def test_0_3_0_ignores_the_recorded_cause_of_a_child(third, present, tmp_path):
+def test_0_3_0_ignores_the_recorded_cause_of_a_child(v0_3_0, present, tmp_path):
     run(present, "-c", ROUNDING, "crash", "ROUND_HALF_EVEN", cwd=tmp_path)
-    assert run(third, "-c", ROUNDING, "finish", "ROUND_HALF_EVEN", cwd=tmp_path) == "0.12 None\n"
+    assert run(v0_3_0, "-c", ROUNDING, "finish", "ROUND_HALF_EVEN", cwd=tmp_path) == "0.12 None\n"
 
 
 @pytest.mark.long
-def test_0_3_0_leaves_a_parent_with_a_recorded_decimal_context(third, present, tmp_path):
+def test_0_3_0_leaves_a_parent_with_a_recorded_decimal_context(v0_3_0, present, tmp_path):
     run(present, "-c", ROUNDING, "crash", "ROUND_HALF_UP", cwd=tmp_path)
-    refusal = run(third, "-c", ROUNDING, "finish", "ROUND_HALF_UP", cwd=tmp_path)
+    refusal = run(v0_3_0, "-c", ROUNDING, "finish", "ROUND_HALF_UP", cwd=tmp_path)
     assert "cannot continue in this process" in refusal
     result = run(present, "-c", ROUNDING, "finish", "ROUND_HALF_EVEN", cwd=tmp_path)
     assert result == "0.13 ValueError: no carrier\n"
@@ -152,7 +152,7 @@ asyncio.run(main())
 """
 
 
-def test_0_3_0_leaves_a_parent_that_called_a_child(third, present, tmp_path):
+def test_0_3_0_leaves_a_parent_that_called_a_child(v0_3_0, present, tmp_path):
     run(present, "-c", CALLING, "crash", cwd=tmp_path)
-    assert "has no step child:shipping" in run(third, "-c", CALLING, "finish", cwd=tmp_path)
+    assert "has no step child:shipping" in run(v0_3_0, "-c", CALLING, "finish", cwd=tmp_path)
     assert run(present, "-c", CALLING, "finish", cwd=tmp_path) == "parcel\n"

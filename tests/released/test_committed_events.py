@@ -49,12 +49,12 @@ asyncio.run(main())
 
 @pytest.mark.parametrize(
     ("release", "log_url"),
-    [("first", "sqlite"), ("second", "sqlite"), ("third", "postgresql")],
+    [("0.1.0", "sqlite"), ("0.2.0", "sqlite"), ("0.3.0", "postgresql")],
     indirect=True,
 )
-def test_release_ignores_delivery(release, present, first, log_url, tmp_path):
+def test_release_ignores_delivery(release, present, v0_1_0, log_url, tmp_path):
     run(present, "-c", PROGRAM, log_url, "crash", cwd=tmp_path)
     assert run(release, "-c", PROGRAM, log_url, "other", cwd=tmp_path) == "ran\n"
     run(present, "-c", PROGRAM, log_url, "deliver", cwd=tmp_path)
-    finisher = present if release == first else release  # 0.1.0 has no events
+    finisher = present if release == v0_1_0 else release  # 0.1.0 has no events
     assert run(finisher, "-c", PROGRAM, log_url, "finish", cwd=tmp_path) == "published\n"

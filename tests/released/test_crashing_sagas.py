@@ -35,10 +35,10 @@ asyncio.run(main())
 """
 
 
-def test_0_3_0_finishes_saga_with_noted_takeover(third, present, tmp_path):
-    assert not run(third, "-c", PROGRAM, "start", cwd=tmp_path)
+def test_0_3_0_finishes_saga_with_noted_takeover(v0_3_0, present, tmp_path):
+    assert not run(v0_3_0, "-c", PROGRAM, "start", cwd=tmp_path)
     assert not run(present, "-c", PROGRAM, "crash", cwd=tmp_path)
-    assert run(third, "-c", PROGRAM, "finish", cwd=tmp_path) == "published\n"
+    assert run(v0_3_0, "-c", PROGRAM, "finish", cwd=tmp_path) == "published\n"
 
 
 @pytest.mark.long

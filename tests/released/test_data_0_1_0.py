@@ -13,7 +13,7 @@ from syncpoint._operations.server.access.tokens import Principal, Role
 from syncpoint._operations.server.audit import AuditLog
 from tests.released.daemon import daemon
 from tests.released.processes import Process
-from tests.released.versions import FIRST, leave_shop_unfinished, run, unpack_data
+from tests.released.versions import RELEASE_0_1_0, leave_shop_unfinished, run, unpack_data
 from tests.support.servers.etcd import new_prefix
 
 COMMAND_SERVER = """
@@ -35,7 +35,12 @@ class Shop(Process):
         self.folder = folder
         self.variables = {"SHOP": str(folder), "SHOP_LOG": log, "SHOP_MENDED": "yes"}
         super().__init__(
-            version, "-c", COMMAND_SERVER, cwd=folder, variables=self.variables, programs=FIRST
+            version,
+            "-c",
+            COMMAND_SERVER,
+            cwd=folder,
+            variables=self.variables,
+            programs=RELEASE_0_1_0,
         )
 
     @property
@@ -54,7 +59,7 @@ class Shop(Process):
         """Recover in-doubt transactions from the log, then resolve those that need an operator."""
         assert self.json("sagas", "show", "sleeping")["state"] == "RUNNING"
         self.cli("sagas", "resume", "parked", "--reason", "the code is mended")
-        run(self.version, FIRST / "finish.py", cwd=self.folder, variables=self.variables)
+        run(self.version, RELEASE_0_1_0 / "finish.py", cwd=self.folder, variables=self.variables)
         ids = self.ids
         needs_attention = {row["transaction"] for row in self.json("list")["transactions"]}
         assert needs_attention == {ids["quarantined"], ids["broken"]}
@@ -79,25 +84,25 @@ def test_data_of_0_1_0_is_finished_in_sqlite(shop: Shop) -> None:
 
 @pytest.mark.long
 def test_data_of_0_1_0_is_finished_in_etcd(
-    first: Path, present: Path, etcd: Any, tmp_path: Path
+    v0_1_0: Path, present: Path, etcd: Any, tmp_path: Path
 ) -> None:
     log = etcd.url(new_prefix())
-    leave_shop_unfinished(first, tmp_path, SHOP_LOG=log)
+    leave_shop_unfinished(v0_1_0, tmp_path, SHOP_LOG=log)
     with Shop(present, tmp_path, log) as shop:
         shop.finish()
 
 
 @pytest.mark.long
-def test_shop_of_0_2_0_is_finished(second: Path, present: Path, tmp_path: Path) -> None:
+def test_shop_of_0_2_0_is_finished(v0_2_0: Path, present: Path, tmp_path: Path) -> None:
     """Covers what the depot lacks: parked sagas, incidents, operator decisions, the audit log."""
-    leave_shop_unfinished(second, tmp_path)
+    leave_shop_unfinished(v0_2_0, tmp_path)
     with Shop(present, tmp_path) as shop:
         shop.finish()
         shop.cli("audit", "verify")
         assert [token["name"] for token in shop.json("token", "list")] == ["ann"]
 
 
-def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop, first: Path) -> None:
+def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop, v0_1_0: Path) -> None:
     audited = shop.json("audit", "list")
     assert [row["action"] for row in audited] == ["revoke token"] * 2 + ["create token"] * 4
     with daemon(shop.version, shop.folder) as client:
@@ -110,7 +115,7 @@ def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop, first: Path) -> N
     (file,) = shop.folder.glob("*.access/audit.jsonl")
     ann = Principal("ann", Role.RESOLVER, "token")
     AuditLog(file).write(ann, "abort-many", "all", "the host is gone", targets=["t1", "t2"])
-    with Shop(first, shop.folder) as old_shop:
+    with Shop(v0_1_0, shop.folder) as old_shop:
         old_shop.cli("token", "revoke", "eve")
         assert old_shop.json("audit", "list")[2]["action"] == "abort-many"
         old_shop.cli("audit", "verify")

@@ -1,4 +1,4 @@
-"""The present code finishes the work that killed processes of a release left in each backend."""
+"""The present code finishes the work that killed processes of 0.2.0 and later left in each log."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tests.released.scenario_0_2_0 import check_takeover
 from tests.support.marks import long
 
 BACKENDS = ("sqlite", "postgresql", "paxos", "zookeeper", "consul", "etcd")
-SAMPLE = (("second", "sqlite"), ("third", "postgresql"))
-RELEASES = ("second", "third", "fourth", "fifth")
+SAMPLE = (("0.2.0", "sqlite"), ("0.3.0", "postgresql"))
+RELEASES = ("0.2.0", "0.3.0", "0.4.0", "0.5.0")
 CASES = [(release, backend) for release in RELEASES for backend in BACKENDS]
 
 

@@ -12,12 +12,12 @@ from tests.released.scenario_0_3_0 import (
     restore_rooms,
     run_hotel,
 )
-from tests.released.versions import THIRD, unpack_data
+from tests.released.versions import RELEASE_0_3_0, unpack_data
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_data_of_0_3_0_is_finished(variant, present, mysql_database, tmp_path):
-    folder = unpack_data(tmp_path, THIRD) / variant
+    folder = unpack_data(tmp_path, RELEASE_0_3_0) / variant
     stored = b"".join(path.read_bytes() for path in folder.glob("log.db*") if path.is_file())
     assert (b"private" in stored) == (variant == "plain")
     rooms = restore_rooms(mysql_database.server, folder)
@@ -28,7 +28,7 @@ def test_data_of_0_3_0_is_finished(variant, present, mysql_database, tmp_path):
 
 @pytest.mark.long
 def test_data_of_0_3_0_is_not_finished_without_its_markers(present, mysql_database, tmp_path):
-    folder = unpack_data(tmp_path, THIRD) / "plain"
+    folder = unpack_data(tmp_path, RELEASE_0_3_0) / "plain"
     rooms = restore_rooms(mysql_database.server, folder)
     for (branch,) in rooms.query("SELECT branch FROM syncpoint_marker"):
         rooms.query("DELETE FROM syncpoint_marker WHERE branch = %s", [branch])
@@ -38,9 +38,9 @@ def test_data_of_0_3_0_is_not_finished_without_its_markers(present, mysql_databa
 
 @pytest.mark.long
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_0_3_0_finishes_hotel_of_present_code(variant, third, present, mysql_database, tmp_path):
+def test_0_3_0_finishes_hotel_of_present_code(variant, v0_3_0, present, mysql_database, tmp_path):
     run_hotel(present, LEAVE, tmp_path / variant, mysql_database)
     runner = FINISH_WITHOUT_JWT_CONFLICTS
-    output = run_hotel(third, FINISH, tmp_path / variant, mysql_database, runner)
+    output = run_hotel(v0_3_0, FINISH, tmp_path / variant, mysql_database, runner)
     assert output == "jwt not compared: paid\njwt not compared: pay decided\ndone\n"
     assert mysql_database.prepared() == []

@@ -8,18 +8,18 @@ import pytest
 
 from tests.released.scenario_0_4_0 import RECORDED, WITHOUT_BACKUP, Bakery
 from tests.released.service import BACKUP_LOGS
-from tests.released.versions import FOURTH, unpack_data
+from tests.released.versions import RELEASE_0_4_0, unpack_data
 
 
 def test_log_of_0_4_0_is_finished(tested_version, tmp_path):
-    bakery = Bakery(unpack_data(tmp_path, FOURTH) / WITHOUT_BACKUP, **RECORDED)
-    bakery.finish(tested_version(FOURTH))
+    bakery = Bakery(unpack_data(tmp_path, RELEASE_0_4_0) / WITHOUT_BACKUP, **RECORDED)
+    bakery.finish(tested_version(RELEASE_0_4_0))
 
 
 @pytest.mark.parametrize("log", BACKUP_LOGS)
 def test_backup_of_0_4_0_is_restored_and_finished(log, tested_version, postgres_server, tmp_path):
-    version = tested_version(FOURTH)
-    bakery = Bakery(unpack_data(tmp_path, FOURTH) / log, **RECORDED)
+    version = tested_version(RELEASE_0_4_0)
+    bakery = Bakery(unpack_data(tmp_path, RELEASE_0_4_0) / log, **RECORDED)
     bakery.add_databases(postgres_server, f"t{secrets.token_hex(6)}", log)
     bakery.restore(version)
     bakery.finish(version)

@@ -10,17 +10,17 @@ import pytest
 from syncpoint.coordinator.log.registers import open_existing_log
 from tests.released.scenario_0_5_0 import RESTORED, SHORT_RETENTION, Billing
 from tests.released.service import BACKUP_LOGS
-from tests.released.versions import FIFTH, unpack_data
+from tests.released.versions import RELEASE_0_5_0, unpack_data
 from tests.support.marks import long_except
 
 
 @pytest.fixture
 def data(tmp_path):
-    return unpack_data(tmp_path, FIFTH)
+    return unpack_data(tmp_path, RELEASE_0_5_0)
 
 
 def test_restored_log_of_0_5_0_is_finished(tested_version, data):
-    Billing(data / RESTORED).finish(tested_version(FIFTH))
+    Billing(data / RESTORED).finish(tested_version(RELEASE_0_5_0))
 
 
 async def test_restored_log_of_0_5_0_keeps_its_new_id(data):
@@ -31,7 +31,7 @@ async def test_restored_log_of_0_5_0_keeps_its_new_id(data):
 
 @pytest.mark.parametrize("log", long_except(BACKUP_LOGS, "postgresql"))
 def test_backup_of_0_5_0_is_restored_and_finished(log, tested_version, postgres_server, data):
-    version = tested_version(FIFTH)
+    version = tested_version(RELEASE_0_5_0)
     billing = Billing(data / log, RETENTION=SHORT_RETENTION)
     billing.add_databases(postgres_server, f"t{secrets.token_hex(6)}", log)
     billing.restore(version, "--no-comments")

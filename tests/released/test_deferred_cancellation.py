@@ -67,14 +67,14 @@ def shop(tmp_path):
     return lambda version, action: run(version, program, action, cwd=tmp_path)
 
 
-@pytest.mark.parametrize("release", [long("first"), long("second"), "third"], indirect=True)
+@pytest.mark.parametrize("release", [long("0.1.0"), long("0.2.0"), "0.3.0"], indirect=True)
 def test_saga_of_release_replays_its_lost_cancellation_and_raises_the_next(shop, release, present):
     shop(release, "start")
     assert shop(present, "finish") == "lost raised\n"
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["first", "second", "third"], indirect=True)
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
 def test_raised_cancellation_is_left_alone_by_release(shop, release, present):
     shop(present, "start")
     assert shop(release, "watch") == ""

@@ -27,7 +27,7 @@ with shop.blocking:
 """
 
 
-async def test_release_0_5_0_finishes_ordinary_slow_commit(fifth, database, tmp_path):
+async def test_release_0_5_0_finishes_ordinary_slow_commit(v0_5_0, database, tmp_path):
     log = f"sqlite:///{tmp_path}/log.db"
     accounts = PostgreSQL("accounts", database)
     shop = Coordinator(log, cluster="shop", participants=[accounts])
@@ -36,11 +36,11 @@ async def test_release_0_5_0_finishes_ordinary_slow_commit(fifth, database, tmp_
         async with crash_at(shop, "decide:after"), shop.transaction() as transaction:
             await (await accounts.connection()).execute(TAKE)
     arguments = "-c", ABORT, log, database, transaction.id_in_logs
-    assert run(fifth, *arguments, cwd=tmp_path) == "COMMITTED\n"
+    assert run(v0_5_0, *arguments, cwd=tmp_path) == "COMMITTED\n"
     assert query(database, BALANCE) == [(99,)]
 
 
-async def test_release_0_5_0_does_not_abort_delegated_commit(fifth, database, tmp_path):
+async def test_release_0_5_0_does_not_abort_delegated_commit(v0_5_0, database, tmp_path):
     log = f"sqlite:///{tmp_path}/log.db"
     accounts = PostgreSQL("accounts", database)
     shop = Coordinator(log, cluster="shop", participants=[accounts])
@@ -49,11 +49,11 @@ async def test_release_0_5_0_does_not_abort_delegated_commit(fifth, database, tm
         async with crash_at(shop, "one-phase:after"), shop.transaction() as transaction:
             await (await accounts.connection()).execute(f"{TAKE}; NOTIFY jobs")
     arguments = "-c", ABORT, log, database, transaction.id_in_logs
-    assert run(fifth, *arguments, cwd=tmp_path) == "UNDECIDED\n"
+    assert run(v0_5_0, *arguments, cwd=tmp_path) == "UNDECIDED\n"
     await shop.open(sweep=False)
     try:
         await shop.recover()
         assert await shop.status(transaction.id_in_logs) is Status.COMMITTED
     finally:
         await shop.close()
-    assert run(fifth, *arguments, cwd=tmp_path) == "COMMITTED\n"
+    assert run(v0_5_0, *arguments, cwd=tmp_path) == "COMMITTED\n"

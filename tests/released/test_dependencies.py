@@ -11,7 +11,14 @@ from pathlib import Path
 import pytest
 
 from tests.released.dependencies import install_dependencies
-from tests.released.versions import FIFTH, FIRST, FOURTH, SECOND, THIRD, run
+from tests.released.versions import (
+    RELEASE_0_1_0,
+    RELEASE_0_2_0,
+    RELEASE_0_3_0,
+    RELEASE_0_4_0,
+    RELEASE_0_5_0,
+    run,
+)
 
 VERSIONS = """
 import importlib.metadata, json, sys, psycopg
@@ -23,11 +30,11 @@ print(json.dumps(versions | {"psycopg": psycopg.__version__}))
 @pytest.mark.parametrize(
     ("release", "recorded", "reported"),
     [
-        ("first", FIRST, "0.1.0"),
-        ("second", SECOND, "0.2.0"),
-        ("third", THIRD, "0.2.0"),
-        ("fourth", FOURTH, "0.4.0"),
-        ("fifth", FIFTH, "0.5.0"),
+        ("0.1.0", RELEASE_0_1_0, "0.1.0"),
+        ("0.2.0", RELEASE_0_2_0, "0.2.0"),
+        ("0.3.0", RELEASE_0_3_0, "0.2.0"),
+        ("0.4.0", RELEASE_0_4_0, "0.4.0"),
+        ("0.5.0", RELEASE_0_5_0, "0.5.0"),
     ],
     indirect=["release"],
 )

@@ -40,7 +40,7 @@ LOGS = ("sqlite", "postgresql", "paxos", "etcd", "zookeeper", "consul")
 
 @pytest.mark.parametrize("log_url", LOGS, indirect=True)
 def test_names_after_kill_and_with_0_2_0(
-    log_url, database, second_database, second, present, tmp_path, capsys
+    log_url, database, second_database, v0_2_0, present, tmp_path, capsys
 ):
     config = tmp_path / "syncpoint.toml"
     tables = ""
@@ -54,7 +54,7 @@ def test_names_after_kill_and_with_0_2_0(
         assert main([*words, "--config", str(config)]) == 0
         return capsys.readouterr().out
 
-    run(second, "bank.py", "old", "", cwd=tmp_path)
+    run(v0_2_0, "bank.py", "old", "", cwd=tmp_path)
     run(present, "bank.py", "undecided", "decide:before", cwd=tmp_path, codes=[-9])
     run(present, "bank.py", "decided", "commit:before", cwd=tmp_path, codes=[-9])
     rows = json.loads(command("list", "--all", "--json"))["transactions"]
@@ -67,7 +67,7 @@ def test_names_after_kill_and_with_0_2_0(
     assert "transfer (bank), key undecided" in command("list")
     assert "order=17" in command("show", rows[2]["transaction"])
 
-    run(second, "-m", "syncpoint", "recover", "--wait", "30", cwd=tmp_path)
+    run(v0_2_0, "-m", "syncpoint", "recover", "--wait", "30", cwd=tmp_path)
     assert gids(database) == gids(second_database) == []
     for url in (database, second_database):
         assert query(url, "SELECT count(*) FROM booking") == [(2,)]

@@ -43,10 +43,10 @@ asyncio.run(main(*sys.argv[1:]))
 @pytest.mark.parametrize(
     ("release", "log_url"),
     [
-        *((release, "sqlite") for release in ("first", "second", "third")),
-        ("first", "etcd"),
-        ("second", "postgresql"),
-        *(("third", log) for log in ("postgresql", "consul", "zookeeper", "paxos")),
+        *((release, "sqlite") for release in ("0.1.0", "0.2.0", "0.3.0")),
+        ("0.1.0", "etcd"),
+        ("0.2.0", "postgresql"),
+        *(("0.3.0", log) for log in ("postgresql", "consul", "zookeeper", "paxos")),
     ],
     indirect=True,
 )

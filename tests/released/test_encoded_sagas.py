@@ -35,10 +35,10 @@ asyncio.run(main())
 """
 
 
-def test_0_2_0_leaves_encoded_saga_alone(second, tmp_path):
+def test_0_2_0_leaves_encoded_saga_alone(v0_2_0, tmp_path):
     clinic = Clinic(tmp_path, aes_codec(OLD_KEY))
     asyncio.run(clinic.start())
     before = stored_values(tmp_path)
-    assert "a newer version wrote it" in versions.run(second, "-c", WORKER, cwd=tmp_path)
+    assert "a newer version wrote it" in versions.run(v0_2_0, "-c", WORKER, cwd=tmp_path)
     assert len(stored_values(tmp_path)) == len(before)
     assert asyncio.run(clinic.finish()) == RESULT

@@ -42,7 +42,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize(
-    ("release", "log_url"), [("second", "sqlite"), ("third", "postgresql")], indirect=True
+    ("release", "log_url"), [("0.2.0", "sqlite"), ("0.3.0", "postgresql")], indirect=True
 )
 def test_release_refuses_enqueued_saga(release, present, log_url, tmp_path):
     run(present, "-c", PROGRAM, log_url, "enqueue", cwd=tmp_path)
@@ -94,9 +94,9 @@ asyncio.run(main())
 """
 
 
-def test_0_4_0_reads_aliases_zones_optional_variables_and_cancellations(fourth, present, tmp_path):
+def test_0_4_0_reads_aliases_zones_optional_variables_and_cancellations(v0_4_0, present, tmp_path):
     run(present, "-c", REPORTS, "write", cwd=tmp_path)
-    output = run(fourth, "-c", REPORTS, "read", cwd=tmp_path)
+    output = run(v0_4_0, "-c", REPORTS, "read", cwd=tmp_path)
     assert output.split() == ["15", "Asia/Tokyo", "UTC", "COMPENSATED"]
 
 
@@ -138,9 +138,9 @@ asyncio.run(main())
 """
 
 
-def test_0_4_0_finishes_the_backlog_of_a_limit(fourth, present, tmp_path):
+def test_0_4_0_finishes_the_backlog_of_a_limit(v0_4_0, present, tmp_path):
     output = run(present, "-c", BACKLOG, "write", cwd=tmp_path)
-    output += run(fourth, "-c", BACKLOG, "read", cwd=tmp_path)
+    output += run(v0_4_0, "-c", BACKLOG, "read", cwd=tmp_path)
     assert sorted(map(int, output.split())) == list(range(600))
 
 
@@ -188,9 +188,9 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("form", ["plain", "encoded"])
-def test_0_5_0_runs_sagas_with_a_head_start_and_not_early(fifth, present, tmp_path, form):
+def test_0_5_0_runs_sagas_with_a_head_start_and_not_early(v0_5_0, present, tmp_path, form):
     run(present, "-c", HEAD_STARTS, "write", form, cwd=tmp_path)
-    assert run(fifth, "-c", HEAD_STARTS, "read", form, cwd=tmp_path).split() == ["True"] * 3
+    assert run(v0_5_0, "-c", HEAD_STARTS, "read", form, cwd=tmp_path).split() == ["True"] * 3
 
 
 START_RECORD = """
@@ -201,6 +201,6 @@ print(starts.build_start("job", "order-1", "01900000-0000-7000-8000-000000000000
 """
 
 
-def test_start_record_without_a_head_start_equals_that_of_0_5_0(fifth, present, tmp_path):
-    expected = run(fifth, "-c", START_RECORD, cwd=tmp_path)
+def test_start_record_without_a_head_start_equals_that_of_0_5_0(v0_5_0, present, tmp_path):
+    expected = run(v0_5_0, "-c", START_RECORD, cwd=tmp_path)
     assert run(present, "-c", START_RECORD, cwd=tmp_path) == expected

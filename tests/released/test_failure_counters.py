@@ -24,12 +24,12 @@ print(msgspec.json.decode(sys.argv[2], type=Beat).tally.committed)
 """
 
 
-def test_release_0_2_0_ignores_failure_counters(second, tmp_path):
+def test_release_0_2_0_ignores_failure_counters(v0_2_0, tmp_path):
     event = ParticipantResponded(0, ParticipantStatus.COMPENSATING, "refused", attempts=16)
     entry = journal.encode(journal.LRAEntry(b"token", 1, (), (event,)), "run", 3)
     counters = MemberCounters(committed=7, sagas=SagaCounters({"completed": 1}, {"step": 2}))
     heartbeat = msgspec.json.encode(Heartbeat(1, 1, tally=counters)).decode()
-    assert run(second, "-c", PROGRAM, entry.hex(), heartbeat, cwd=tmp_path).split() == [
+    assert run(v0_2_0, "-c", PROGRAM, entry.hex(), heartbeat, cwd=tmp_path).split() == [
         "refused",
         "7",
     ]
@@ -42,9 +42,9 @@ print(msgspec.json.encode(msgspec.json.decode(sys.argv[1], type=SagaCounters)).d
 """
 
 
-def test_release_0_3_0_ignores_undeclared_error_counters(third, tmp_path):
+def test_release_0_3_0_ignores_undeclared_error_counters(v0_3_0, tmp_path):
     counters = msgspec.json.encode(SagaCounters({"completed": 1}, undeclared={"order": 2}))
-    rewritten = run(third, "-c", REWRITE, counters.decode(), cwd=tmp_path)
+    rewritten = run(v0_3_0, "-c", REWRITE, counters.decode(), cwd=tmp_path)
     assert msgspec.json.decode(rewritten, type=SagaCounters) == SagaCounters({"completed": 1})
 
 
@@ -62,14 +62,14 @@ print(history.spans[0].quantile(0.5))
 """
 
 
-def test_latency_histograms_are_exchanged_with_release_0_3_0(third, tmp_path):
+def test_latency_histograms_are_exchanged_with_release_0_3_0(v0_3_0, tmp_path):
     stats, history, sent = CoordinatorStats(), TimeSeries(), []
     for _ in range(2):
         stats.durations.add(45)
         stats.failed += 1
         heartbeat = Heartbeat(1, 1, tally=stats.heartbeat_counters(), stalled=3, slot_wait=6)
         sent.append(msgspec.json.encode(heartbeat).decode())
-    *received, median = run(third, "-c", LATENCY, *sent, cwd=tmp_path).split()
+    *received, median = run(v0_3_0, "-c", LATENCY, *sent, cwd=tmp_path).split()
     for text in received:
         history.add({"old": msgspec.json.decode(text, type=Heartbeat)}, 0, 0)
     assert (float(median), history.spans[0].quantile(0.5)) == (10, 15)

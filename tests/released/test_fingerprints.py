@@ -43,18 +43,18 @@ with coordinator.blocking:
 
 
 @pytest.mark.long
-def test_fingerprints_with_unsaved_objects_match_in_both_directions(third, present, tmp_path):
+def test_fingerprints_with_unsaved_objects_match_in_both_directions(v0_3_0, present, tmp_path):
     def call(version, *calls):
         return run(version, "-c", PROGRAM, *calls, cwd=tmp_path).split()
 
-    assert call(third, "old 5 ann") == ["5"]
+    assert call(v0_3_0, "old 5 ann") == ["5"]
     assert call(present, "old 5 ann", "old 5 bob", "new 7 ann") == ["5", "conflict", "7"]
-    assert call(third, "new 7 ann", "new 7 bob", "new 8 ann") == ["7", "conflict", "7"]
+    assert call(v0_3_0, "new 7 ann", "new 7 bob", "new 8 ann") == ["7", "conflict", "7"]
     assert call(present, "old 6 ann", "new 8 ann") == ["5", "conflict"]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["third", "fourth"], indirect=True)
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"], indirect=True)
 def test_fingerprints_with_the_current_time_match_in_both_directions(release, present, tmp_path):
     for key, writer, reader in ("old", release, present), ("new", present, release):
         now = str(int(time.time()))
@@ -92,26 +92,26 @@ with coordinator.blocking:
 """
 
 
-def test_fingerprints_with_secrets_match_in_both_directions(third, present, tmp_path):
+def test_fingerprints_with_secrets_match_in_both_directions(v0_3_0, present, tmp_path):
     def call(version, *groups):
         calls = [group.format(name) for group in groups for name in ("ssn", "jwt", "long", "url")]
         return run(version, "-c", SECRET_PROGRAM, *calls, cwd=tmp_path).split()
 
     old, new = "old-{0} 5 {0} canary", "new-{0} 7 {0} canary"
     changed = [text for call in (old, new) for text in (f"{call}2", call.replace(" {0}", "0 {0}"))]
-    assert call(third, old) == ["5"] * 4
+    assert call(v0_3_0, old) == ["5"] * 4
     assert call(present, old, new, new, *changed) == ["5"] * 4 + ["7"] * 8 + ["conflict"] * 16
-    assert call(third, new) == ["7"] * 4
+    assert call(v0_3_0, new) == ["7"] * 4
 
 
 @pytest.mark.long
-def test_old_release_still_compares_calls_whose_secrets_it_masks(third, present, tmp_path):
+def test_old_release_still_compares_calls_whose_secrets_it_masks(v0_3_0, present, tmp_path):
     def call(version, *calls):
         return run(version, "-c", SECRET_PROGRAM, *calls, cwd=tmp_path).split()
 
     assert call(present, "a 5 password canary") == ["5"]
     calls = "a 5 password canary", "a 6 password canary", "a 5 password other"
-    assert call(third, *calls) == ["5", "conflict", "conflict"]
+    assert call(v0_3_0, *calls) == ["5", "conflict", "conflict"]
 
 
 REQUIRED_PROGRAM = """
@@ -134,14 +134,14 @@ with coordinator.blocking:
 """
 
 
-def test_old_release_compares_arguments_beside_required_secrets(third, present, tmp_path):
+def test_old_release_compares_arguments_beside_required_secrets(v0_3_0, present, tmp_path):
     def call(version, *calls):
         return run(version, "-c", REQUIRED_PROGRAM, *calls, cwd=tmp_path).split()
 
     same, changed = "5 canary canary", ("6 canary canary", "5 canary canary note")
     secrets = "5 other canary", "5 canary other"
     assert call(present, same, same, *changed, *secrets) == ["5"] * 2 + ["conflict"] * 4
-    assert call(third, same, *changed, *secrets) == ["5", "conflict", "conflict", "5", "5"]
+    assert call(v0_3_0, same, *changed, *secrets) == ["5", "conflict", "conflict", "5", "5"]
 
 
 ORIGIN_PROGRAM = """
@@ -170,7 +170,7 @@ with coordinator.blocking:
 
 
 @pytest.mark.parametrize(
-    "release", long_except(("first", "second", "third", "fourth", "fifth"), "fifth"), indirect=True
+    "release", long_except(("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"), "0.5.0"), indirect=True
 )
 def test_keys_of_two_services_are_shared_in_both_directions(release, present, tmp_path):
     def call(version, *arguments):
@@ -185,7 +185,7 @@ def test_keys_of_two_services_are_shared_in_both_directions(release, present, tm
     assert call(release, "billing", "new") == ["shipping"]
 
 
-def test_key_is_stored_as_0_5_0_stores_it(fifth, present, tmp_path):
+def test_key_is_stored_as_0_5_0_stores_it(v0_5_0, present, tmp_path):
     program = f"""{ORIGIN_PROGRAM}
     from syncpoint.coordinator.log.base import KEY_SPACE
     from syncpoint.coordinator.model import Claim
@@ -195,6 +195,6 @@ def test_key_is_stored_as_0_5_0_stores_it(fifth, present, tmp_path):
 
     print(coordinator.blocking.run(read_key()).attachment)
 """
-    old = run(fifth, "-c", program, "billing", "old", cwd=tmp_path)
+    old = run(v0_5_0, "-c", program, "billing", "old", cwd=tmp_path)
     assert '"billing"' in old
     assert run(present, "-c", program, "billing", "new", cwd=tmp_path) == old

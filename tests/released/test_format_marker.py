@@ -108,24 +108,24 @@ def shop(tmp_path):
     return lambda version, *arguments: run(version, program, *arguments, cwd=tmp_path)
 
 
-def test_pivot_held_for_an_overdue_timeout_is_left_alone_by_0_2_0(shop, second, present):
+def test_pivot_held_for_an_overdue_timeout_is_left_alone_by_0_2_0(shop, v0_2_0, present):
     assert shop(present, "outage", "timeout") == ""
-    assert shop(second, "watch", "timeout") == ""
+    assert shop(v0_2_0, "watch", "timeout") == ""
     assert shop(present, "finish", "timeout") == "expired\n"
 
 
 @pytest.mark.parametrize("kind", ["transactional", "transactional_sync", "barrier", "barrier_sync"])
-def test_committed_exact_result_is_left_alone_by_0_2_0(shop, second, present, kind, request):
+def test_committed_exact_result_is_left_alone_by_0_2_0(shop, v0_2_0, present, kind, request):
     urls = []
     if kind.startswith("barrier"):
         urls.append(postgres.new_database(request.getfixturevalue("postgres_server")))
         postgres.query(urls[0], request.getfixturevalue("depot_schema"))
     shop(present, "crash", kind, *urls)
-    assert shop(second, "watch", kind, *urls) == ""
+    assert shop(v0_2_0, "watch", kind, *urls) == ""
     assert shop(present, "finish", kind, *urls) == "Europe/Lisbon\n"
 
 
-def test_exact_recorded_result_raises_in_0_2_0(shop, second, present):
+def test_exact_recorded_result_raises_in_0_2_0(shop, v0_2_0, present):
     assert shop(present, "quote", "key") == "quoted\nEurope/Lisbon\n"
-    assert shop(second, "quote", "key").startswith("the recorded result of quote() does not fit")
+    assert shop(v0_2_0, "quote", "key").startswith("the recorded result of quote() does not fit")
     assert shop(present, "quote", "key") == "Europe/Lisbon\n"

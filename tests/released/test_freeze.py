@@ -38,11 +38,11 @@ WAITING = (
 @pytest.mark.parametrize(
     ("release", "log_url"),
     [
-        ("third", "postgresql"),
-        long("third", "sqlite"),
-        long("third", "etcd"),
-        long("second", "postgresql"),
-        long("second", "sqlite"),
+        ("0.3.0", "postgresql"),
+        long("0.3.0", "sqlite"),
+        long("0.3.0", "etcd"),
+        long("0.2.0", "postgresql"),
+        long("0.2.0", "sqlite"),
     ],
     indirect=True,
 )

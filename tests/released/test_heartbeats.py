@@ -16,7 +16,7 @@ from tests.support.waiting import until
 pytestmark = [
     pytest.mark.parametrize("log_url", ["postgresql", long("paxos")], indirect=True),
     pytest.mark.parametrize(
-        "release", long_except(("second", "third", "fourth"), "third"), indirect=True
+        "release", long_except(("0.2.0", "0.3.0", "0.4.0"), "0.3.0"), indirect=True
     ),
 ]
 

@@ -44,7 +44,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("log_url", ["sqlite", "etcd"], indirect=True)
 def test_idempotency_keys_work_across_versions(
-    first: Path, present: Path, tmp_path: Path, log_url: str
+    v0_1_0: Path, present: Path, tmp_path: Path, log_url: str
 ) -> None:
     (tmp_path / "program.py").write_text(PROGRAM)
 
@@ -52,10 +52,10 @@ def test_idempotency_keys_work_across_versions(
         return run(version, "program.py", log_url, *calls, cwd=tmp_path).splitlines()
 
     done, repeated = ["ann paid 5", "None"], ["ann paid 5", "AlreadyDecided"]
-    assert call(first, "pay-old-ann", "book-old-ann") == done
+    assert call(v0_1_0, "pay-old-ann", "book-old-ann") == done
     keys = "pay-old-ann", "book-old-ann", "pay-new-ann", "book-new-ann"
     assert call(present, *keys) == [*repeated, *done]
-    assert call(first, *keys) == repeated * 2
+    assert call(v0_1_0, *keys) == repeated * 2
     assert call(present, *keys, "pay-new-bob", "book-new-bob") == [
         *repeated * 2,
         *["AnotherRequest"] * 2,

@@ -44,7 +44,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize(
     ("release", "log_url"),
-    [("second", "sqlite"), ("third", "postgresql")],
+    [("0.2.0", "sqlite"), ("0.3.0", "postgresql")],
     indirect=True,
 )
 def test_release_continues_saga_that_waited_for_limit(release, present, log_url, tmp_path):

@@ -58,7 +58,7 @@ async def find_hidden_waits(log_url):
 
 
 @pytest.mark.parametrize("log_url", long_except(LOGS, "sqlite"), indirect=True)
-async def test_old_member_ignores_waits_and_is_named_by_check(log_url, third, tmp_path):
+async def test_old_member_ignores_waits_and_is_named_by_check(log_url, v0_3_0, tmp_path):
     (tmp_path / "syncpoint.toml").write_text(f'cluster = "shop"\nlog = "{log_url}"\n')
     switched_off = Coordinator(log_url, cluster="shop", settings=Settings(deadlock_timeout=0))
     async with Coordinator(log_url, cluster="shop") as new:
@@ -68,7 +68,7 @@ async def test_old_member_ignores_waits_and_is_named_by_check(log_url, third, tm
             subprocess.Popen,
             command("-c", SERVICE),
             cwd=tmp_path,
-            env=environment(third),
+            env=environment(v0_3_0),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -87,7 +87,7 @@ async def test_old_member_ignores_waits_and_is_named_by_check(log_url, third, tm
 
 @pytest.mark.long
 @pytest.mark.parametrize("log_url", LOGS, indirect=True)
-@pytest.mark.parametrize("release", ["third", "present"], indirect=True)
+@pytest.mark.parametrize("release", ["0.3.0", "present"], indirect=True)
 def test_waits_of_crashed_member_disturb_neither_check_nor_copy(
     log_url, release, present, tmp_path
 ):
@@ -102,8 +102,8 @@ def test_waits_of_crashed_member_disturb_neither_check_nor_copy(
 
 
 @pytest.mark.long
-def test_old_caller_reads_votes_that_carry_a_cycle(third, tmp_path):
+def test_old_caller_reads_votes_that_carry_a_cycle(v0_3_0, tmp_path):
     secret = "sixteen characters"
     votes = VotesMessage("a1", refusal="deadlock", retryable=True, cycle=(CycleMember("pay"),))
     header = MessageSigner(secret).sign(votes)
-    assert run(third, "-c", READ_VOTES, secret, header, cwd=tmp_path) == "deadlock True\n"
+    assert run(v0_3_0, "-c", READ_VOTES, secret, header, cwd=tmp_path) == "deadlock True\n"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.released.manual import TIMEOUT, assemble_project, run_tests
-from tests.released.versions import FIFTH, FOURTH, HERE
+from tests.released.versions import HERE, RELEASE_0_4_0, RELEASE_0_5_0
 from tests.support.marks import long
 
 HOWTO = "tests/integration/howto"
@@ -57,9 +57,9 @@ PARTS = {
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
 CASES = [
-    (FIFTH.name, "guides"),
-    *(long(FIFTH.name, part) for part in PARTS if part != "guides"),
-    *(long(FOURTH.name, part) for part in ("guides", "frameworks")),
+    (RELEASE_0_5_0.name, "guides"),
+    *(long(RELEASE_0_5_0.name, part) for part in PARTS if part != "guides"),
+    *(long(RELEASE_0_4_0.name, part) for part in ("guides", "frameworks")),
 ]
 
 

@@ -229,9 +229,9 @@ classes = [
 """
 
 
-def test_pickles_of_0_1_0_resolve_to_the_current_classes(first, present, tmp_path):
+def test_pickles_of_0_1_0_resolve_to_the_current_classes(v0_1_0, present, tmp_path):
     dump = "pathlib.Path('classes').write_bytes(pickle.dumps(classes)); print(NAMES)"
-    names = run(first, "-c", f"NAMES = {{}}{PUBLIC_CLASSES}{dump}", cwd=tmp_path)
+    names = run(v0_1_0, "-c", f"NAMES = {{}}{PUBLIC_CLASSES}{dump}", cwd=tmp_path)
     load = "assert classes and pickle.loads(pathlib.Path('classes').read_bytes()) == classes"
     run(present, "-c", f"NAMES = {names}{PUBLIC_CLASSES}{load}", cwd=tmp_path)
 
@@ -283,9 +283,11 @@ def test_directory_without_init_coexists_with_the_aliases(present, tmp_path):
     run(present, "-c", program, cwd=tmp_path)
 
 
-def test_second_installation_on_the_path_is_not_taken_for_the_application(first, present, tmp_path):
+def test_second_installation_on_the_path_is_not_taken_for_the_application(
+    v0_1_0, present, tmp_path
+):
     program = (
-        f"import sys; sys.path += [{str(first)!r}, {str(ROOT)!r}]\n"
+        f"import sys; sys.path += [{str(v0_1_0)!r}, {str(ROOT)!r}]\n"
         "import saga, syncpoint\n"
         "assert saga.Sagas is syncpoint.Sagas\n"
     )

@@ -63,9 +63,9 @@ asyncio.run(main())
         ("succeed", "it is parked", "by hand", "reserve charge"),
     ],
 )
-async def test_0_2_0_worker_obeys(second, present, tmp_path, verb, old_outcome, outcome, calls):
+async def test_0_2_0_worker_obeys(v0_2_0, present, tmp_path, verb, old_outcome, outcome, calls):
     (tmp_path / "shop.py").write_text(WORKER)
-    old = asyncio.create_task(asyncio.to_thread(run, second, "shop.py", cwd=tmp_path))
+    old = asyncio.create_task(asyncio.to_thread(run, v0_2_0, "shop.py", cwd=tmp_path))
     called = tmp_path / "calls"
     await until(lambda: called.exists() and "charge" in called.read_text())
     async with Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop") as operator:
@@ -76,10 +76,10 @@ async def test_0_2_0_worker_obeys(second, present, tmp_path, verb, old_outcome, 
     assert called.read_text().split() == calls.split()
 
 
-async def test_0_2_0_daemon_obeys(second, tmp_path):
+async def test_0_2_0_daemon_obeys(v0_2_0, tmp_path):
     log = f"sqlite:///{tmp_path}/log.db"
     statuses = {"terminate": "FailedToClose", "succeed": "Closed", "retry": "Closed"}
-    with serve_participants() as participants, Daemon(second, tmp_path, log) as daemon:
+    with serve_participants() as participants, Daemon(v0_2_0, tmp_path, log) as daemon:
         participants.unavailable = set(statuses)
         ids = {verb: daemon.request("POST", "start").text for verb in statuses}
         async with Coordinator(log, cluster="shop") as operator:

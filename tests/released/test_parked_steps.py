@@ -42,13 +42,13 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("kind", ["plain", "pivot"])
-def test_old_worker_retries_a_parked_step_until_it_succeeds(present, fifth, tmp_path, kind):
+def test_old_worker_retries_a_parked_step_until_it_succeeds(present, v0_5_0, tmp_path, kind):
     def list_blockers():
         coordinator = Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop")
         return [blocker.kind for blocker in asyncio.run(find_blockers(coordinator, "0.5.0"))]
 
     assert "is parked" in run(present, "-c", PROGRAM, kind, "park", cwd=tmp_path)
     assert list_blockers() == ["parked-step"]
-    assert run(fifth, "-c", PROGRAM, kind, cwd=tmp_path) == "paid in attempt 4\n"
+    assert run(v0_5_0, "-c", PROGRAM, kind, cwd=tmp_path) == "paid in attempt 4\n"
     assert run(present, "-c", PROGRAM, kind, "park", cwd=tmp_path) == "paid in attempt 4\n"
     assert list_blockers() == []

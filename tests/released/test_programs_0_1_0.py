@@ -8,12 +8,12 @@ import pytest
 
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.released.versions import FIRST, run
+from tests.released.versions import RELEASE_0_1_0, run
 from tests.support.marks import long
 from tests.support.servers.kafka import new_topic, read_committed
 from tests.support.servers.postgres import new_database
 
-PROGRAMS = FIRST / "programs"
+PROGRAMS = RELEASE_0_1_0 / "programs"
 PYTEST = ("-m", "pytest", "-q", "-c", "/dev/null", "--rootdir", ".", "-o", "asyncio_mode=auto")
 
 
@@ -43,14 +43,14 @@ def test_kafka_programs(
 
 
 async def test_outbox_of_0_1_0_is_relayed(
-    first: Path, present: Path, databases: dict[str, str], broker: Brokers, tmp_path: Path
+    v0_1_0: Path, present: Path, databases: dict[str, str], broker: Brokers, tmp_path: Path
 ) -> None:
     topic = new_topic(broker)
     variables = {**databases, "TOPIC": topic, "KAFKA_SERVERS": broker.bootstrap_servers}
     command = ("-m", "coordinator", "outbox")
     app = ("events", "--app", "outbox:coordinator")
-    run(first, *command, "create", *app, cwd=tmp_path, variables=variables)
-    run(first, PROGRAMS / "outbox.py", cwd=tmp_path, variables=variables)
+    run(v0_1_0, *command, "create", *app, cwd=tmp_path, variables=variables)
+    run(v0_1_0, PROGRAMS / "outbox.py", cwd=tmp_path, variables=variables)
     run(present, *command, "relay", *app, "--once", cwd=tmp_path, variables=variables)
     (record,) = await read_committed(broker.bootstrap_servers, topic)
     assert (record.key, record.value) == (b"key", b"left")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.versions import SECOND, run
+from tests.released.versions import RELEASE_0_2_0, run
 from tests.support.marks import long_except
 from tests.support.servers import paxos, postgres
 from tests.support.servers.etcd import new_prefix
@@ -29,11 +29,14 @@ LOG_URLS = {
 @pytest.fixture
 def run_program(request: pytest.FixtureRequest, tmp_path: Path):
     on_release = os.environ.get("SYNCPOINT_TEST_ON_RELEASE")
-    version = request.getfixturevalue("second" if on_release else "present")
+    version = request.getfixturevalue("v0_2_0" if on_release else "present")
 
     def run_to_end(name: str, **variables: str) -> None:
-        program = SECOND / "programs" / f"{name}.py"
-        assert run(version, program, cwd=tmp_path, variables=variables, programs=SECOND) == "done\n"
+        program = RELEASE_0_2_0 / "programs" / f"{name}.py"
+        assert (
+            run(version, program, cwd=tmp_path, variables=variables, programs=RELEASE_0_2_0)
+            == "done\n"
+        )
 
     return run_to_end
 

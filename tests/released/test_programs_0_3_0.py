@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.released.versions import THIRD
+from tests.released.versions import RELEASE_0_3_0
 from tests.support.marks import long
 
 
@@ -21,18 +21,18 @@ from tests.support.marks import long
     ],
 )
 def test_sqlalchemy_sessions(run_program, program, server, drivers):
-    run_program(THIRD, program, *drivers.split(), server=server)
+    run_program(RELEASE_0_3_0, program, *drivers.split(), server=server)
 
 
 @pytest.mark.parametrize("server", ["postgresql", long("mysql")])
 def test_django_orm(run_program, server):
-    run_program(THIRD, "django_orm", server=server)
+    run_program(RELEASE_0_3_0, "django_orm", server=server)
 
 
 def test_driver_connections(run_program):
-    run_program(THIRD, "driver_connections", server="mysql")
+    run_program(RELEASE_0_3_0, "driver_connections", server="mysql")
 
 
 @pytest.mark.parametrize("program", ["own_adapter", "child_sagas", "names_and_labels"])
 def test_program_without_server(run_program, program):
-    run_program(THIRD, program)
+    run_program(RELEASE_0_3_0, program)

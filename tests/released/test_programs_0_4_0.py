@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.released.versions import FOURTH
+from tests.released.versions import RELEASE_0_4_0
 from tests.support.marks import long
 
 
@@ -17,9 +17,9 @@ from tests.support.marks import long
     ],
 )
 def test_auto_enlist(run_program, server, drivers):
-    run_program(FOURTH, "auto_enlist", *drivers.split(), server=server)
+    run_program(RELEASE_0_4_0, "auto_enlist", *drivers.split(), server=server)
 
 
 @pytest.mark.parametrize("server", ["postgresql", long("mysql")])
 def test_django_aliases(run_program, server):
-    run_program(FOURTH, "django_aliases", server=server)
+    run_program(RELEASE_0_4_0, "django_aliases", server=server)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.released.versions import FIFTH
+from tests.released.versions import RELEASE_0_5_0
 from tests.support.marks import long
 
 
@@ -17,9 +17,9 @@ from tests.support.marks import long
     ],
 )
 def test_strict_sessions(run_program, server, drivers):
-    run_program(FIFTH, "strict_sessions", *drivers.split(), server=server)
+    run_program(RELEASE_0_5_0, "strict_sessions", *drivers.split(), server=server)
 
 
 @pytest.mark.parametrize("server", ["postgresql", long("mysql")])
 def test_django_requests(run_program, server):
-    run_program(FIFTH, "django_requests", server=server)
+    run_program(RELEASE_0_5_0, "django_requests", server=server)

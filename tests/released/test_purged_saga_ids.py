@@ -42,14 +42,14 @@ asyncio.run(main(sys.argv[1], sys.argv[2:]))
 
 
 def test_saga_id_purged_by_0_1_0_does_not_run_again(
-    first: Path, present: Path, tmp_path: Path
+    v0_1_0: Path, present: Path, tmp_path: Path
 ) -> None:
     program = tmp_path / "pay.py"
     program.write_text(PROGRAM)
     assert run(present, program, "17", cwd=tmp_path) == "charged\n"
-    assert run(first, program, "18", "forget", cwd=tmp_path) == "charged\n2\n"
+    assert run(v0_1_0, program, "18", "forget", cwd=tmp_path) == "charged\n2\n"
     output = run(present, program, "17", cwd=tmp_path)
     assert "does not run again" in output and "charged" not in output
     # timing: 0.1.0 repeats the start, which cannot succeed, until its timeout
-    output = run(first, program, "17", cwd=tmp_path, variables={"START_TIMEOUT": "1"})
+    output = run(v0_1_0, program, "17", cwd=tmp_path, variables={"START_TIMEOUT": "1"})
     assert "start it again under the same id" in output and "charged" not in output

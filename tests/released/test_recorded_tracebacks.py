@@ -55,15 +55,15 @@ def show(present, directory):
     )
 
 
-@pytest.mark.parametrize("release", ["first", "second"], indirect=True)
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"], indirect=True)
 def test_release_continues_saga_with_tracebacks(release, present, program, tmp_path):
     program(present, "fail")
     assert "in charge" in show(present, tmp_path)["steps"][0]["traceback"]
     assert program(release, "finish") == "charged\n"
 
 
-def test_failures_of_0_2_0_are_shown_without_traceback(second, present, program, tmp_path):
-    program(second, "fail")
+def test_failures_of_0_2_0_are_shown_without_traceback(v0_2_0, present, program, tmp_path):
+    program(v0_2_0, "fail")
     (step,) = show(present, tmp_path)["steps"]
     assert step["failure_groups"][0]["count"] >= 3
     assert (step["traceback"], step["next_retry_ms"]) == ("", None)

@@ -130,10 +130,10 @@ async def orders(tmp_path):
         yield service
 
 
-async def test_0_5_0_returns_results_and_refusals_despite_optional_fields(orders, fifth):
+async def test_0_5_0_returns_results_and_refusals_despite_optional_fields(orders, v0_5_0):
     orders.tenant.set("acme")
     orders.request.set("unknown to the called service")
-    with orders.start_stock(fifth) as stock:
+    with orders.start_stock(v0_5_0) as stock:
         assert await orders.order("chair") == Reservation("1 medium chair acme")
         with pytest.raises(SagaCompensated) as compensated:
             await orders.order("piano")
@@ -142,7 +142,7 @@ async def test_0_5_0_returns_results_and_refusals_despite_optional_fields(orders
     assert compensated.value.__cause__.sku == "piano"
 
 
-async def test_0_5_0_wakes_an_unloaded_parent(orders, fifth, monkeypatch):
+async def test_0_5_0_wakes_an_unloaded_parent(orders, v0_5_0, monkeypatch):
     monkeypatch.setattr(engine, "UNLOAD_AFTER", 0.0)
     monkeypatch.setattr(engine, "UNLOAD_AFTER_PER_ENTRY", 0.0)
     handle = await orders.order.start("chair")
@@ -153,12 +153,12 @@ async def test_0_5_0_wakes_an_unloaded_parent(orders, fifth, monkeypatch):
         return parent.due_ms > worker.clock.now_ms() + 3_600_000
 
     await until(is_unloaded_for_an_hour)
-    with orders.start_stock(fifth):
+    with orders.start_stock(v0_5_0):
         assert await handle.result() == Reservation("1 medium chair")
 
 
-async def test_0_5_0_compensates_the_child_of_a_cancelled_parent(orders, fifth, tmp_path):
-    with orders.start_stock(fifth):
+async def test_0_5_0_compensates_the_child_of_a_cancelled_parent(orders, v0_5_0, tmp_path):
+    with orders.start_stock(v0_5_0):
         handle = await orders.order.start("slow")
         [child] = await until(lambda: orders.sagas.list(service="stock"))
         await orders.until_waiting(orders.sagas.handle(f"{child.id}@stock"))
@@ -169,14 +169,14 @@ async def test_0_5_0_compensates_the_child_of_a_cancelled_parent(orders, fifth, 
 
 
 @pytest.mark.long
-async def test_0_5_0_parks_the_arguments_that_the_rollback_check_lists(orders, fifth, present):
+async def test_0_5_0_parks_the_arguments_that_the_rollback_check_lists(orders, v0_5_0, present):
     handles = [
         await orders.reserve.enqueue(Item(SKU="slow"), gift=True),
         await orders.unlock.enqueue(pydantic.SecretStr("open sesame")),
     ]
     plain = await orders.reserve.enqueue(Item(SKU="chair"))
     assert await orders.count_blockers() == {"remote-arguments": 2}
-    with orders.start_stock(fifth) as stock:
+    with orders.start_stock(v0_5_0) as stock:
         await plain.result()
         for handle in handles:
             with pytest.raises(TransactionError, match=r"parked.*invalid arguments") as parked:
@@ -187,7 +187,7 @@ async def test_0_5_0_parks_the_arguments_that_the_rollback_check_lists(orders, f
         for handle in handles:
             await orders.until_waiting(handle)
     assert await orders.count_blockers() == {}
-    with orders.start_stock(fifth):
+    with orders.start_stock(v0_5_0):
         for handle in handles:
             await handle.send("go")
         results = [await handle.result() for handle in handles]
@@ -195,10 +195,10 @@ async def test_0_5_0_parks_the_arguments_that_the_rollback_check_lists(orders, f
 
 
 @pytest.mark.long
-async def test_0_5_0_leaves_a_child_whose_context_has_an_unknown_field(orders, fifth, present):
+async def test_0_5_0_leaves_a_child_whose_context_has_an_unknown_field(orders, v0_5_0, present):
     orders.previous.set({"label": "table", "warehouse": "north", "shelf": "top"})
     handle = await orders.order.start("chair")
-    with orders.start_stock(fifth) as stock:
+    with orders.start_stock(v0_5_0) as stock:
         await until(lambda: "cannot continue in this process" in stock.stderr())
     with orders.start_stock(present):
         assert await handle.result() == Reservation("1 medium chair")
@@ -226,12 +226,12 @@ asyncio.run(main())
 """
 
 
-async def test_0_5_0_leaves_the_parent_that_the_rollback_check_lists(orders, fifth, tmp_path):
+async def test_0_5_0_leaves_the_parent_that_the_rollback_check_lists(orders, v0_5_0, tmp_path):
     await orders.order.with_id("order").start("chair")
     await until(lambda: orders.sagas.list(service="stock"))
     await orders.coordinator.close()
     assert await orders.count_blockers() == {"remote-call": 1}
-    output = await asyncio.to_thread(run, fifth, "-c", OLD_ORDERS, cwd=tmp_path)
+    output = await asyncio.to_thread(run, v0_5_0, "-c", OLD_ORDERS, cwd=tmp_path)
     assert "has no step child:remote:stock/reserve" in output
 
 
@@ -281,6 +281,6 @@ asyncio.run(main())
 """
 
 
-def test_start_records_without_remote_sagas_are_those_of_0_5_0(fifth, present, tmp_path):
-    old, new = (json.loads(run(each, "-c", STARTS, cwd=tmp_path)) for each in (fifth, present))
+def test_start_records_without_remote_sagas_are_those_of_0_5_0(v0_5_0, present, tmp_path):
+    old, new = (json.loads(run(each, "-c", STARTS, cwd=tmp_path)) for each in (v0_5_0, present))
     assert new == old

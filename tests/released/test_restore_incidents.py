@@ -30,7 +30,7 @@ print(json.dumps([asyncio.run(status()), *codes]))
 """
 
 
-def test_release_0_2_0_respects_a_recorded_restore(second, postgres_server, tmp_path):
+def test_release_0_2_0_respects_a_recorded_restore(v0_2_0, postgres_server, tmp_path):
     url = new_log(postgres_server)
 
     async def record():
@@ -45,7 +45,7 @@ def test_release_0_2_0_respects_a_recorded_restore(second, postgres_server, tmp_
 
     undecided = asyncio.run(record())
     (tmp_path / "syncpoint.toml").write_text(f'cluster = "shop"\nlog = "{url}"\n')
-    output = run(second, "-c", OLD_PROCESS, url, undecided, cwd=tmp_path)
+    output = run(v0_2_0, "-c", OLD_PROCESS, url, undecided, cwd=tmp_path)
     assert "it went back. Decisions made between" in output
     status, listed, _, recovered = json.loads(output.splitlines()[-1])
     assert (status, listed, recovered) == ("forgotten", 0, 4)

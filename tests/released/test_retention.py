@@ -37,14 +37,14 @@ async def find_early_purges(log_url):
     return [item for item in report.log.findings if item.subject == "retention"]
 
 
-async def test_old_member_shares_the_log_and_is_named_by_check(log_url, fourth, tmp_path):
+async def test_old_member_shares_the_log_and_is_named_by_check(log_url, v0_4_0, tmp_path):
     async with Coordinator(log_url, cluster="shop", settings=WEEK) as new:
         assert await find_early_purges(log_url) == []
         with await asyncio.to_thread(
             subprocess.Popen,
             command("-c", SERVICE, log_url),
             cwd=tmp_path,
-            env=environment(fourth),
+            env=environment(v0_4_0),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -57,14 +57,14 @@ async def test_old_member_shares_the_log_and_is_named_by_check(log_url, fourth, 
                 pass
 
 
-async def test_periods_survive_an_old_copy_and_a_backup(log_url, fourth, present, tmp_path):
+async def test_periods_survive_an_old_copy_and_a_backup(log_url, v0_4_0, present, tmp_path):
     def run_log_command(release, *arguments):
         return run(release, "-m", "syncpoint", "log", *arguments, cwd=tmp_path)
 
     async with Coordinator(log_url, cluster="shop", settings=WEEK):
         pass
     (tmp_path / "syncpoint.toml").write_text('cluster = "shop"\nlog = "sqlite:///copy.db"\n')
-    run_log_command(fourth, "copy", log_url, "sqlite:///copy.db")
+    run_log_command(v0_4_0, "copy", log_url, "sqlite:///copy.db")
     run_log_command(present, "backup", "backup.db")
     (tmp_path / "syncpoint.toml").write_text('cluster = "shop"\nlog = "sqlite:///restored.db"\n')
     run_log_command(present, "restore", "backup.db")

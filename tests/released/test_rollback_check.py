@@ -142,9 +142,9 @@ asyncio.run(main())
 """
 
 CONTINUED = ["plain", "limit", "enqueued-for-now"]
-BLOCKS_THIRD = ["enqueued", "child-call", "decimal-context", "deferred-cancellation"]
-BLOCKS_SECOND = [*BLOCKS_THIRD, "context-variable", "journal-format", "marked"]
-BLOCKS_FIRST = [*BLOCKS_SECOND, "event", "saga-lock"]
+BLOCKS_0_3_0 = ["enqueued", "child-call", "decimal-context", "deferred-cancellation"]
+BLOCKS_0_2_0 = [*BLOCKS_0_3_0, "context-variable", "journal-format", "marked"]
+BLOCKS_0_1_0 = [*BLOCKS_0_2_0, "event", "saga-lock"]
 
 
 def check(present, folder, number):
@@ -163,18 +163,18 @@ def shop(tmp_path):
 @pytest.mark.parametrize(
     ("release", "number", "blocking"),
     [
-        ("fifth", "0.5", []),
-        ("fourth", "0.4", []),
-        ("third", "0.3", BLOCKS_THIRD),
-        ("second", "0.2", BLOCKS_SECOND),
-        ("first", "0.1", BLOCKS_FIRST),
+        ("0.5.0", "0.5", []),
+        ("0.4.0", "0.4", []),
+        ("0.3.0", "0.3", BLOCKS_0_3_0),
+        ("0.2.0", "0.2", BLOCKS_0_2_0),
+        ("0.1.0", "0.1", BLOCKS_0_1_0),
     ],
     indirect=["release"],
 )
 def test_release_finishes_exactly_the_sagas_that_pass(
     shop, release, present, tmp_path, number, blocking
 ):
-    names = [*CONTINUED, *BLOCKS_FIRST]
+    names = [*CONTINUED, *BLOCKS_0_1_0]
     shop(present, "leave", *names)
     blockers = check(present, tmp_path, number)
     blockers.pop("lock", None)  # of the saga that holds one
@@ -185,10 +185,10 @@ def test_release_finishes_exactly_the_sagas_that_pass(
     assert json.loads(shop(release, " ".join(passed), *names)) == passed
 
 
-def test_decimal_context_that_a_function_changed_stops_0_3_0(shop, third, present, tmp_path):
+def test_decimal_context_that_a_function_changed_stops_0_3_0(shop, v0_3_0, present, tmp_path):
     shop(present, "leave", "decimal-in-function")
     assert check(present, tmp_path, "0.3").keys() == {"decimal-context"}
-    assert shop(third, "finish", "decimal-in-function") == "[]\n"
+    assert shop(v0_3_0, "finish", "decimal-in-function") == "[]\n"
 
 
 SHARED_NAME = """
@@ -220,16 +220,16 @@ except ConfigurationError as error:
 
 
 def test_unfinished_commit_under_a_shared_name_stops_0_5_0(
-    shop, fifth, present, database, postgres_server, tmp_path
+    shop, v0_5_0, present, database, postgres_server, tmp_path
 ):
     (tmp_path / "shop.py").write_text(SHARED_NAME)
     second = new_database(postgres_server)
     shop(present, "crash", database, second)
     assert check(present, tmp_path, "0.5").keys() == {"shared-name"}
-    assert "unfinished commits" in shop(fifth, "recover", second)
+    assert "unfinished commits" in shop(v0_5_0, "recover", second)
     assert shop(present, "recover", second) == "clean\n"
     assert not check(present, tmp_path, "0.5")
-    assert shop(fifth, "recover", second) == "clean\n"
+    assert shop(v0_5_0, "recover", second) == "clean\n"
 
 
 MEMBER = """
@@ -250,16 +250,16 @@ asyncio.run(main())
 @pytest.mark.parametrize(
     ("release", "log_url", "service", "shown"),
     [
-        ("first", "sqlite", (), "0.1.0"),
-        ("first", "etcd", (), "0.1.0"),
-        ("second", "sqlite", (), "0.2.0 or 0.3.0"),
-        ("second", "postgresql", (), "0.2.0 or 0.3.0"),
-        ("third", "sqlite", ("orders",), "0.3.0"),
-        ("third", "postgresql", ("orders",), "0.3.0"),
-        ("fourth", "sqlite", (), "0.4.0"),
-        ("fourth", "postgresql", ("orders",), "0.4.0"),
-        ("fourth", "etcd", ("orders",), "0.4.0"),
-        ("fifth", "postgresql", ("orders",), "0.5.0"),
+        ("0.1.0", "sqlite", (), "0.1.0"),
+        ("0.1.0", "etcd", (), "0.1.0"),
+        ("0.2.0", "sqlite", (), "0.2.0 or 0.3.0"),
+        ("0.2.0", "postgresql", (), "0.2.0 or 0.3.0"),
+        ("0.3.0", "sqlite", ("orders",), "0.3.0"),
+        ("0.3.0", "postgresql", ("orders",), "0.3.0"),
+        ("0.4.0", "sqlite", (), "0.4.0"),
+        ("0.4.0", "postgresql", ("orders",), "0.4.0"),
+        ("0.4.0", "etcd", ("orders",), "0.4.0"),
+        ("0.5.0", "postgresql", ("orders",), "0.5.0"),
     ],
     indirect=["release", "log_url"],
 )

@@ -53,7 +53,7 @@ asyncio.run(main())
 
 
 async def test_0_1_0_ignores_events_and_leaves_waiting_saga_alone(
-    first: Path, tmp_path: Path
+    v0_1_0: Path, tmp_path: Path
 ) -> None:
     coordinator = Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop", settings=QUICK)
     sagas = Sagas(coordinator)
@@ -69,7 +69,7 @@ async def test_0_1_0_ignores_events_and_leaves_waiting_saga_alone(
     earlier = await asyncio.create_subprocess_exec(
         *command("-c", WITHOUT_EVENTS, tmp_path),
         cwd=tmp_path,
-        env=environment(first),
+        env=environment(v0_1_0),
         stdout=asyncio.subprocess.PIPE,
     )
     assert earlier.stdout is not None
@@ -116,7 +116,7 @@ asyncio.run(main())
 """
 
 
-def test_0_1_0_preserves_unknown_token_fields_and_metadata(first: Path, tmp_path: Path) -> None:
+def test_0_1_0_preserves_unknown_token_fields_and_metadata(v0_1_0: Path, tmp_path: Path) -> None:
     path = tmp_path / "log.db"
 
     async def write() -> None:
@@ -137,17 +137,17 @@ def test_0_1_0_preserves_unknown_token_fields_and_metadata(first: Path, tmp_path
         return metadata
 
     asyncio.run(write())
-    output = run(first, "-c", READ_RECORD, path, cwd=tmp_path)
+    output = run(v0_1_0, "-c", READ_RECORD, path, cwd=tmp_path)
     assert output.strip() == "Token(xid8=5, system_identifier=7, timeline=1)"
     assert asyncio.run(read()) == {"accounts": "its past"}
 
 
-async def test_0_1_0_lists_and_cancels_lra(first: Path, tmp_path: Path) -> None:
+async def test_0_1_0_lists_and_cancels_lra(v0_1_0: Path, tmp_path: Path) -> None:
     log = "sqlite:///log.db"
     (tmp_path / "syncpoint.toml").write_text(f'cluster = "shop"\nlog = "{log}"\n')
 
     def syncpoint(*arguments: str) -> str:
-        return run(first, "-m", "coordinator", "sagas", *arguments, cwd=tmp_path)
+        return run(v0_1_0, "-m", "coordinator", "sagas", *arguments, cwd=tmp_path)
 
     async with lra_coordinator(tmp_path, f"sqlite:///{tmp_path}/log.db") as lras:
         actions = [await lras.begin(), await lras.begin()]
@@ -180,11 +180,13 @@ asyncio.run(main())
 """
 
 
-async def test_0_1_0_leaves_locks_alone(first: Path, tmp_path: Path) -> None:
+async def test_0_1_0_leaves_locks_alone(v0_1_0: Path, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/log.db"
     async with Coordinator(url, cluster="shop") as coordinator:
         async with coordinator.lock("stock/17") as lock:
-            output = await asyncio.to_thread(run, first, "-c", KEYED_TRANSACTION, url, cwd=tmp_path)
+            output = await asyncio.to_thread(
+                run, v0_1_0, "-c", KEYED_TRANSACTION, url, cwd=tmp_path
+            )
             assert output.strip() == "done"
             token = lock.token
             async with coordinator.transaction():

@@ -1,4 +1,4 @@
-"""Processes of a release and of the present code share a log, and finish each other's work."""
+"""A release from 0.2.0 on and the present code share a log, and finish each other's work."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from tests.support.waiting import until_blocking
 pytestmark = pytest.mark.parametrize(
     ("release", "log_url"),
     [
-        ("fifth", "sqlite"),
-        long("fifth", "postgresql"),
-        long("fifth", "etcd"),
-        long("fourth", "sqlite"),
-        long("fourth", "postgresql"),
-        long("fourth", "etcd"),
-        long("third", "sqlite"),
-        long("third", "postgresql"),
-        long("second", "sqlite"),
-        long("second", "postgresql"),
+        ("0.5.0", "sqlite"),
+        long("0.5.0", "postgresql"),
+        long("0.5.0", "etcd"),
+        long("0.4.0", "sqlite"),
+        long("0.4.0", "postgresql"),
+        long("0.4.0", "etcd"),
+        long("0.3.0", "sqlite"),
+        long("0.3.0", "postgresql"),
+        long("0.2.0", "sqlite"),
+        long("0.2.0", "postgresql"),
     ],
     indirect=True,
 )

@@ -36,8 +36,8 @@ asyncio.run(main())
 @pytest.mark.parametrize(
     "log_url", long_except(("sqlite", "postgresql", "paxos", "etcd"), "postgresql"), indirect=True
 )
-def test_billing_of_killed_version_is_finished(direction, log_url, fifth, present, tmp_path):
-    writer, finisher = (fifth, present) if direction == "upgrade" else (present, fifth)
+def test_billing_of_killed_version_is_finished(direction, log_url, v0_5_0, present, tmp_path):
+    writer, finisher = (v0_5_0, present) if direction == "upgrade" else (present, v0_5_0)
     billing = Billing(tmp_path, log_url)
     billing.leave(writer, "early")
     billing.leave(writer, "late")
@@ -46,7 +46,7 @@ def test_billing_of_killed_version_is_finished(direction, log_url, fifth, presen
 
 
 @pytest.mark.parametrize("log_url", ["postgresql", long("paxos")], indirect=True)
-async def test_members_see_each_other_in_quiet_mode(log_url, fifth, tmp_path):
+async def test_members_see_each_other_in_quiet_mode(log_url, v0_5_0, tmp_path):
     async def count_quiet_members() -> int:
         beats = (await engine.cluster.read_members()).values()
         return sum(beat.write_interval > KEEPALIVE_SECONDS for beat in beats)
@@ -60,12 +60,12 @@ async def test_members_see_each_other_in_quiet_mode(log_url, fifth, tmp_path):
 
     async with Coordinator(log_url, cluster="shop") as coordinator:
         engine = coordinator.engine()
-        with Process(fifth, "-c", MEMBER, log_url, cwd=tmp_path, variables={}) as old:
+        with Process(v0_5_0, "-c", MEMBER, log_url, cwd=tmp_path, variables={}) as old:
             await until(see_each_other)
         await until(is_alone)
 
 
-async def test_slow_commit_is_not_delegated_beside_older_sweeper(database, fifth, tmp_path):
+async def test_slow_commit_is_not_delegated_beside_older_sweeper(database, v0_5_0, tmp_path):
     async def is_delegated() -> bool:
         with slow_transactions():
             async with coordinator.transaction() as transaction:
@@ -84,6 +84,6 @@ async def test_slow_commit_is_not_delegated_beside_older_sweeper(database, fifth
     async with Coordinator(log_url, cluster="shop", participants=[accounts]) as coordinator:
         engine = coordinator.engine()
         assert await is_delegated()
-        with Process(fifth, "-c", MEMBER, log_url, database, cwd=tmp_path, variables={}):
+        with Process(v0_5_0, "-c", MEMBER, log_url, database, cwd=tmp_path, variables={}):
             await until(has_older_sweeper)
             assert not await is_delegated()

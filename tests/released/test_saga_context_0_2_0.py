@@ -57,12 +57,12 @@ def program(tmp_path):
     return path
 
 
-def test_saga_with_context_is_left_alone_by_0_2_0(second, present, program, tmp_path):
+def test_saga_with_context_is_left_alone_by_0_2_0(v0_2_0, present, program, tmp_path):
     run(present, program, "start", "declare", cwd=tmp_path)
-    assert run(second, program, "refuse", cwd=tmp_path) == ""
+    assert run(v0_2_0, program, "refuse", cwd=tmp_path) == ""
     assert run(present, program, "finish", "declare", cwd=tmp_path) == "acme\n"
 
 
-def test_saga_without_context_is_finished_by_0_2_0(second, present, program, tmp_path):
+def test_saga_without_context_is_finished_by_0_2_0(v0_2_0, present, program, tmp_path):
     run(present, program, "start", cwd=tmp_path)
-    assert run(second, program, "finish", cwd=tmp_path) == "public\n"
+    assert run(v0_2_0, program, "finish", cwd=tmp_path) == "public\n"

@@ -55,9 +55,9 @@ asyncio.run(main())
 @pytest.mark.parametrize(
     ("release", "log_url", "zone", "due"),
     [
-        ("first", "sqlite", "UTC", "00:00:00+00:00"),
-        ("second", "sqlite", "UTC", "00:00:00+00:00"),
-        ("third", "postgresql", "Europe/Berlin", "01:00:00+01:00"),
+        ("0.1.0", "sqlite", "UTC", "00:00:00+00:00"),
+        ("0.2.0", "sqlite", "UTC", "00:00:00+00:00"),
+        ("0.3.0", "postgresql", "Europe/Berlin", "01:00:00+01:00"),
     ],
     indirect=["release", "log_url"],
 )

@@ -36,7 +36,7 @@ with coordinator.blocking, make_server("127.0.0.1", 0, app) as server:
 
 
 async def test_single_secret_works_with_lists_in_both_directions(
-    fifth, tmp_path, database, second_database
+    v0_5_0, tmp_path, database, second_database
 ):
     log = f"sqlite:///{tmp_path}/log.db"
     secrets = [SECRET, "the secret after the rotation"]
@@ -46,7 +46,7 @@ async def test_single_secret_works_with_lists_in_both_directions(
             subprocess.Popen,
             command("-c", FORWARDER, log, url, SECRET),
             cwd=tmp_path,
-            env=environment(fifth),
+            env=environment(v0_5_0),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -19,7 +19,7 @@ LOGS = ("sqlite", "postgresql", "paxos", "etcd", "zookeeper", "consul")
 
 @pytest.mark.parametrize("log_url", LOGS, indirect=True)
 def test_shared_tokens_and_audit_lines_survive_0_2_0(
-    log_url: str, second: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    log_url: str, v0_2_0: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def run_new(machine: str, url: str, *arguments: str) -> str:
         config = tmp_path / f"{machine}.toml"
@@ -29,7 +29,7 @@ def test_shared_tokens_and_audit_lines_survive_0_2_0(
         return capsys.readouterr().out
 
     def run_old(*arguments: str) -> str:
-        return run(second, "-m", "syncpoint", *arguments, cwd=tmp_path)
+        return run(v0_2_0, "-m", "syncpoint", *arguments, cwd=tmp_path)
 
     old_config = f'cluster = "shop"\nlog = "{log_url}"\n[serve]\nfolder = "one"\n'
     (tmp_path / "syncpoint.toml").write_text(old_config)
@@ -37,7 +37,7 @@ def test_shared_tokens_and_audit_lines_survive_0_2_0(
     create = (
         "import sys, syncpoint\nwith syncpoint.Coordinator(sys.argv[1], cluster='shop').blocking: 0"
     )
-    run(second, "-c", create, log_url, cwd=tmp_path)
+    run(v0_2_0, "-c", create, log_url, cwd=tmp_path)
     token = run_new("one", log_url, "token", "create", "ann", "--role", "operator").strip()
     run_new("two", log_url, "recover", "--token", token)
     run_old("recover")
@@ -68,10 +68,10 @@ print(bool(directory.tokens.find(sys.argv[1])), bool(sessions.read(sys.argv[2]))
 
 
 @pytest.mark.parametrize("limit", [None, (), ("order",)])
-def test_0_4_0_rejects_and_preserves_limited_token(fourth: Path, tmp_path: Path, limit) -> None:
+def test_0_4_0_rejects_and_preserves_limited_token(v0_4_0: Path, tmp_path: Path, limit) -> None:
     server = ServerHarness(tmp_path)
     token, text = server.folder.create_token(TERMINAL, "web", Role.APP, 1, limit)
     cookie = server.entrance.sessions.create(token)
-    accepted = run(fourth, "-c", AUTHENTICATE, text, cookie, cwd=tmp_path)
+    accepted = run(v0_4_0, "-c", AUTHENTICATE, text, cookie, cwd=tmp_path)
     assert accepted.split() == [str(limit is None)] * 2
     assert ServerHarness(tmp_path).folder.tokens.find(text).may_start == limit

@@ -61,13 +61,15 @@ def create_service(log, url):
 @pytest.mark.parametrize("point", ["decide:after", long("commit:after")])
 @pytest.mark.parametrize("urls", ["one server", long("two servers"), "mysql"], indirect=True)
 @pytest.mark.parametrize(
-    "versions", ["fifth fifth", "present present", long("fifth present"), long("present fifth")]
+    "versions", ["0.5.0 0.5.0", "present present", long("0.5.0 present"), long("present 0.5.0")]
 )
-async def test_service_restarts_and_finishes_its_commit(request, versions, urls, point, tmp_path):
+async def test_service_restarts_and_finishes_its_commit(
+    install_version, versions, urls, point, tmp_path
+):
     log = f"sqlite:///{tmp_path}/log.db"
 
     def start(index):
-        version = request.getfixturevalue(versions.split()[index])
+        version = install_version(versions.split()[index])
         return Process(version, "-c", SERVICE, log, urls[index], point, cwd=tmp_path, variables={})
 
     with start(0) as first:

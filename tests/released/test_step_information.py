@@ -62,7 +62,7 @@ def program(tmp_path):
     return lambda version, verb: run(version, tmp_path / "orders.py", verb, cwd=tmp_path)
 
 
-@pytest.mark.parametrize("release", ["first", "second", "third"], indirect=True)
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
 def test_release_continues_postponed_saga(release, present, program, tmp_path):
     program(present, "postpone")
     shown = run(present, "-m", "syncpoint", "sagas", "show", "o1", "--json", cwd=tmp_path)
@@ -71,6 +71,6 @@ def test_release_continues_postponed_saga(release, present, program, tmp_path):
     assert program(release, "finish") == "charged\n"
 
 
-def test_failure_recorded_by_0_3_0_is_retried(third, present, program):
-    program(third, "fail")
+def test_failure_recorded_by_0_3_0_is_retried(v0_3_0, present, program):
+    program(v0_3_0, "fail")
     assert program(present, "finish") == "charged\n"

@@ -107,8 +107,8 @@ async def main():
 asyncio.run(main())
 """
 
-EARLIER = [pytest.param(name, marks=pytest.mark.long) for name in ("first", "second", "third")]
-every_release = pytest.mark.parametrize("release", [*EARLIER, "fourth"], indirect=True)
+EARLIER = [pytest.param(name, marks=pytest.mark.long) for name in ("0.1.0", "0.2.0", "0.3.0")]
+every_release = pytest.mark.parametrize("release", [*EARLIER, "0.4.0"], indirect=True)
 
 
 @pytest.fixture
@@ -134,8 +134,8 @@ def test_release_repeats_pivot_with_the_saga_arguments(shop, release, present):
     assert shop(present, "same", "charge")["charge"] == shop(release, "same")["charge"]
 
 
-def test_pivot_that_0_4_0_started_keeps_its_key(shop, fourth, present):
-    assert shop(fourth, "computed", "charge")["charge"] == shop(present, "computed")["charge"]
+def test_pivot_that_0_4_0_started_keeps_its_key(shop, v0_4_0, present):
+    assert shop(v0_4_0, "computed", "charge")["charge"] == shop(present, "computed")["charge"]
 
 
 @every_release
@@ -151,61 +151,61 @@ def test_release_continues_only_after_step_with_recorded_key(shop, release, pres
 
 @pytest.mark.long
 @pytest.mark.parametrize("plan", ["child", "grandchild"])
-def test_0_4_0_does_not_compensate_under_another_key(shop, fourth, present, tmp_path, plan):
+def test_0_4_0_does_not_compensate_under_another_key(shop, v0_4_0, present, tmp_path, plan):
     first = shop(present, plan, "release")
     assert list_blockers(present, tmp_path) == ["step-key"]
-    assert shop(fourth, plan) == {"left": "yes"}
+    assert shop(v0_4_0, plan) == {"left": "yes"}
     assert shop(present, plan) == {"release": first["reserve"]}
 
 
-def test_default_key_is_used_while_0_4_0_works(shop, fourth, present, tmp_path):
+def test_default_key_is_used_while_0_4_0_works(shop, v0_4_0, present, tmp_path):
     # Without the saga function, this worker leaves the run to the next one.
     idle = PROGRAM.replace("def order(", "def other(")
-    with Process(fourth, "-c", idle, "idle", "", cwd=tmp_path, variables={}) as old:
+    with Process(v0_4_0, "-c", idle, "idle", "", cwd=tmp_path, variables={}) as old:
         old.call("ready")
         first = shop(present, "computed", "charge")
-    assert shop(fourth, "computed")["charge"] == first["charge"]
+    assert shop(v0_4_0, "computed")["charge"] == first["charge"]
 
 
-def test_0_4_0_does_not_reuse_the_key_of_a_declined_pivot(shop, fourth, present):
-    assert shop(present, "declined", "thank")["charge"] != shop(fourth, "declined")["charge"]
+def test_0_4_0_does_not_reuse_the_key_of_a_declined_pivot(shop, v0_4_0, present):
+    assert shop(present, "declined", "thank")["charge"] != shop(v0_4_0, "declined")["charge"]
 
 
-def test_0_4_0_repeats_transactional_pivot(shop, fourth, present):
-    assert shop(present, "transactional", "confirm") == shop(fourth, "transactional")
+def test_0_4_0_repeats_transactional_pivot(shop, v0_4_0, present):
+    assert shop(present, "transactional", "confirm") == shop(v0_4_0, "transactional")
 
 
 @pytest.mark.long
-def test_child_past_its_pivot_does_not_block_a_rollback(shop, fourth, present, tmp_path):
+def test_child_past_its_pivot_does_not_block_a_rollback(shop, v0_4_0, present, tmp_path):
     first = shop(present, "paid child", "note")
     blockers = list_blockers(present, tmp_path)
-    assert shop(fourth, "paid child") == {"note": first["note"]}
+    assert shop(v0_4_0, "paid child") == {"note": first["note"]}
     assert blockers == []
 
 
 @pytest.mark.long
-def test_check_lists_child_whose_own_child_has_failed(shop, fourth, present, tmp_path):
+def test_check_lists_child_whose_own_child_has_failed(shop, v0_4_0, present, tmp_path):
     shop(present, "failed grandchild", "note")
-    assert shop(fourth, "failed grandchild") == {"left": "yes"}
+    assert shop(v0_4_0, "failed grandchild") == {"left": "yes"}
     assert list_blockers(present, tmp_path) == ["step-key"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("plan", "step"), [("computed", "charge"), ("child", "release")])
-def test_remaining_worker_finishes_what_0_4_0_leaves(shop, fourth, present, tmp_path, plan, step):
+def test_remaining_worker_finishes_what_0_4_0_leaves(shop, v0_4_0, present, tmp_path, plan, step):
     first = shop(present, plan, step)
-    with Process(fourth, "shop.py", "stay", "", cwd=tmp_path, variables={}) as old:
+    with Process(v0_4_0, "shop.py", "stay", "", cwd=tmp_path, variables={}) as old:
         assert old.call("report") == "left"
         assert shop(present, plan)[step] == first[step]
     assert list_blockers(present, tmp_path) == []
 
 
 @pytest.mark.long
-def test_0_4_0_worker_is_noticed_under_another_program_name(shop, fourth, present, tmp_path):
+def test_0_4_0_worker_is_noticed_under_another_program_name(shop, v0_4_0, present, tmp_path):
     named = PROGRAM.replace("Sagas(coordinator)", 'Sagas(coordinator, service="shop")')
     (tmp_path / "shop.py").write_text(named.replace("settings=", 'service="shop", settings='))
     (tmp_path / "worker.py").write_text(named.replace("settings=", 'service="jobs", settings='))
-    with Process(fourth, "worker.py", "idle", "", cwd=tmp_path, variables={}) as old:
+    with Process(v0_4_0, "worker.py", "idle", "", cwd=tmp_path, variables={}) as old:
         old.call("ready")
         assert "charge" in shop(present, "computed", "charge")
     assert list_blockers(present, tmp_path) == []

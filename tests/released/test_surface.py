@@ -19,7 +19,7 @@ from tests.released.record_surface import (
     observe_text,
 )
 from tests.released.surface_pages import generated_pages
-from tests.released.versions import COMMITS, FIRST, SECOND, THIRD
+from tests.released.versions import COMMITS, RELEASE_0_1_0, RELEASE_0_2_0, RELEASE_0_3_0
 
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
@@ -28,14 +28,14 @@ OPTIONAL_VERSION = {
     for request in ("Ask", "AskResolve", "AskSkip")
 }
 EXEMPT = {
-    FIRST: {
+    RELEASE_0_1_0: {
         **OPTIONAL_VERSION,
         "names saga:Sagas blocking was (self, handle), and is a value": (
             "it is now an object that can be called as before"
         ),
     },
-    SECOND: OPTIONAL_VERSION,
-    THIRD: {
+    RELEASE_0_2_0: OPTIONAL_VERSION,
+    RELEASE_0_3_0: {
         **OPTIONAL_VERSION,
         "had failure_detection_timeout=1.0": "the old default repeated the steps of live processes",
     },
@@ -103,8 +103,8 @@ PLANTED = (
 )
 
 
-def test_planted_breaks_of_each_kind_are_reported(second: Path, tmp_path: Path) -> None:
-    broken = shutil.copytree(second, tmp_path / "broken", symlinks=True)
+def test_planted_breaks_of_each_kind_are_reported(v0_2_0: Path, tmp_path: Path) -> None:
+    broken = shutil.copytree(v0_2_0, tmp_path / "broken", symlinks=True)
     for path in (*broken.rglob("*.py"), *broken.glob("*.dist-info/METADATA")):
         text = original = path.read_text("utf-8")
         for pattern, replacement, _ in PLANTED:
@@ -113,13 +113,13 @@ def test_planted_breaks_of_each_kind_are_reported(second: Path, tmp_path: Path) 
         if text != original:  # the other files keep their bytecode
             path.write_text(text, "utf-8")
     observed = {
-        **observe_python(broken, tmp_path, SECOND / "surface.json"),
+        **observe_python(broken, tmp_path, RELEASE_0_2_0 / "surface.json"),
         **observe_json(broken, tmp_path / "commands"),
         **observe_daemon(broken, tmp_path / "daemon"),
         **observe_text(broken, generated_pages()),
     }
-    assert observed.keys() == json.loads((SECOND / "surface.json").read_text()).keys()
-    reports = "\n".join(differences(SECOND, observed))
+    assert observed.keys() == json.loads((RELEASE_0_2_0 / "surface.json").read_text()).keys()
+    reports = "\n".join(differences(RELEASE_0_2_0, observed))
     assert [expected for *_, expected in PLANTED if expected not in reports] == []
 
 

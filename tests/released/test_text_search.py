@@ -8,18 +8,24 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.saga.core.failing import FailureThreshold
 from syncpoint.saga.journal.listing import list_summaries, select_sagas
 from syncpoint.saga.journal.text_search import TextSearch
-from tests.released.versions import FIFTH, FIRST, FOURTH, THIRD, unpack_data
+from tests.released.versions import (
+    RELEASE_0_1_0,
+    RELEASE_0_3_0,
+    RELEASE_0_4_0,
+    RELEASE_0_5_0,
+    unpack_data,
+)
 
 
 @pytest.mark.parametrize(
     ("release", "file", "text", "is_found"),
     [
-        (FIRST, "syncpoint.db", "SLEEP", True),
-        (THIRD, "plain/log.db", "private ada", True),
-        (THIRD, "plain/log.db", "4711", False),  # a secret
-        (FOURTH, "killed/log.db", "North", True),
-        (FOURTH, "killed/log.db", "1.10", True),
-        (FIFTH, "restored/log.db", "Pivot", True),
+        (RELEASE_0_1_0, "syncpoint.db", "SLEEP", True),
+        (RELEASE_0_3_0, "plain/log.db", "private ada", True),
+        (RELEASE_0_3_0, "plain/log.db", "4711", False),  # a secret
+        (RELEASE_0_4_0, "killed/log.db", "North", True),
+        (RELEASE_0_4_0, "killed/log.db", "1.10", True),
+        (RELEASE_0_5_0, "restored/log.db", "Pivot", True),
     ],
 )
 async def test_search_reads_released_arguments(

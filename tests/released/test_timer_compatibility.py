@@ -65,7 +65,7 @@ def program(tmp_path):
     return lambda version, verb, parts: run(version, path, verb, json.dumps(parts), cwd=tmp_path)
 
 
-@pytest.mark.parametrize("release", ["first", long("second")], indirect=True)
+@pytest.mark.parametrize("release", ["0.1.0", long("0.2.0")], indirect=True)
 def test_timer_firing_of_release_is_not_matched_to_longer_timer(release, present, program):
     program(release, "start", [0.2, TRIAL, "charge"])
     versions = [[0.2, TRIAL, "charge"], [0, TRIAL, "charge"], [TRIAL, 0.2, "charge"]]
@@ -74,19 +74,19 @@ def test_timer_firing_of_release_is_not_matched_to_longer_timer(release, present
 
 
 @pytest.mark.long
-def test_recorded_due_time_of_0_2_0_reveals_an_added_sleep(second, present, program):
-    program(second, "start", [1.2, TRIAL])
+def test_recorded_due_time_of_0_2_0_reveals_an_added_sleep(v0_2_0, present, program):
+    program(v0_2_0, "start", [1.2, TRIAL])
     assert program(present, "check", [[0.1, 1.2, TRIAL], [0.5, TRIAL]]).split() == ["parked", "ok"]
 
 
-@pytest.mark.parametrize("release", ["first", "second"], indirect=True)
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"], indirect=True)
 @pytest.mark.long
 def test_release_replays_timers_of_the_present_code(release, present, program):
     program(present, "start", [0.1, TRIAL, "charge"])
     assert program(release, "finish", [0.1, 0.1, "charge"]) == "charge\n"
 
 
-@pytest.mark.parametrize("release", ["third", long("second")], indirect=True)
+@pytest.mark.parametrize("release", ["0.3.0", long("0.2.0")], indirect=True)
 def test_guarded_step_is_skipped_in_a_sleeping_saga_of_release(release, present, program):
     program(release, "start", ["a", TRIAL])
     versions = [["a", "tips", TRIAL], ["a", "b", TRIAL], ["a", TRIAL + 1]]
@@ -95,16 +95,16 @@ def test_guarded_step_is_skipped_in_a_sleeping_saga_of_release(release, present,
 
 
 @pytest.mark.long
-def test_version_that_0_3_0_chose_before_a_pending_sleep_is_kept(third, present, program):
-    program(third, "start", ["a", TRIAL])
-    assert program(third, "take_over", ["a", "tips", TRIAL]) == "tips\n"
+def test_version_that_0_3_0_chose_before_a_pending_sleep_is_kept(v0_3_0, present, program):
+    program(v0_3_0, "start", ["a", TRIAL])
+    assert program(v0_3_0, "take_over", ["a", "tips", TRIAL]) == "tips\n"
     assert program(present, "check", [["a", "tips", TRIAL], ["a", TRIAL]]).split() == [
         "ok",
         "parked",
     ]
 
 
-@pytest.mark.parametrize("release", [long("first"), long("second"), "third"], indirect=True)
+@pytest.mark.parametrize("release", [long("0.1.0"), long("0.2.0"), "0.3.0"], indirect=True)
 def test_release_ignores_the_recorded_saga_timeout(release, present, program):
     program(present, "start", ["limited", TRIAL])
     assert program(release, "finish", ["limited", 0.1, "charge"]) == "charge\n"

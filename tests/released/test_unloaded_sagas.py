@@ -40,7 +40,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("finisher", ["release", "present"])
 @pytest.mark.parametrize(
-    ("release", "log_url"), [("second", "sqlite"), ("third", "postgresql")], indirect=True
+    ("release", "log_url"), [("0.2.0", "sqlite"), ("0.3.0", "postgresql")], indirect=True
 )
 def test_unloaded_saga_gets_event_of_release(release, present, log_url, finisher, tmp_path):
     run(present, "-c", PROGRAM, log_url, "unload", cwd=tmp_path)

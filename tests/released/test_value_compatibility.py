@@ -74,20 +74,20 @@ def shop(tmp_path):
     return lambda version, *arguments: run(version, program, *arguments, cwd=tmp_path)
 
 
-def test_values_of_0_2_0_replay_with_the_same_digests(shop, second, present):
-    assert shop(second, "start", "step") == "checked\n"
+def test_values_of_0_2_0_replay_with_the_same_digests(shop, v0_2_0, present):
+    assert shop(v0_2_0, "start", "step") == "checked\n"
     assert shop(present, "finish", "step") == "['email', 'price']\n"
 
 
 @pytest.mark.long
-def test_simple_model_is_read_exactly_by_0_2_0(shop, second, present):
+def test_simple_model_is_read_exactly_by_0_2_0(shop, v0_2_0, present):
     shop(present, "start", "nowhere")
-    assert shop(second, "finish", "nowhere") == "['email']\n"
+    assert shop(v0_2_0, "finish", "nowhere") == "['email']\n"
 
 
 @pytest.mark.parametrize("zoned", ["saga", "step"])
 @pytest.mark.long
-def test_exact_value_is_left_alone_by_0_2_0(shop, second, present, zoned):
+def test_exact_value_is_left_alone_by_0_2_0(shop, v0_2_0, present, zoned):
     shop(present, "start", zoned)
-    assert shop(second, "watch", zoned) == ""
+    assert shop(v0_2_0, "watch", zoned) == ""
     assert shop(present, "finish", zoned) == "['email']\n"

@@ -107,26 +107,26 @@ def act(tmp_path):
     return act
 
 
-def test_call_by_0_4_0_is_compensated_despite_recorded_wait(fourth, present, act):
+def test_call_by_0_4_0_is_compensated_despite_recorded_wait(v0_4_0, present, act):
     act(present, "leave trip")
-    assert act(fourth, "crash") == ["book 0"]
+    assert act(v0_4_0, "crash") == ["book 0"]
     act(present, "cancel")
     assert act(present, "finish") == ["undo 0", "COMPENSATED"]
 
 
-def test_0_4_0_does_not_call_cancelled_pivot(fourth, present, act):
+def test_0_4_0_does_not_call_cancelled_pivot(v0_4_0, present, act):
     act(present, "leave payment")
     act(present, "cancel")
-    assert act(fourth, "finish") == ["COMPENSATED"]
+    assert act(v0_4_0, "finish") == ["COMPENSATED"]
 
 
-def test_0_4_0_finishes_backlog(fourth, present, act):
+def test_0_4_0_finishes_backlog(v0_4_0, present, act):
     act(present, "leave backlog")
-    *calls, _ = act(fourth, "finish", *map(str, range(1, 220)))
+    *calls, _ = act(v0_4_0, "finish", *map(str, range(1, 220)))
     assert sorted(calls) == sorted(f"book {number}" for number in range(220))
 
 
-def test_saga_that_0_4_0_parks_after_abandoned_pivot_needs_no_operator(fourth, present, act):
+def test_saga_that_0_4_0_parks_after_abandoned_pivot_needs_no_operator(v0_4_0, present, act):
     act(present, "leave offer")
-    assert act(fourth, "park") == []
+    assert act(v0_4_0, "park") == []
     assert act(present, "finish") == ["book 0", "COMPLETED"]

@@ -20,22 +20,22 @@ from tests.released.dependencies import build_once, cache_path, install_dependen
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-FIRST = HERE / "0.1.0"
+RELEASE_0_1_0 = HERE / "0.1.0"
 """The recorded source, programs and data of release 0.1.0."""
-SECOND = HERE / "0.2.0"
+RELEASE_0_2_0 = HERE / "0.2.0"
 """The recorded source, programs and data of release 0.2.0."""
-THIRD = HERE / "0.3.0"
+RELEASE_0_3_0 = HERE / "0.3.0"
 """The recorded source, programs and data of release 0.3.0, which reports its version as 0.2.0."""
-FOURTH = HERE / "0.4.0"
+RELEASE_0_4_0 = HERE / "0.4.0"
 """The recorded source, programs, data and manual of release 0.4.0."""
-FIFTH = HERE / "0.5.0"
+RELEASE_0_5_0 = HERE / "0.5.0"
 """The recorded source, programs, data and manual of release 0.5.0."""
 COMMITS = {
-    FIRST: "76ae34e",
-    SECOND: "2b4df4d",
-    THIRD: "f816617",
-    FOURTH: "c0177d7",
-    FIFTH: "f2c5215",
+    RELEASE_0_1_0: "76ae34e",
+    RELEASE_0_2_0: "2b4df4d",
+    RELEASE_0_3_0: "f816617",
+    RELEASE_0_4_0: "c0177d7",
+    RELEASE_0_5_0: "f2c5215",
 }
 """The commit of each release, by the directory that records it."""
 DEPENDENCIES = ".dependencies"
@@ -58,7 +58,7 @@ def install_release(release: Path) -> Path:
     return build_once(target, lambda scratch: unpack_release(release, scratch / "release"))
 
 
-def unpack_data(folder: Path, release: Path = FIRST, name: str = "data.tar.xz") -> Path:
+def unpack_data(folder: Path, release: Path = RELEASE_0_1_0, name: str = "data.tar.xz") -> Path:
     """Extract a release's data into `folder`: by default the shop, whose log is `syncpoint.db`."""
     with tarfile.open(release / name) as archive:
         archive.extractall(folder, filter="data")
@@ -86,7 +86,7 @@ def build_present(folder: Path, source: Path = ROOT) -> Path:
     return folder
 
 
-def environment(version: Path, programs: Path = FIRST, /, **more: str) -> dict[str, str]:
+def environment(version: Path, programs: Path = RELEASE_0_1_0, /, **more: str) -> dict[str, str]:
     """Return the environment in which `command()` imports Syncpoint from `version` only.
 
     The pinned dependencies of a release take precedence over the development environment.
@@ -111,7 +111,7 @@ def run(
     cwd: Path,
     codes: Sequence[int] = (0,),
     variables: Mapping[str, str] | None = None,
-    programs: Path = FIRST,
+    programs: Path = RELEASE_0_1_0,
 ) -> str:
     """Run Python on an installed version, check its exit code and return its standard output."""
     result = subprocess.run(
@@ -131,7 +131,7 @@ def run(
 STUCK = "reserve reserving,charge charging,ship shipping,put back compensating"
 
 
-def leave_shop_unfinished(first: Path, shop: Path, **variables: str) -> None:
+def leave_shop_unfinished(version: Path, shop: Path, **variables: str) -> None:
     """Run the shop's processes on an installed release, and kill them halfway."""
     variables |= {"SHOP": str(shop), "SHOP_STUCK": STUCK}
-    run(first, FIRST / "leave.py", cwd=shop, variables=variables)
+    run(version, RELEASE_0_1_0 / "leave.py", cwd=shop, variables=variables)

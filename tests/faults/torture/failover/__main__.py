@@ -27,7 +27,7 @@ from pathlib import Path
 
 from tests.faults.torture.failover.run import Options, Result, available_faults, run
 from tests.faults.torture.failover.servers import SETUPS
-from tests.released.versions import SECOND, THIRD
+from tests.released.versions import RELEASE_0_2_0, RELEASE_0_3_0
 
 MAX_PRINTED_VIOLATIONS = 5
 
@@ -40,8 +40,12 @@ def parse_arguments() -> tuple[Options, Path | None]:
     parser.add_argument("--minutes", type=float, default=3.0)
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--faults", nargs="+", metavar="FAULT", help="default: all that apply")
-    parser.add_argument("--release", choices=[SECOND.name], help="run the clients on this release")
-    parser.add_argument("--beside", choices=[THIRD.name], help="add a client on this release")
+    parser.add_argument(
+        "--release", choices=[RELEASE_0_2_0.name], help="run the clients on this release"
+    )
+    parser.add_argument(
+        "--beside", choices=[RELEASE_0_3_0.name], help="add a client on this release"
+    )
     parser.add_argument(
         "--patience",
         type=float,

@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.faults.torture.__main__ import print_line, print_violations
 from tests.faults.torture.soak.environment import LOGS
 from tests.faults.torture.soak.run import LAYOUTS, Options, soak
-from tests.released.versions import COMMITS, FOURTH
+from tests.released.versions import COMMITS, RELEASE_0_4_0
 
 PROGRAM = "python -m tests.faults.torture.soak"
 
@@ -29,7 +29,7 @@ def parse_options() -> Options:
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument(
         "--release",
-        choices=releases[releases.index(FOURTH.name) :],  # earlier ones have no workers
+        choices=releases[releases.index(RELEASE_0_4_0.name) :],  # earlier ones have no workers
         help="run the service, or the called services, on a recorded release",
     )
     parser.add_argument(

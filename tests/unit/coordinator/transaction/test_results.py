@@ -156,7 +156,7 @@ async def test_different_function_is_not_duplicate(shop: Coordinator) -> None:
     assert await keyed(functools.partial(charge))("a") == 30
 
 
-async def test_result_encoding_is_readable_by_first_release(shop: Coordinator) -> None:
+async def test_result_encoding_is_readable_by_0_1_0(shop: Coordinator) -> None:
     keyed = shop.transactional(idempotency_key=by_order, record_result=True)
     await keyed(charge)("new")
     with pytest.raises(AlreadyDecided) as repeated:
