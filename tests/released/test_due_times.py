@@ -50,7 +50,7 @@ asyncio.run(main(*sys.argv[1:]))
     ],
     indirect=True,
 )
-async def test_release_shares_marked_runs(release: Path, log_url: str, tmp_path: Path) -> None:
+async def test_release_shares_due_times(release: Path, log_url: str, tmp_path: Path) -> None:
     program, harness = tmp_path / "old.py", LogHarness(lambda: open_log(log_url)[0])
     program.write_text(PROGRAM)
 
@@ -65,7 +65,7 @@ async def test_release_shares_marked_runs(release: Path, log_url: str, tmp_path:
         assert await list_runnable(log) == ["before"]
         for saga in ("asleep", "ended", "purged", "woken"):
             marked = await create_running_saga(harness, log, saga, b"first")
-            assert await log.mark_waiting(marked, 1, INDEFINITELY)
+            assert await log.set_due_time(marked, 1, INDEFINITELY)
         assert await run_release("meanwhile") == "asleep before ended purged woken\n"
         if not log_url.startswith("sqlite"):
             await reconcile(log)

@@ -118,12 +118,12 @@ async def mail(number: int) -> None:
     await send(number)
 
 async def write():
-    from syncpoint.saga.journal.store import BACKLOG_MARKS
+    from syncpoint.saga.journal.store import BACKLOG_DUE_TIMES
 
     await asyncio.gather(*(mail.with_id(f"mail-{n}").enqueue(n) for n in range(600)))
     while True:
-        runs = await coordinator.engine().log.runnable_sagas(BACKLOG_MARKS[-1], None, 600)
-        if sum(run.due_ms in BACKLOG_MARKS for run in runs) > 50:
+        runs = await coordinator.engine().log.runnable_sagas(BACKLOG_DUE_TIMES[-1], None, 600)
+        if sum(run.due_ms in BACKLOG_DUE_TIMES for run in runs) > 50:
             return
         await asyncio.sleep(0.1)
 
@@ -173,7 +173,7 @@ async def write():
     await job.with_id("later").ahead(hour).at(timedelta(seconds=3)).enqueue(time.time() + 2.9)
     await job.with_id("woken").ahead(hour).enqueue(0.0)
     log = coordinator.engine().log
-    assert await log.mark_waiting((await log.find_saga("woken")).start.run, 0, WOKEN_AHEAD)
+    assert await log.set_due_time((await log.find_saga("woken")).start.run, 0, WOKEN_AHEAD)
 
 async def read():
     for saga in ("named", "later", "woken"):

@@ -28,7 +28,7 @@ def test_release_0_2_0_ignores_failure_counters(v0_2_0, tmp_path):
     event = ParticipantResponded(0, ParticipantStatus.COMPENSATING, "refused", attempts=16)
     entry = journal.encode(journal.LRAEntry(b"token", 1, (), (event,)), "run", 3)
     counters = MemberCounters(committed=7, sagas=SagaCounters({"completed": 1}, {"step": 2}))
-    heartbeat = msgspec.json.encode(Heartbeat(1, 1, tally=counters)).decode()
+    heartbeat = msgspec.json.encode(Heartbeat(1, 1, counters=counters)).decode()
     assert run(v0_2_0, "-c", PROGRAM, entry.hex(), heartbeat, cwd=tmp_path).split() == [
         "refused",
         "7",
@@ -67,7 +67,7 @@ def test_latency_histograms_are_exchanged_with_release_0_3_0(v0_3_0, tmp_path):
     for _ in range(2):
         stats.durations.add(45)
         stats.failed += 1
-        heartbeat = Heartbeat(1, 1, tally=stats.heartbeat_counters(), stalled=3, slot_wait=6)
+        heartbeat = Heartbeat(1, 1, counters=stats.heartbeat_counters(), stalled=3, slot_wait=6)
         sent.append(msgspec.json.encode(heartbeat).decode())
     *received, median = run(v0_3_0, "-c", LATENCY, *sent, cwd=tmp_path).split()
     for text in received:
