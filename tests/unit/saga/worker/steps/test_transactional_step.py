@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 
 import pytest
 
@@ -24,6 +24,7 @@ from syncpoint.coordinator.model import (
 from syncpoint.saga.worker.steps.transactional import CommittedAttempt, TransactionalOperation
 from syncpoint.testing import QUICK, Memory, MemoryStore, lose_answer, unreachable
 from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
 
 pytestmark = virtual_clock
 
@@ -259,3 +260,34 @@ async def test_transaction_deadline_follows_step_timeout(
 
     async with coordinator:
         assert await measure() == pytest.approx(expected, abs=0.1)
+
+
+async def test_next_step_sees_the_writes_of_a_step_with_an_unknown_outcome() -> None:
+    """The log reveals the commit while the step's branch is still prepared."""
+    stock = Memory("stock")
+    coordinator = Coordinator("memory:", cluster="shop", participants=[stock])
+    sagas = Sagas(coordinator)
+
+    @sagas.step(transactional=True, pivot=True, timeout=1)
+    async def book() -> None:
+        await stock.put("booked", "chair")
+
+    @sagas.step(harmless=True)
+    async def read_booking() -> str | None:
+        return stock.committed.get("booked")
+
+    @sagas.saga
+    async def order() -> str | None:
+        await book()
+        return await read_booking()
+
+    async with coordinator:
+        with ExitStack() as outage:
+            with lose_answer(coordinator, "propose", times=1_000) as fault:
+                handle = await order.start()
+                await until(lambda: fault.struck)
+                outage.enter_context(unreachable(stock))
+                await asyncio.sleep(10)  # beyond the deadline of the step's transaction
+            await asyncio.sleep(15)  # the worker learns of the commit
+            assert stock.store.prepared
+        assert await handle.result() == "chair"
