@@ -84,7 +84,7 @@ MAIN = (
     "integration/sagas/test_send_in_transaction.py",
     "integration/sagas/test_worker.py",
     # HTTP services, commands and the daemon
-    "integration/services/test_lra_services.py",
+    "integration/services/lra/test_lra_services.py",
     "integration/services/test_services.py",
     "integration/commands/test_list.py",
     "integration/commands/test_resolve.py",
