@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.areas import TESTS, area_names, is_in_area
+from tests.support.areas import RELATED_DIRECTORIES, TESTS, area_names, is_in_area
 from tests.support.programs import needed_programs
 from tests.support.tools import run_tool
 
@@ -98,13 +98,21 @@ def test_every_area_has_tests() -> None:
     ("module", "areas"),
     [
         ("unit/participants/postgres/test_pool.py", ["postgres", "unit"]),
-        ("integration/conformance/test_mysql_api.py", ["conformance", "integration", "mysql"]),
+        ("integration/conformance/test_mysql_api.py", ["conformance", "integration"]),
+        ("integration/postgres/log/test_size.py", ["integration", "log", "postgres", "stores"]),
+        ("unit/operations/lra/test_codec.py", ["lra", "unit"]),
         ("unit/saga/test_handles.py", ["sagas", "unit"]),
         ("faults/crash/test_kafka_crash.py", ["faults"]),
     ],
 )
 def test_module_belongs_to_areas(module: str, areas: list[str]) -> None:
     assert [area for area in area_names() if is_in_area(module, area)] == areas
+
+
+@pytest.mark.parametrize("area", RELATED_DIRECTORIES)
+def test_related_directories_of_area_have_tests(area: str) -> None:
+    for directory in RELATED_DIRECTORIES[area]:
+        assert list((TESTS / directory).rglob("test_*.py")), directory
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -11,40 +10,40 @@ from tests.support.tools import ROOT
 
 TESTS = ROOT / "tests"
 
-KEYWORDS = {
-    "commands": "commands|cli|admin",
-    "core": "protocol|engine|transaction|runtime|values|urls|testing|members|locks",
-    "etcd": "etcd",
-    "howto": "howto",
-    "kafka": "kafka",
-    "lra": "lra",
-    "mysql": "mysql",
-    "postgres": "postgres|postgresql",
-    "sagas": "saga|sagas",
-    "services": "services|http",
-    "sqlite": "sqlite",
-    "stores": "stores|log|etcd",
+RELATED_DIRECTORIES = {
+    "commands": ("unit/operations/admin/", "unit/operations/cli/"),
+    "core": (
+        "integration/postgres/locks/",
+        "integration/postgres/testing/",
+        "integration/postgres/transaction/",
+        "unit/coordinator/",
+        "unit/protocol/",
+    ),
+    "etcd": ("unit/coordinator/stores/",),
+    "postgres": ("unit/coordinator/urls/",),
+    "sagas": ("unit/protocol/", "unit/saga/"),
+    "services": ("unit/participants/http/",),
+    "sqlite": ("unit/coordinator/log/",),
+    "stores": (
+        "integration/etcd/",
+        "integration/postgres/log/",
+        "integration/postgres/paxos/",
+        "integration/sqlite/",
+        "unit/coordinator/log/",
+    ),
 }
-"""An area has the unit and integration tests with one of these words in their path."""
-
-_IN_AREAS = re.compile(r"(unit|integration)/")
+"""An area has the tests in every directory of its name, and in these directories."""
 
 
 def area_names() -> list[str]:
     """Return the valid areas, which include each directory of tests and of integration tests."""
-    packages = [*TESTS.glob("*/__init__.py"), *TESTS.glob("integration/*/__init__.py")]
-    return sorted({*KEYWORDS, *(each.parent.name for each in packages)} - {"support"})
+    packages = [*TESTS.glob("*/__init__.py"), *TESTS.glob("integration/**/__init__.py")]
+    return sorted({*RELATED_DIRECTORIES, *(each.parent.name for each in packages)} - {"support"})
 
 
 def is_in_area(path: str, area: str) -> bool:
     """Return whether a test module, given by its path below `tests/`, belongs to an area."""
-    if area in path.split("/"):
-        return True
-    if area not in KEYWORDS or not _IN_AREAS.match(path):
-        return False
-    if area == "core" and re.fullmatch(r"unit/(coordinator/)?\w+\.py", path):
-        return True
-    return bool(re.search(rf"[/_]({KEYWORDS[area]})[/_.]", path))
+    return area in path.split("/") or path.startswith(RELATED_DIRECTORIES.get(area, ()))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
