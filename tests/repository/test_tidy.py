@@ -42,7 +42,8 @@ PUBLIC_NAMESAKES = {
 @cache
 def markdown_files() -> tuple[Path, ...]:
     inside = (ROOT / folder for folder in ("docs", "docker", "examples"))
-    return (*sorted(ROOT.glob("*.md")), *(p for f in inside for p in sorted(f.rglob("*.md"))))
+    guides = (*sorted(ROOT.glob("*.md")), ROOT / "tests/README.md")
+    return (*guides, *(p for f in inside for p in sorted(f.rglob("*.md"))))
 
 
 def walk_statements(parent: ast.AST) -> Iterator[ast.AST]:

@@ -34,7 +34,11 @@ def anchors(page: str) -> set[str]:
 
 def test_references_from_outside_the_manual_are_current() -> None:
     """The site's build checks only the links between its own pages."""
-    files = [*ROOT.glob("*.md"), *(path for name in SOURCES for path in (ROOT / name).rglob("*"))]
+    files = [
+        *ROOT.glob("*.md"),
+        ROOT / "tests/README.md",
+        *(path for name in SOURCES for path in (ROOT / name).rglob("*")),
+    ]
     references = {
         (str(path.relative_to(ROOT)), page, anchor)
         for path in files
