@@ -6,7 +6,15 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("coordinator", "participants", "saga", "operations", "operations/server", "syncpoint")
+PACKAGES = (
+    "coordinator",
+    "participants",
+    "saga",
+    "saga/worker",
+    "operations",
+    "operations/server",
+    "syncpoint",
+)
 """The directories whose subpackages the tree lists."""
 
 
