@@ -70,11 +70,8 @@ def forward_moved_names(tree: Path, public: Collection[str]) -> None:
 
     imports = {each for path in (tree / "tests").rglob("*.py") for each in find_imports(path)}
     public_modules = {each.partition(":")[0] for each in public}
-    # An import from a module would otherwise hide the module itself behind a package of aliases.
-    imported_whole = {f"{each.module}.{each.name}" for each in imports}
-    patched = _find_patched_modules(tree) | (imported_whole & {each.module for each in imports})
     moved = {}
-    for module in patched - files.keys() - public_modules:
+    for module in _find_patched_modules(tree) - files.keys() - public_modules:
         candidates = locations[module.rpartition(".")[2]] & files.keys()
         if target := _closest(module, candidates):
             moved[module] = target

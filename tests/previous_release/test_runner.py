@@ -31,12 +31,6 @@ from syncpoint.old.moved import LIMIT
 with patch("syncpoint.old.moved.LIMIT", 6 * 7):
     print(moved.LIMIT)
 """
-IMPORT_BOTH_WAYS = """
-from syncpoint.old.moved import LIMIT
-from syncpoint.old import moved
-
-print(moved.__name__)
-"""
 MIXED_MODULE = """
 from syncpoint.moved import Coordinator, Engine as Internal
 
@@ -139,7 +133,6 @@ def test_selection_leaves_out_users_of_internal_names(tmp_path):
         ("from syncpoint.old.module import LIMIT; print(LIMIT)", "seven"),
         ("from syncpoint.old import moved; print(moved.LIMIT)", "seven"),
         (PATCH_BY_OLD_PATH, "42\n"),
-        (IMPORT_BOTH_WAYS, "syncpoint.moved\n"),
         ("from syncpoint.moved import gone; gone.DELAY = gone.DELAY; print(6 * 7)", "42\n"),
         ("from syncpoint.moved import gone; gone()", "moved.gone was renamed or removed"),
         ("from syncpoint import LIMIT", "cannot import name 'LIMIT'"),
@@ -148,7 +141,6 @@ def test_selection_leaves_out_users_of_internal_names(tmp_path):
         "moved name",
         "moved module",
         "moved and patched",
-        "moved and imported both ways",
         "removed and patched",
         "removed and used",
         "public",
