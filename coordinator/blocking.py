@@ -225,9 +225,9 @@ class BlockingCoordinator:
             raise
         return run_on_loop(loop, coroutine, seconds)
 
-    def engine(self) -> TransactionEngine:
-        """Return the coordinator's engine. See `Coordinator.engine`."""
-        return self._coordinator.engine()
+    def _require_engine(self) -> TransactionEngine:
+        """Return the coordinator's engine. See `Coordinator._require_engine`."""
+        return self._coordinator._require_engine()
 
     # Synchronous counterparts of the methods of `Coordinator`.
 
@@ -245,7 +245,9 @@ class BlockingCoordinator:
         Behaves like `Coordinator.transaction`, except that a thread cannot be cancelled: at the
         deadline the block's connections are closed instead.
         """
-        options = self._coordinator.options(timeout, key, propagation, get_block_name(name), labels)
+        options = self._coordinator._build_block_options(
+            timeout, key, propagation, get_block_name(name), labels
+        )
         return BlockingTransactionScope(self, options)
 
     @overload
@@ -296,7 +298,7 @@ class BlockingCoordinator:
     def lock(self, *names: str, ttl: float = 30.0, wait: float | None = None) -> BlockingLock:
         """Create a lock block: `with coordinator.blocking.lock(name):`. See `Coordinator.lock`."""
         ensure_no_running_loop("coordinator.blocking.lock()")
-        times = self._coordinator.lock_times(ttl, wait)
+        times = self._coordinator._resolve_lock_times(ttl, wait)
         return BlockingLock(self._coordinator, names, *times)
 
     def status(self, transaction: str) -> Status:
@@ -318,7 +320,7 @@ class BlockingCoordinator:
         """
 
         async def sweep() -> SweepResult:
-            left_out = self.engine().left_out
+            left_out = self._require_engine().left_out
             skipped = [left_out[name] for name in self._coordinator.unreachable]
             result = await self._coordinator.recover(progress, dry_run=dry_run)
             # A scheduled job must not succeed without ever having reached a database.
@@ -331,3 +333,6 @@ class BlockingCoordinator:
     def _call(self, method: str, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         ensure_no_running_loop(f"coordinator.blocking.{method}")
         return self.run(call())
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        engine = _require_engine

@@ -30,6 +30,7 @@ from .model import Status, parse_transaction_id
 from .participant import DependentParticipant, Participant, ParticipantBinding
 from .passwords import redacted_repr
 from .runtime import asyncio_compat, greenlets, process_hooks
+from .runtime.aliases import alias_attribute
 from .runtime.log_setup import emit
 from .runtime.loop_thread import LoopWatchdog
 from .runtime.payloads import PayloadCodec, Payloads
@@ -104,14 +105,17 @@ class Coordinator:
         if not isinstance(settings, config.Settings | None):
             raise ConfigurationError(f"settings is {redacted_repr(settings)}: give Settings(...)")
         self.cluster = cluster
+        """The name of the cluster."""
         self._given_service = (
             None if service is None else check_name("service", service, MAX_SERVICE_CHARACTERS)
         )
         self._default_service = default_service_name()
         self._saga_service = ""
         self.settings = (settings or config.Settings()).validate()
+        """The `Settings` in effect."""
         self.log_url = normalize_log_url(log)
-        self.payloads = Payloads(payload_codec)
+        """The URL of the decision log, including any password."""
+        self._payloads = Payloads(payload_codec)
         self._participants = index_by_name(participants)
         for participant in self._participants.values():
             if isinstance(participant, DependentParticipant):
@@ -127,7 +131,7 @@ class Coordinator:
         self._snapshotter: Snapshotter | None = None
         self.blocking = BlockingCoordinator(self)
         """The same API for synchronous callers."""
-        self.companions: list[CoordinatorExtension] = []
+        self._extensions: list[CoordinatorExtension] = []
         """Extensions, such as `Sagas`, that open and close with this coordinator."""
         self.measures = CoordinatorStats()
         """Counters and timings. `coordinator.metrics` exports them to Prometheus."""
@@ -264,13 +268,13 @@ class Coordinator:
             # Do not wait long for an optional participant: recovery opens it later.
             seconds = self.settings.scan_timeout if tolerate_unreachable else None
             await self._start(log, identity, members, tolerate_unreachable, seconds)
-            for companion in self.companions if sweep else ():
+            for companion in self._extensions if sweep else ():
                 await companion.opened()
         except BaseException:
             await self.close()
             raise
         if sweep:
-            self._recovery_task = asyncio.create_task(self._run_recovery(self.engine()))
+            self._recovery_task = asyncio.create_task(self._run_recovery(self._require_engine()))
 
     def _begin_opening(self) -> tuple[Log, Membership]:
         """Reserve the coordinator for this event loop. If threads race, all but one raise."""
@@ -371,7 +375,7 @@ class Coordinator:
             opened,
             self.settings,
             self.measures,
-            self.payloads,
+            self._payloads,
         )
         engine.names.service = self.service
         engine.configured = self.participants
@@ -406,7 +410,7 @@ class Coordinator:
         """
         self._reset_after_fork()
         # Extensions close first, because running saga steps still need the engine.
-        for companion in self.companions if self._engine is not None else ():
+        for companion in self._extensions if self._engine is not None else ():
             await companion.closing()
         engine, self._engine = self._engine, None
         # Before the engine drains, so that no periodic sweep gives it further transactions.
@@ -458,7 +462,7 @@ class Coordinator:
             return None
         return self._loop
 
-    def engine(self) -> TransactionEngine:
+    def _require_engine(self) -> TransactionEngine:
         """Return the engine of the open coordinator.
 
         Raises:
@@ -519,8 +523,8 @@ class Coordinator:
             OutcomeUnknown: On exit, if the outcome could not be determined.
             HeuristicOutcome: On exit, if a branch contradicts the decision.
         """
-        options = self.options(timeout, key, propagation, get_block_name(name), labels)
-        return TransactionScope(self.engine, options)
+        options = self._build_block_options(timeout, key, propagation, get_block_name(name), labels)
+        return TransactionScope(self._require_engine, options)
 
     @overload
     def transactional(self, function: F, /) -> F: ...
@@ -600,8 +604,8 @@ class Coordinator:
             labels=check_labels_option(labels),
         ).validate()
         if function is not None:
-            return decorate(function, options, self.engine, self.blocking)
-        return lambda target: decorate(target, options, self.engine, self.blocking)
+            return decorate(function, options, self._require_engine, self.blocking)
+        return lambda target: decorate(target, options, self._require_engine, self.blocking)
 
     def set_label(self, name: str, value: object) -> None:
         """Add or replace a label of the transaction that the caller runs in.
@@ -622,7 +626,7 @@ class Coordinator:
             )
         transaction.set_label(name, value)
 
-    def options(
+    def _build_block_options(
         self,
         timeout: float | None,
         key: str | None,
@@ -706,14 +710,14 @@ class Coordinator:
             LockTimeout: On entry, if the lock was not acquired within `wait`.
             LockLost: On exit, if the lock was taken over.
         """
-        return AsyncLock(self, names, *self.lock_times(ttl, wait))
+        return AsyncLock(self, names, *self._resolve_lock_times(ttl, wait))
 
-    def lock_times(self, ttl: float, wait: float | None) -> tuple[float, float | None]:
+    def _resolve_lock_times(self, ttl: float, wait: float | None) -> tuple[float, float | None]:
         """Validate and return the `ttl` and `wait` of `lock`. Raises `ConfigurationError`."""
         check_seconds("ttl", ttl, self.settings.key_retention / 2)
         return ttl, None if wait is None else check_seconds("wait", wait, float("inf"), minimum=0)
 
-    def refuse_lock(self) -> None:
+    def _check_outside_transaction(self) -> None:
         """Raise `TransactionError` in a transaction, whose commit would come after the release."""
         if self._engine is not None:
             ensure_no_transaction_for_lock(self._engine)
@@ -736,7 +740,7 @@ class Coordinator:
             ValueError: `transaction` is not a transaction id.
             LogUnavailable: The decision log did not respond.
         """
-        return await status.get_status(self.engine(), parse_transaction_id(transaction))
+        return await status.get_status(self._require_engine(), parse_transaction_id(transaction))
 
     async def abort(self, transaction: str) -> Status:
         """Force a decision now by proposing abort for a transaction.
@@ -752,7 +756,7 @@ class Coordinator:
             ValueError: `transaction` is not a transaction id.
             LogUnavailable: The abort may or may not be recorded. Retrying is safe.
         """
-        return await status.request_abort(self.engine(), parse_transaction_id(transaction))
+        return await status.request_abort(self._require_engine(), parse_transaction_id(transaction))
 
     async def recover(
         self, progress: Callable[[int, int], None] | None = None, *, dry_run: bool = False
@@ -771,10 +775,18 @@ class Coordinator:
         Raises:
             LogUnavailable: The decision log did not respond.
         """
-        self.engine()  # rejects a closed coordinator, a forked child and another event loop
+        self._require_engine()  # rejects a closed coordinator, a forked child and another loop
         if self._recovery is None:
             raise CoordinatorClosed("the coordinator is not open")
         return await self._recovery.sweep(progress, dry_run=dry_run)
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        companions = alias_attribute("_extensions")
+        payloads = alias_attribute("_payloads")
+        engine = _require_engine
+        lock_times = _resolve_lock_times
+        options = _build_block_options
+        refuse_lock = _check_outside_transaction
 
 
 class CoordinatorExtension(Protocol):

@@ -462,7 +462,7 @@ class _Scope:
         ensure_no_snapshot("another snapshot was requested")
         transaction = active_transaction()
         if transaction is not None and (
-            transaction.hooks.join_observer is None or transaction.hooks.joined_blocks
+            transaction._hooks.join_observer is None or transaction._hooks.joined_blocks
         ):
             raise TransactionError(
                 "a snapshot was requested inside a transaction, whose writes it would not see: "
@@ -471,7 +471,7 @@ class _Scope:
         return transaction is not None
 
     async def _take(self, *, blocking: bool) -> Readers:
-        engine = self._coordinator.engine()
+        engine = self._coordinator._require_engine()
         snapshotter = self._coordinator._snapshotter
         assert snapshotter is not None
         for name in self._sources.keys() - engine.participants.keys():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -13,43 +14,23 @@ from syncpoint.coordinator.config import FORMER_SETTING_NAMES
 
 API_PAGES = Path(__file__).parents[1] / "docs/reference/api"
 
-_RECORDED_FUNCTION = {
-    *("KIND", "instances", "replaced_by", "parameters", "result", "errors", "bind", "check"),
-    *("self_arguments", "check_not_replaced", "qualified_name", "hints", "resolve_hints"),
-}
-
 INTERNAL = {
+    # Struct fields, whose names are encoded.
     "Settings": set(FORMER_SETTING_NAMES.values()),
-    "Coordinator": {"engine", "options", "lock_times", "refuse_lock", "companions", "measures"},
+    "SagaLock": {"held"},
+    # The monitoring guide describes it.
+    "Coordinator": {"measures"},
+    # The interfaces between the coordinator and adapters.
     "GlobalTransaction": {
-        *("let_id_out", "log_id", "has_ended", "is_doomed", "is_left", "belongs_to", "doom"),
-        *("refuse_unless_of", "attach", "start_saga", "run", "admit", "enlist", "commit", "outer"),
-        *("conclude", "expire_at_the_deadline", "expired", "note_outcome", "token", "waits_end"),
-        *("was_joined", "look_for_waits", "waits", "why_late", "name_lock", "guarding"),
-        *("locked_names", "doom_by_lock", "keys_kept_since_ms", "abort_former_holder"),
-        *("has_external_connection", "has_branches"),
+        *("admit", "blocking", "doom", "enlist", "has_external_connection", "is_left", "loop"),
+        *("run", "waits_end"),
     },
-    "Lock": {"held", "lose", "is_for", "log_id", "ttl_ms"},
-    "LockHandle": {"coordinator", "guards_all", "held", "lose", "ttl_ms"},
-    "SagaLock": {"coordinator", "guards_all", "held", "lose", "ttl_ms"},
-    "BlockingCoordinator": {"engine"},
-    "StepFunction": _RECORDED_FUNCTION | {"options", "policy", "compensator", "bind_compensation"},
-    "SagaFunction": _RECORDED_FUNCTION | {"timeout", "undeclared_errors"},
-    "SagaClock": {"call_at", "dated", "pause", "ring_at"},
-    "Batch": {"append_record", "give_away", "build"},
-    "Sagas": {"opened", "closing", "died", "engine", "start", "wait", "blocking", "check"}
-    | {"functions", "running", "services", "go_by"},
-    "Consumer": {"assigned", "revoked"},
-    "Kafka": {"cluster", "outbox"},
-    "PostgreSQL": {"barriers", "fences", "pool_size", "commit_carrying_at_once", "schemas"}
-    | {"pool_limits"},
-    "Services": {"transaction_for", "begin"},
-    "Participant": {"functions", "links"},
+    "PostgreSQL": {"barriers", "commit_carrying_at_once", "schemas"},
+    # The base classes of httpx require them.
     "Transport": {"handle_async_request", "aclose"},
     "BlockingTransport": {"handle_request", "close"},
 }
-"""Internal members that have no leading underscore because other modules use them."""
-INTERNAL["AsyncLock"] = INTERNAL["BlockingLock"] = INTERNAL["Lock"]
+"""Members that the reference omits, although they cannot have a leading underscore."""
 
 
 PARTICIPANT_METHODS = {
@@ -105,7 +86,9 @@ class PublicAPI(griffe.Extension):
             for name in hidden & owner.members.keys():
                 owner.del_member(name)
 
-    def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
+    def on_attribute_instance(self, *, node: Any, attr: griffe.Attribute, **_: Any) -> None:
+        if isinstance(node.parent, ast.If):  # an alias under `if not TYPE_CHECKING:` is no field
+            return
         if attr.docstring is None and any(
             str(base).rpartition(".")[2] in RECORD_BASES
             for base in getattr(attr.parent, "bases", ())

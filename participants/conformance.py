@@ -22,7 +22,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Protocol, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast, runtime_checkable
 
 from msgspec.structs import replace
 from uuid_utils import uuid7
@@ -42,6 +42,7 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.coordinator.participant import OnePhase, Participant, ParticipantBinding
+from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.transaction.context import reset_current, set_current
 from syncpoint.coordinator.transaction.hooks import (
     AfterCompletionCallback,
@@ -126,25 +127,25 @@ class TrialTransaction:
     """
 
     blocking = False
-    outer = None
-    token = None
-    guarding = ()
+    _outer = None
+    _slot = None
+    _fencing_locks = ()
     has_external_connection = False
     abort_cause: TransactionAborted | None = None
     """Set by `doom`. A trial only records it, so that a check can still ask for the vote."""
 
     def __init__(self, binding: ParticipantBinding, seconds: float = TRIAL_SECONDS) -> None:
         self.id = TransactionId(str(uuid7()))
-        self.log_id = binding.log
+        self._log_id = binding.log
         self.loop = asyncio.get_running_loop()
         self.deadline = self.waits_end = self.loop.time() + seconds
         self.is_over = False
-        self.has_ended = False
-        self.hooks = TransactionHooks()
+        self._has_ended = False
+        self._hooks = TransactionHooks()
         self.branches: list[Branch] = []
         self._member = binding.member
 
-    def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
+    def _check_api_kind(self, verb: str, *, blocking: bool) -> None:
         if blocking and not self.blocking:
             raise TransactionError(f"{verb} is synchronous, but the trial is not")
 
@@ -159,10 +160,10 @@ class TrialTransaction:
         """Do nothing: a trial has no concurrency limit."""
 
     def before_commit(self, call: BeforeCommitCallback) -> None:
-        self.hooks.before_commit.append(call)
+        self._hooks.before_commit.append(call)
 
     def after_end(self, call: AfterCompletionCallback, *, first: bool = False) -> None:
-        self.hooks.after_end.insert(0 if first else len(self.hooks.after_end), call)
+        self._hooks.after_end.insert(0 if first else len(self._hooks.after_end), call)
 
     def doom(self, cause: TransactionAborted) -> None:
         self.abort_cause = self.abort_cause or cause
@@ -172,12 +173,12 @@ class TrialTransaction:
     ) -> Xid:
         if self.is_over:
             raise TransactionError("the trial transaction is over")
-        xid = Xid(self.log_id, self._member, self.id, BranchId(secrets.token_hex(8)))
+        xid = Xid(self._log_id, self._member, self.id, BranchId(secrets.token_hex(8)))
         self.branches.append(Branch(xid, participant.name))
         return xid
 
     @property
-    def has_branches(self) -> bool:
+    def _has_branches(self) -> bool:
         return bool(self.branches)
 
     @property
@@ -185,6 +186,16 @@ class TrialTransaction:
         """The only branch that was enlisted."""
         _expect(len(self.branches), 1, "a participant must enlist once in each transaction")
         return self.branches[0]
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        guarding = alias_attribute("_fencing_locks")
+        has_ended = alias_attribute("_has_ended")
+        hooks = alias_attribute("_hooks")
+        log_id = alias_attribute("_log_id")
+        outer = alias_attribute("_outer")
+        token = alias_attribute("_slot")
+        has_branches = _has_branches
+        refuse_unless_of = _check_api_kind
 
 
 def binding(log: LogId | None = None) -> ParticipantBinding:
@@ -237,7 +248,7 @@ async def trial(
     previous = set_current(cast(GlobalTransaction, transaction))
     try:
         yield transaction
-        await transaction.hooks.run_before_commit()
+        await transaction._hooks.run_before_commit()
     finally:
         transaction.is_over = True
         reset_current(previous)
@@ -698,9 +709,9 @@ async def _assert_released(
 ) -> None:
     """Run the `after_end` callbacks as a coordinator does, then wait until nothing is in use."""
     if transaction.blocking:
-        await asyncio.to_thread(transaction.hooks.run_after_end_blocking, outcome)
+        await asyncio.to_thread(transaction._hooks.run_after_end_blocking, outcome)
     else:
-        await transaction.hooks.run_after_end(outcome)
+        await transaction._hooks.run_after_end(outcome)
     deadline = transaction.loop.time() + RELEASE_SECONDS
     while in_use := await harness.connections_in_use(participant):
         assert transaction.loop.time() < deadline, f"leak: {in_use} still in use after {event}"

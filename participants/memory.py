@@ -54,6 +54,7 @@ class Memory:
         self.blocking = BlockingMemory(self)
         """The synchronous API."""
         self.store = store or MemoryStore()
+        """The `MemoryStore` that holds the data."""
         self._binding: ParticipantBinding | None = None
         self._process = 0
         # Keyed by the object, because reading a transaction's id forces its commit to be logged.
@@ -62,6 +63,7 @@ class Memory:
 
     @property
     def name(self) -> str:
+        """The participant's name in log records and messages."""
         return self._name
 
     @property
@@ -268,10 +270,15 @@ class MemoryStore:
 
     def __init__(self) -> None:
         self.identity = f"memory:{uuid4()}"
+        """Distinguishes this store from others."""
         self.committed: dict[str, Any] = {}
+        """The committed values."""
         self.prepared: dict[BranchId, tuple[Xid, dict[str, Any]]] = {}
+        """The XID and the writes of each prepared branch."""
         self.ended: dict[BranchId, Verdict] = {}
+        """The verdict of each completed branch."""
         self.writers: dict[str, BranchId] = {}
+        """The branch that has locked each key."""
 
 
 class _MemoryReader:

@@ -77,8 +77,8 @@ class SagaRegistry:
 
     def get_error_codecs(self) -> dict[str, DeclaredErrorCodec]:
         """Return the codec of the declared errors of each step and saga function."""
-        steps = {key: step.errors for key, step in self.steps.items()}
-        return steps | {f"saga {key}": saga.errors for key, saga in self.functions.items()}
+        steps = {key: step._error_codec for key, step in self.steps.items()}
+        return steps | {f"saga {key}": saga._error_codec for key, saga in self.functions.items()}
 
     def check(self) -> None:
         """Validate all steps and saga functions.
@@ -88,9 +88,9 @@ class SagaRegistry:
                 fix.
         """
         for step in self.steps.values():
-            step.check()
+            step._check_definition()
         for function in self.functions.values():
-            function.resolve_hints()
+            function._resolve_hints()
             if function._schedule is not None:
                 bind_schedule(function, function._schedule)
 
@@ -101,20 +101,20 @@ def _add_definition(defined: dict[str, F], definition: F, *, is_remote: bool = F
         # A nested function is redefined whenever its enclosing function runs, perhaps in every
         # test. The last definition wins, and calling an earlier one raises an error.
         if (
-            other.qualified_name != definition.qualified_name
-            and "<locals>" not in definition.qualified_name
+            other._qualified_name != definition._qualified_name
+            and "<locals>" not in definition._qualified_name
         ):
             if is_remote:  # another name would call another saga
                 raise ConfigurationError(
-                    f"{other.qualified_name} and {definition.qualified_name} declare the same "
+                    f"{other._qualified_name} and {definition._qualified_name} declare the same "
                     "remote saga: keep one declaration, and import it where it is called"
                 )
             raise ConfigurationError(
-                f"two functions are named {definition.name}, in {other.qualified_name} and "
-                f"{definition.qualified_name}: the journal would take one for the other; "
+                f"two functions are named {definition.name}, in {other._qualified_name} and "
+                f"{definition._qualified_name}: the journal would take one for the other; "
                 "give one of them another name=..."
             )
-        other.replaced_by = definition
+        other._replaced_by = definition
     defined[definition.name] = definition
     return definition
 
@@ -130,7 +130,7 @@ def check_unique_saga_names(registries: Iterable[SagaRegistry]) -> None:
             if name in by_name:
                 raise ConfigurationError(
                     f"two Sagas objects of one coordinator have a saga {name}, in "
-                    f"{by_name[name].qualified_name} and {definition.qualified_name}: make one "
+                    f"{by_name[name]._qualified_name} and {definition._qualified_name}: make one "
                     "`Sagas(coordinator)` and import it everywhere, or give one of the two another "
                     "name=..."
                 )
@@ -139,13 +139,13 @@ def check_unique_saga_names(registries: Iterable[SagaRegistry]) -> None:
 
 def bind_schedule(saga: SagaFunction[..., Any, Any], schedule: Schedule) -> Schedule:
     """Add the parameter that receives an occurrence's time. Raises `ConfigurationError`."""
-    hints = saga.resolve_hints()
-    parameters = saga.signature.parameters
+    hints = saga._resolve_hints()
+    parameters = saga._signature.parameters
     due = next((name for name in parameters if hints[name] is datetime), "")
     for name, parameter in parameters.items():
         if name != due and parameter.default is parameter.empty:
             raise ConfigurationError(
-                f"{saga.display_name} has a schedule, which passes only a datetime: give the "
+                f"{saga._display_name} has a schedule, which passes only a datetime: give the "
                 f"parameter {name!r} a default"
             )
     return replace(schedule, parameter=due)

@@ -130,7 +130,7 @@ def _start_record(journal: StoredJournal) -> SagaStart:
 
 def _decode(coordinator: Coordinator, journal: StoredJournal) -> StoredJournal:
     """Apply the coordinator's payload codec to a journal that was exported in encoded form."""
-    payloads = coordinator.payloads
+    payloads = coordinator._payloads
     start = envelopes.decode_start(payloads, _start_record(journal))
     entries = [envelopes.decode_entry(payloads, entry) for entry in journal.entries]
     return msgspec.structs.replace(journal, start=start.body, entries=entries)
@@ -258,7 +258,7 @@ def _replay(
     if reason := machine.timers.explain_expired(time_ms):
         return "expired", reason + fix
     if state.pivot is None:
-        verdict = _check_deadline(machine.timers, state, saga.timeout, started_ms, time_ms)
+        verdict = _check_deadline(machine.timers, state, saga._timeout, started_ms, time_ms)
     reason = _explain_moved(machine, state, received_new_event=received_new_event)
     return verdict or (("moved", reason + fix) if reason else None)
 
@@ -306,9 +306,9 @@ def _check_calls(registry: SagaRegistry, state: SagaJournalState) -> tuple[Probl
         definition = registry.steps[step.started.name]
         try:
             if not step.has_ended and state.cause is None:
-                definition.bind(started.arguments)
+                definition._bind_arguments(started.arguments)
             if started.kind.compensatable and not state.is_past_pivot:
-                definition.bind_compensation(step.result, started.arguments)
+                definition._bind_compensation(step.result, started.arguments)
         except TransactionError as error:
             return "unclaimed", str(error)
     return None

@@ -332,7 +332,11 @@ class Sagas(SagaExtension):
                 target, self._registry.instances, self._starter, name, timeout, errors, action
             )
             definition._schedule = create_schedule(
-                definition.display_name, cron, timezone=timezone, catch_up=catch_up, overlap=overlap
+                definition._display_name,
+                cron,
+                timezone=timezone,
+                catch_up=catch_up,
+                overlap=overlap,
             )
             self._registry.add_saga(definition, ChildCall(definition, target, self._starter))
             return definition

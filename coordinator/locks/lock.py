@@ -9,13 +9,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar, Token
 from types import MappingProxyType, TracebackType
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ..config import Settings
 from ..engine.engine import TransactionEngine
 from ..errors import ConfigurationError, LockLost, ProtocolError, TransactionError
 from ..log.base import KeyAttempt
 from ..model import HeldLock, LogId
+from ..runtime.aliases import alias_attribute
 from ..runtime.loop_thread import run_or_undo
 from ..runtime.scheduling import now_ms
 from . import acquire
@@ -32,10 +33,10 @@ class LockCoordinator(Protocol):
     settings: Settings
     blocking: Any
 
-    def engine(self) -> TransactionEngine:
+    def _require_engine(self) -> TransactionEngine:
         """Return the engine. Raises `TransactionError` if the coordinator is not open."""
 
-    def refuse_lock(self) -> None:
+    def _check_outside_transaction(self) -> None:
         """Raise `TransactionError` if no lock may be acquired in the current context."""
 
 
@@ -43,7 +44,7 @@ class LockHandle(Protocol):
     """The view that transactions and participants have of a lock held by a block or a saga."""
 
     @property
-    def coordinator(self) -> LockCoordinator:
+    def _coordinator(self) -> LockCoordinator:
         """The coordinator through which the lock was acquired."""
 
     @property
@@ -51,19 +52,26 @@ class LockHandle(Protocol):
         """The lock's names, in the order of acquisition."""
 
     @property
-    def guards_all(self) -> bool:
+    def _fences_all(self) -> bool:
         """True if every participant that supports fencing checks the token automatically."""
 
     @property
-    def ttl_ms(self) -> int | None:
+    def _ttl_ms(self) -> int | None:
         """The lock's lifetime without renewal, or None if it does not expire."""
 
     @property
-    def held(self) -> Sequence[HeldLock]:
+    def _held_locks(self) -> Sequence[HeldLock]:
         """The names with their tickets. Raises `LockLost` if the lock is known to be lost."""
 
-    def lose(self, name: str, reason: str) -> LockLost:
+    def _report_lost(self, name: str, reason: str) -> LockLost:
         """Mark the lock as lost, so that later use fails, and return the exception to raise."""
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        coordinator = _coordinator
+        guards_all = _fences_all
+        held = _held_locks
+        lose = _report_lost
+        ttl_ms = _ttl_ms
 
 
 class Lock:
@@ -94,9 +102,9 @@ class Lock:
     ) -> None:
         self.names = acquire.check_names(names)
         """The lock's names, in the order of acquisition."""
-        self.guards_all = guards_all
-        self.coordinator = coordinator
-        self.ttl_ms = int(ttl * 1000)
+        self._fences_all = guards_all
+        self._coordinator = coordinator
+        self._ttl_ms = int(ttl * 1000)
         self._wait = wait or 0.0
         self._retention_ms = 0
         self._engine: TransactionEngine | None = None
@@ -114,7 +122,7 @@ class Lock:
         return f"<Lock {', '.join(map(repr, self.names))} {state}>"
 
     @property
-    def held(self) -> Sequence[HeldLock]:
+    def _held_locks(self) -> Sequence[HeldLock]:
         """The names with their tickets.
 
         Raises:
@@ -132,7 +140,9 @@ class Lock:
         for entry in held:
             # After the retention period, resources may purge later tokens and accept this one.
             if now_ms() - entry.token > self._retention_ms * 3 // 4:
-                raise self.lose(entry.name, "it was not renewed for so long that it is forgotten")
+                raise self._report_lost(
+                    entry.name, "it was not renewed for so long that it is forgotten"
+                )
         return held
 
     @property
@@ -142,7 +152,7 @@ class Lock:
         Raises:
             LockLost: The lock is not held, or is known to be lost.
         """
-        return MappingProxyType({lock.name: lock.token for lock in self.held})
+        return MappingProxyType({lock.name: lock.token for lock in self._held_locks})
 
     @property
     def token(self) -> int:
@@ -154,9 +164,9 @@ class Lock:
         """
         if len(self.names) > 1:
             raise ConfigurationError("a lock of several names has a token for each: use `tokens`")
-        return self.held[0].token
+        return self._held_locks[0].token
 
-    def lose(self, name: str, reason: str) -> LockLost:
+    def _report_lost(self, name: str, reason: str) -> LockLost:
         """Mark the lock as lost, so that later use fails.
 
         Args:
@@ -170,12 +180,12 @@ class Lock:
         return LockLost(*self._lost)
 
     @property
-    def log_id(self) -> LogId:
+    def _log_id(self) -> LogId:
         """The id of the log that issued the lock's tokens."""
         assert self._engine is not None
         return self._engine.identity.id
 
-    def is_for(self, engine: TransactionEngine) -> bool:
+    def _belongs_to(self, engine: TransactionEngine) -> bool:
         """Check which coordinator the lock belongs to.
 
         Args:
@@ -189,26 +199,26 @@ class Lock:
     # On the event loop of the coordinator.
 
     async def _acquire(self) -> None:
-        engine = self._engine = self.coordinator.engine()
+        engine = self._engine = self._coordinator._require_engine()
         self._retention_ms = int(engine.settings.key_retention * 1000)
         self._lost = None
         self._process = os.getpid()
         deadline = engine.loop.time() + self._wait
         try:
             for name in self.names:
-                acquisition = acquire.LockAcquisition(engine, name, engine.member, self.ttl_ms)
+                acquisition = acquire.LockAcquisition(engine, name, engine.member, self._ttl_ms)
                 self._held[name] = await acquisition.acquire(deadline)
         except BaseException:
             acquire.run_in_background(self._release())
             raise
 
     async def _renew(self) -> None:
-        engine = self.coordinator.engine()
-        for lock in self.held:
+        engine = self._coordinator._require_engine()
+        for lock in self._held_locks:
             held = self._held[lock.name]
-            renewed = await acquire.renew(engine, lock.name, held, self.ttl_ms)
+            renewed = await acquire.renew(engine, lock.name, held, self._ttl_ms)
             if renewed is None:
-                raise self.lose(lock.name, "it was taken over before it was renewed")
+                raise self._report_lost(lock.name, "it was taken over before it was renewed")
             self._held[lock.name] = renewed
 
     async def _release(self) -> None:
@@ -230,13 +240,13 @@ class Lock:
         # A later result is ignored: by then this object may be in use for another block.
         for name, release in releases.items():
             if release.done() and not release.result():
-                self.lose(name, "it was taken over before its block ended")
+                self._report_lost(name, "it was taken over before its block ended")
 
     # Entering and leaving the block.
 
     def _begin(self, owner: object) -> None:
         """Check that `owner`, a task or thread, may enter the block, and reserve this object."""
-        self.coordinator.refuse_lock()
+        self._coordinator._check_outside_transaction()
         if self._owner is not None and self._process == os.getpid():
             raise TransactionError(
                 f"{self!r} is already in use by a block: call lock() for each block"
@@ -244,7 +254,7 @@ class Lock:
         own_locks = [
             lock
             for lock in current_locks()
-            if (lock.coordinator, lock._owner) == (self.coordinator, owner)
+            if (lock._coordinator, lock._owner) == (self._coordinator, owner)
         ]
         held_names = {name for lock in own_locks for name in lock.names}
         if duplicates := held_names.intersection(self.names):
@@ -272,10 +282,19 @@ class Lock:
     def _raise_if_lost(self, error: BaseException | None) -> None:
         """Raise `LockLost` if the lock was lost and the block raised nothing itself.
 
-        With `guards_all` every write has checked the token, so the loss need not be reported.
+        With `_fences_all` every write has checked the token, so the loss need not be reported.
         """
-        if self._lost is not None and error is None and not self.guards_all:
+        if self._lost is not None and error is None and not self._fences_all:
             raise LockLost(*self._lost)
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        coordinator = alias_attribute("_coordinator")
+        guards_all = alias_attribute("_fences_all")
+        ttl_ms = alias_attribute("_ttl_ms")
+        held = _held_locks
+        is_for = _belongs_to
+        log_id = _log_id
+        lose = _report_lost
 
 
 class AsyncLock(Lock):
@@ -319,12 +338,12 @@ class BlockingLock(Lock):
         Raises:
             LockLost: The lock is no longer held.
         """
-        self.coordinator.blocking.run(self._renew())
+        self._coordinator.blocking.run(self._renew())
 
     def __enter__(self) -> BlockingLock:
         self._begin(threading.get_ident())
         try:
-            run_or_undo(self.coordinator.blocking.run, self._acquire, lambda _: self._release())
+            run_or_undo(self._coordinator.blocking.run, self._acquire, lambda _: self._release())
         except BaseException:
             self._owner = None
             raise
@@ -339,7 +358,7 @@ class BlockingLock(Lock):
     ) -> None:
         if self._leave():
             with suppress(TransactionError):  # a closed coordinator holds no locks
-                self.coordinator.blocking.run(self._release())
+                self._coordinator.blocking.run(self._release())
             self._raise_if_lost(error)
 
 

@@ -92,7 +92,7 @@ async def settle(coordinator: Coordinator, within: float) -> list[str]:
 
 
 async def _describe_unfinished(coordinator: Coordinator, sweep: SweepResult) -> list[str]:
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     prepared: dict[TransactionId, list[str]] = {}
     if sweep.in_doubt:
         for name, participant in engine.participants.items():
@@ -118,14 +118,14 @@ async def _describe_incidents(coordinator: Coordinator) -> list[str]:
     return [
         f"branch {incident.gid} of {incident.participant}: "
         f"{incident.kind or 'quarantined'} ({incident.evidence})"
-        for incident in await coordinator.engine().log.incidents()
+        for incident in await coordinator._require_engine().log.incidents()
     ]
 
 
 async def _verify_commits(coordinator: Coordinator) -> list[str]:
     """Describe the branches of recorded commits that their participants do not confirm."""
     problems: list[str] = []
-    async for record in scan_all_records(coordinator.engine().log, unfinished_only=False):
+    async for record in scan_all_records(coordinator._require_engine().log, unfinished_only=False):
         if not isinstance(record, UndecodableRecord) and _is_commit(record):
             problems += await _verify_commit(coordinator, record)
     return problems
@@ -136,7 +136,7 @@ def _is_commit(record: DecisionRecord) -> bool:
 
 
 async def _verify_commit(coordinator: Coordinator, record: DecisionRecord) -> list[str]:
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     problems: list[str] = []
     for branch in await engine.locator.drop_foreign(record.decision.named):
         problem = ""

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable
 from datetime import timedelta
 from heapq import heappop, heappush
+from typing import TYPE_CHECKING
 
 from syncpoint.saga.worker.clock import WorkerClock
 from syncpoint.saga.worker.engine import SagaEngine
@@ -26,7 +27,7 @@ _TIMESTAMP_LENGTH = 13
 """The number of leading characters of a run id that encode its timestamp."""
 
 
-class SagaClock(WorkerClock):
+class SagaClock:
     """A fake clock for sagas. Create it with `with saga_clock(coordinator) as clock:`.
 
     Args:
@@ -35,27 +36,14 @@ class SagaClock(WorkerClock):
 
     def __init__(self, coordinators: tuple[Coordinator, ...]) -> None:
         self._coordinators = coordinators
-        self._replaced_clocks: list[tuple[SagaRuntime, WorkerClock]] = []
-        self._now_ms = now_ms()
-        self._timers: list[tuple[int, int, _FakeTimer]] = []
-        self._paused: set[asyncio.Task[None]] = set()
-        self._timer_count = 0
-        self._runner: asyncio.Task[None] | None = None
-
-    # For tests.
+        self._clock = _FakeWorkerClock()
 
     def __enter__(self) -> SagaClock:
-        for coordinator in self._coordinators:
-            for runtime in list_runtimes(coordinator):
-                self._replaced_clocks.append((runtime, runtime.replace_clock(self)))
-        if not self._replaced_clocks:
-            raise ConfigurationError("saga_clock(): this coordinator has no `Sagas`")
+        self._clock.install(self._coordinators)
         return self
 
     def __exit__(self, *_: object) -> None:
-        for runtime, clock in self._replaced_clocks:
-            runtime.replace_clock(clock)
-        self._replaced_clocks.clear()
+        self._clock.uninstall()
 
     async def advance(self, time: timedelta | float) -> None:
         """Advance the clock, and fire the timers that become due in order.
@@ -67,6 +55,62 @@ class SagaClock(WorkerClock):
             time: The duration, in seconds or as a `timedelta`.
         """
         seconds = time.total_seconds() if isinstance(time, timedelta) else time
+        await self._clock.advance(seconds)
+
+    def advance_blocking(self, time: timedelta | float) -> None:
+        """Run `advance` from a thread that has no event loop.
+
+        Args:
+            time: The duration, in seconds or as a `timedelta`.
+        """
+        self._coordinators[0].blocking.run(self.advance(time))
+
+    def now_ms(self) -> int:
+        """Return the fake time in Unix milliseconds."""
+        return self._clock.now_ms()
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+
+        def dated(self, run: RunId) -> RunId:
+            return self._clock.dated(run)
+
+        def call_at(self, due_ms: int, callback: Callable[[], object]) -> _FakeTimer:
+            return self._clock.call_at(due_ms, callback)
+
+        def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _FakeTimer:
+            return self._clock.call_at(due_ms, ring)
+
+        async def pause(self, seconds: float) -> None:
+            await self._clock.pause(seconds)
+
+
+class _FakeWorkerClock(WorkerClock):
+    """The time and the timers that sagas use within the block of a `SagaClock`."""
+
+    def __init__(self) -> None:
+        self._replaced_clocks: list[tuple[SagaRuntime, WorkerClock]] = []
+        self._now_ms = now_ms()
+        self._timers: list[tuple[int, int, _FakeTimer]] = []
+        self._paused: set[asyncio.Task[None]] = set()
+        self._timer_count = 0
+        self._runner: asyncio.Task[None] | None = None
+
+    # For tests.
+
+    def install(self, coordinators: tuple[Coordinator, ...]) -> None:
+        for coordinator in coordinators:
+            for runtime in list_runtimes(coordinator):
+                self._replaced_clocks.append((runtime, runtime.replace_clock(self)))
+        if not self._replaced_clocks:
+            raise ConfigurationError("saga_clock(): this coordinator has no `Sagas`")
+
+    def uninstall(self) -> None:
+        for runtime, clock in self._replaced_clocks:
+            runtime.replace_clock(clock)
+        self._replaced_clocks.clear()
+
+    async def advance(self, seconds: float) -> None:
+        """See `SagaClock.advance`."""
         until_ms = self._now_ms + round(seconds * 1000)
         while True:
             await self._wait_until_idle()
@@ -81,14 +125,6 @@ class SagaClock(WorkerClock):
             else:
                 break
         self._now_ms = until_ms
-
-    def advance_blocking(self, time: timedelta | float) -> None:
-        """Run `advance` from a thread that has no event loop.
-
-        Args:
-            time: The duration, in seconds or as a `timedelta`.
-        """
-        self._coordinators[0].blocking.run(self.advance(time))
 
     # For sagas.
 
@@ -108,10 +144,6 @@ class SagaClock(WorkerClock):
         if self._runner is None or self._runner.done():
             self._runner = asyncio.get_running_loop().create_task(self._run())
         return timer
-
-    def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _FakeTimer:
-        """The name of `call_at` in earlier releases."""
-        return self.call_at(due_ms, ring)
 
     async def pause(self, seconds: float) -> None:
         """Wait out the backoff before a step is retried."""

@@ -204,7 +204,7 @@ class Crash:
         self._reached[point] += 1
         if point == self._point and self._reached[point] == self._occurrence:
             _halt_engine(engine)
-            for companion in self._coordinator.companions:
+            for companion in self._coordinator._extensions:
                 companion.died(Crashed("the coordinator was ended by the test"))
             self._cleanup_task = asyncio.get_running_loop().create_task(
                 self._clean_up(engine, tasks)

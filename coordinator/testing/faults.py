@@ -188,7 +188,7 @@ def unreachable(target: Participant | Coordinator) -> Iterator[Fault]:
 
 def _resolve_target(target: Participant | Coordinator) -> tuple[object, str]:
     if isinstance(target, Coordinator):
-        return target.engine().log, "the log"
+        return target._require_engine().log, "the log"
     return target, target.name
 
 
@@ -208,7 +208,7 @@ def _intercept(
     with ExitStack() as stack:
         stack.enter_context(_patch_methods(subject, names, handler))
         if isinstance(target, Coordinator) and "propose" in names:
-            for database in target.engine().logging_resources.values():
+            for database in target._require_engine().logging_resources.values():
                 stack.enter_context(_patch_methods(database, ["commit_carrying"], handler))
         yield
 

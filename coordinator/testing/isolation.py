@@ -281,7 +281,7 @@ class _LogSwitch:
     def start(self, url: str, *, offline: bool) -> None:
         """Use the temporary log. A synchronous call opens the coordinator, as in a new process."""
         coordinator = self._coordinator
-        coordinator.companions.append(self)
+        coordinator._extensions.append(self)
         coordinator.log_url = url
         if offline:
             coordinator._substitutes = [
@@ -302,7 +302,7 @@ class _LogSwitch:
                 _run_on(coordinator.loop, self._drop_sagas())
             self.close()
         finally:
-            coordinator.companions.remove(self)
+            coordinator._extensions.remove(self)
 
     def recover(self) -> None:
         """Complete prepared branches, which would keep their row locks once the log is gone."""

@@ -74,11 +74,11 @@ def mock_compensation(
         ConfigurationError: `step` is not a step with a compensation, or the replacement is invalid.
     """
     checked = _require_step(step, "mock_compensation")
-    if checked.compensator is None:
+    if checked._compensator is None:
         raise ConfigurationError(
-            f"mock_compensation(): {checked.display_name} has no compensation to replace"
+            f"mock_compensation(): {checked._display_name} has no compensation to replace"
         )
-    with _replace(checked.compensator, replacement, mock_options) as mock:
+    with _replace(checked._compensator, replacement, mock_options) as mock:
         yield mock
 
 
@@ -112,10 +112,10 @@ def _substitute(remote: RemoteSaga) -> Iterator[StepFunction[..., Any, Any]]:
     def call_sync(*args: Any, **kwargs: Any) -> Any:
         return step(*args, **kwargs)
 
-    function: Any = call_async if remote.is_coroutine else call_sync
-    function.__signature__ = remote.signature
-    function.__annotations__ = remote.resolve_hints()
-    options = {"harmless": True, "attempts": 1, "errors": remote.errors.classes}
+    function: Any = call_async if remote._is_async else call_sync
+    function.__signature__ = remote._signature
+    function.__annotations__ = remote._resolve_hints()
+    options = {"harmless": True, "attempts": 1, "errors": remote._error_codec.classes}
     step = registry.define_step(function, name, options)
     saga: SagaFunction[..., Any, Any] = SagaFunction(
         function, registry.instances, starter, name, undeclared_errors=registry.undeclared_errors
@@ -137,12 +137,12 @@ def _replace(
         replacement = _create_mock(target, mock_options)
     elif mock_options:
         raise ConfigurationError(
-            f"{target.display_name} got both a replacement and {', '.join(mock_options)}: give "
+            f"{target._display_name} got both a replacement and {', '.join(mock_options)}: give "
             "only one of them"
         )
     elif not callable(replacement):
         raise ConfigurationError(
-            f"the replacement of {target.display_name} is {replacement!r:.80}: give a function or "
+            f"the replacement of {target._display_name} is {replacement!r:.80}: give a function or "
             "a mock, or write return_value=..."
         )
     original = target.function
@@ -159,15 +159,15 @@ def _create_mock(target: UserFunction, options: dict[str, Any]) -> Callable[...,
     def spec() -> None:
         """Carry the signature, so that assertions match positional and keyword arguments alike."""
 
-    spec.__signature__ = target.signature  # type: ignore[attr-defined]
-    mock_class = AsyncMock if target.is_coroutine else Mock
+    spec.__signature__ = target._signature  # type: ignore[attr-defined]
+    mock_class = AsyncMock if target._is_async else Mock
     mock: Callable[..., Any] = mock_class(**{"spec": spec, "name": target.name, **options})
     return mock
 
 
 def _adapt(target: UserFunction, replacement: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the replacement in a function of the target's kind, synchronous or asynchronous."""
-    first = 1 if target.is_method else 0
+    first = 1 if target._is_method else 0
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
         return _complete(target, await _resolve(replacement(*args[first:], **kwargs)))
@@ -178,7 +178,7 @@ def _adapt(target: UserFunction, replacement: Callable[..., Any]) -> Callable[..
             result = current_coordinator().blocking.run(_resolve(result))
         return _complete(target, result)
 
-    return call_async if target.is_coroutine else call_sync
+    return call_async if target._is_async else call_sync
 
 
 async def _resolve(result: Any) -> Any:
@@ -191,7 +191,7 @@ def _complete(target: UserFunction, result: Any) -> Any:
     """Return the result to record, and simulate a barrier that the replacement did not open."""
     from unittest.mock import NonCallableMock
 
-    if isinstance(result, NonCallableMock) and target.resolve_hints()["return"] is type(None):
+    if isinstance(result, NonCallableMock) and target._resolve_hints()["return"] is type(None):
         result = None  # the default result of a mock is another mock
     context = current_step()
     if context is not None and context.open_barrier is not None and not context.has_entered_barrier:

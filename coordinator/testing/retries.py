@@ -81,12 +81,12 @@ def lenient_retry_limit(coordinator: Coordinator) -> AbstractContextManager[None
 @contextmanager
 def _install(limiters: list[_RetryLimiter]) -> Iterator[None]:
     for limiter in limiters:
-        limiter.coordinator.companions.append(limiter)
+        limiter.coordinator._extensions.append(limiter)
     try:
         yield
     finally:
         for limiter in limiters:
-            limiter.coordinator.companions.remove(limiter)
+            limiter.coordinator._extensions.remove(limiter)
     for limiter in limiters:
         for error in limiter.errors:
             if error.__traceback__ is None:  # never raised
@@ -110,7 +110,7 @@ class _RetryLimiter(RetryObserver):
             return seconds
         has_default_attempts = (
             call.operation is OperationKind.STEP
-            and engine.registry.steps[call.started.name].options.attempts is None
+            and engine.registry.steps[call.started.name]._options.attempts is None
         )
         own_limit = _get_attempt_limit(call, driver)
         if has_default_attempts or not own_limit or call.failures >= own_limit:

@@ -150,8 +150,8 @@ def rolled_back_blocking(
 
 
 def _accept_keys(transaction: GlobalTransaction) -> None:
-    if transaction.hooks.join_observer is None:
-        transaction.hooks.join_observer = JoinedKeys(transaction)
+    if transaction._hooks.join_observer is None:
+        transaction._hooks.join_observer = JoinedKeys(transaction)
 
 
 def _resolve_timeout(coordinator: Coordinator, timeout: float | None) -> float:

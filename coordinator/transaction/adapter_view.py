@@ -150,7 +150,7 @@ def require_await(
     Returns:
         The same coroutine.
     """
-    tracker = cast(GlobalTransaction, transaction).hooks.await_tracker
+    tracker = cast(GlobalTransaction, transaction)._hooks.await_tracker
     return tracker.track_as(method.removesuffix("()"), coroutine)
 
 
@@ -167,7 +167,7 @@ def create_handle(
     Returns:
         The handle. Leaving its `async with` block has no effect.
     """
-    tracker = cast(GlobalTransaction, transaction).hooks.await_tracker
+    tracker = cast(GlobalTransaction, transaction)._hooks.await_tracker
     return EnlistmentHandle(method, acquire, tracker)
 
 
@@ -183,5 +183,5 @@ def lend_slot(transaction: Transaction) -> AbstractContextManager[None]:
         A context manager to put around the wait, in any thread.
     """
     waiting = cast(GlobalTransaction, transaction)
-    slot = waiting.token or (waiting.outer.token if waiting.outer else None)
+    slot = waiting._slot or (waiting._outer._slot if waiting._outer else None)
     return nullcontext() if slot is None else slot.lend()

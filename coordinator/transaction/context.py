@@ -74,7 +74,7 @@ def suspended_transaction() -> GlobalTransaction | None:
 
 def _unless_ended(transaction: GlobalTransaction) -> GlobalTransaction | None:
     """Return the transaction, or None if it has ended and its block has been left."""
-    return None if transaction.is_left and transaction.has_ended else transaction
+    return None if transaction.is_left and transaction._has_ended else transaction
 
 
 @contextmanager
@@ -214,14 +214,14 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
             f"{verb} was called outside a transaction: call it in a function decorated with "
             f"@coordinator.transactional, or inside `{within}.transaction()`"
         )
-    transaction.refuse_unless_of(verb, blocking=blocking)
+    transaction._check_api_kind(verb, blocking=blocking)
     return transaction
 
 
 def ensure_no_transaction_for_lock(engine: TransactionEngine) -> None:
     """Raise `TransactionError` if a transaction of `engine` is active, for a lock acquisition."""
     transaction = active_transaction()
-    if transaction is not None and transaction.belongs_to(engine):
+    if transaction is not None and transaction._belongs_to(engine):
         raise TransactionError(
             "a lock was requested inside a transaction, and would be free before the commit: "
             "take it around the transaction, or write @coordinator.transactional(lock=...)"
@@ -353,7 +353,7 @@ def get_joinable_transaction(engine: TransactionEngine) -> GlobalTransaction:
             f"{outer!r} is ending: a function called now by a task that outlived its body can "
             "neither join it nor begin another in its place"
         )
-    if not outer.belongs_to(engine):
+    if not outer._belongs_to(engine):
         raise ConfigurationError(
             "a transaction of another coordinator is running here: two coordinators cannot make "
             "one atomic commit; use one coordinator for all participants"

@@ -157,10 +157,10 @@ def _wrap_async(
             return body.get_recorded_result(decided, options.fingerprint)
         try:
             if action is PropagationAction.BEGIN:
-                await transaction.hooks.begin_attempt(carried)
+                await transaction._hooks.begin_attempt(carried)
             result = await function(*args, **kwargs)
             if body.results is not None:
-                transaction.attach(body.results.encode(result))
+                transaction._set_attachment(body.results.encode(result))
         except BaseException as error:
             await scope.__aexit__(type(error), error, error.__traceback__)
             raise
@@ -236,7 +236,7 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
         try:
             result = call(args, kwargs)
             if body.results is not None:
-                transaction.attach(body.results.encode(result))
+                transaction._set_attachment(body.results.encode(result))
         except BaseException as error:
             scope.__exit__(type(error), error, error.__traceback__)
             raise
@@ -423,7 +423,7 @@ class CallLocks(msgspec.Struct, frozen=True):
         Locks acquired now would be released before its commit.
         """
         outer = active_transaction()
-        held = outer.locked_names if outer is not None else ()
+        held = outer._locked_names if outer is not None else ()
         if missing := set(self._resolve_names(args, kwargs)).difference(held):
             raise TransactionError(
                 f"{caller} needs the lock {min(missing)!r} around its transaction, but one "

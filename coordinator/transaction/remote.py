@@ -127,11 +127,11 @@ class CalleeTransaction(GlobalTransaction):
         super().__init__(engine, driver, seconds, blocking=bool(blocking))
         self._is_mode_fixed = blocking is not None
         self._has_voted = False
-        self.hooks.is_called = True
-        self.expire_at_the_deadline()
+        self._hooks.is_called = True
+        self._schedule_expiry()
 
     @property
-    def has_ended(self) -> bool:
+    def _has_ended(self) -> bool:
         """True once it has voted. Later work, such as a background task, is not part of it."""
         return self._has_voted
 
@@ -175,16 +175,16 @@ class CalleeTransaction(GlobalTransaction):
         ids = (branch.id for branch in prepared if branch.xid.transaction == self.id)
         return _remove_enlisted(self, ids)
 
-    def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
+    def _check_api_kind(self, verb: str, *, blocking: bool) -> None:
         if not self._is_mode_fixed:
             self._is_mode_fixed = True
             self.blocking = blocking
         if not self._runner:  # the handler is the first to use the transaction
             task = asyncio.current_task() if asyncio_compat.running_loop() else None
             self._runner = threading.get_ident() if task is None else id(task)
-        super().refuse_unless_of(verb, blocking=blocking)
+        super()._check_api_kind(verb, blocking=blocking)
 
-    def start_saga(self, start: SagaStart) -> SagaStart:
+    def _start_saga(self, start: SagaStart) -> SagaStart:
         raise TransactionError(
             f"saga {start.saga} cannot be started in a called service, since its caller's commit "
             "would have to begin it: start it in the service that began the transaction"
@@ -240,8 +240,8 @@ class CalleeTransaction(GlobalTransaction):
             self._has_voted = True
             self._engine.deadlocks.forget(self)
             tracing.end_trace(self._driver)
-            if self.token is not None and self._owns_slot:
-                self.token.release()
+            if self._slot is not None and self._owns_slot:
+                self._slot.release()
 
     async def _prepare(self) -> CalleeVotes:
         driver = self._driver
@@ -256,9 +256,9 @@ class CalleeTransaction(GlobalTransaction):
         if self._deadlock is not None:
             return CalleeVotes(refusal=str(self._deadlock), retryable=self._deadlock.retryable)
         if not self._context.proposed.done():
-            await asyncio.wait({self.look_for_waits()})
+            await asyncio.wait({self._start_diagnosis()})
             self.abandon(self._deadline_message)
-            reason = mask_passwords(self._timeout_message if self.expired else core.reason)
+            reason = mask_passwords(self._timeout_message if self._is_expired else core.reason)
             return CalleeVotes(refusal=reason or self._timeout_message, retryable=core.retryable)
         named = self._context.proposed.result().branches
         # Once the caller has the votes it may commit, so this driver must never roll back.
@@ -274,6 +274,11 @@ class CalleeTransaction(GlobalTransaction):
         if named:
             self._engine.track_remote(core.id, driver.deadline)
         return CalleeVotes(named)
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        has_ended = _has_ended
+        refuse_unless_of = _check_api_kind
+        start_saga = _start_saga
 
 
 def enlist_votes(

@@ -102,7 +102,7 @@ class _BaseScope:
         for name, value in options.labels.items() if options.labels else ():
             if name not in joined.labels and len(joined.labels) < MAX_LABELS:
                 joined.set_label(name, value)
-        joined.hooks.joined_blocks += 1
+        joined._hooks.joined_blocks += 1
         self._transaction = joined
         return joined
 
@@ -115,7 +115,7 @@ class _BaseScope:
         self._transaction = self._join_exit = None
         if join_exit is not None:
             join_exit(error)
-        hooks = transaction.hooks
+        hooks = transaction._hooks
         hooks.joined_blocks -= 1
         if error is not None:
             if hooks.is_called and not hooks.joined_blocks:
@@ -123,7 +123,7 @@ class _BaseScope:
             # The outer body may catch the error, but this block's partial work must not commit.
             transaction.doom(_abort_cause_for(error, transaction))
             return
-        transaction.was_joined = True
+        transaction._was_joined = True
         if not hooks.joined_blocks and (hooks.is_called or hooks.join_observer is not None):
             for call in hooks.after_return:
                 call()
@@ -157,7 +157,7 @@ class TransactionScope(_BaseScope):
             options.propagation, options.description, outer
         )
         if outer is not None:
-            outer.refuse_unless_of(options.description, blocking=False)
+            outer._check_api_kind(options.description, blocking=False)
         engine = self._engine()
         if action is PropagationAction.JOIN:
             observer = _get_join_observer(outer, options)
@@ -183,7 +183,7 @@ class TransactionScope(_BaseScope):
 
     def _diagnose_then_cancel(self, transaction: GlobalTransaction) -> None:
         """Handle the deadline: record what the body is waiting for, then cancel it."""
-        transaction.look_for_waits().add_done_callback(self._cancel_body)
+        transaction._start_diagnosis().add_done_callback(self._cancel_body)
 
     def _cancel_body(self, _: object = None) -> None:
         if self._body_task is not None:  # otherwise the body has just finished
@@ -203,9 +203,9 @@ class TransactionScope(_BaseScope):
             return
         self._transaction = self._token = None
         hook_error: BaseException | None = None
-        if transaction.hooks.before_commit and error is None and not transaction.is_doomed:
+        if transaction._hooks.before_commit and error is None and not transaction._is_doomed:
             try:
-                await transaction.hooks.run_before_commit()
+                await transaction._hooks.run_before_commit()
             except BaseException as raised:
                 error = hook_error = raised
         conclusion = _leave_body(transaction, token, error, self._options)
@@ -219,13 +219,13 @@ class TransactionScope(_BaseScope):
             # As in `asyncio.timeout`, a cancellation from elsewhere must still propagate.
             is_only_cause = task.uncancel() <= self._earlier_cancellations
             if is_only_cause and isinstance(error, asyncio.CancelledError):
-                transaction.expired = True
+                transaction._is_expired = True
         try:
             await conclusion
         finally:
-            if transaction.hooks.after_end:
+            if transaction._hooks.after_end:
                 try:
-                    await transaction.hooks.run_after_end(transaction.outcome)
+                    await transaction._hooks.run_after_end(transaction.outcome)
                 except BaseException as interrupted:  # a callback's own error is only logged
                     transaction._note_interruption(interrupted)
                     raise
@@ -248,7 +248,7 @@ class LoopHost(Protocol):
         Raises `TransactionError` if that loop is unresponsive for `seconds`.
         """
 
-    def engine(self) -> TransactionEngine:
+    def _require_engine(self) -> TransactionEngine:
         """Return the engine. Called on the coordinator's loop."""
 
 
@@ -267,10 +267,10 @@ class BlockingTransactionScope(_BaseScope):
         outer = active_transaction()
         action = resolve_propagation(options.propagation, options.description, outer)
         if outer is not None:
-            outer.refuse_unless_of(options.description, blocking=True)
+            outer._check_api_kind(options.description, blocking=True)
         if action is PropagationAction.JOIN:
             observer = _get_join_observer(outer, options)
-            joined = get_joinable_transaction(self._host.engine())
+            joined = get_joinable_transaction(self._host._require_engine())
             if observer is not None and options.key is not None:
                 joined.run(observer.reserve(options.key))
             return self._join(joined, observer)
@@ -279,16 +279,16 @@ class BlockingTransactionScope(_BaseScope):
         transaction = self._transaction = run_or_undo(
             lambda beginning: self._host.run(beginning, stall_timeout),
             partial(self._begin, outer or suspended_transaction()),
-            lambda begun: begun.conclude(TransactionAborted("the caller was interrupted")),
+            lambda begun: begun._conclude(TransactionAborted("the caller was interrupted")),
         )
         transaction._runner = transaction._thread_id = threading.get_ident()
         self._token = enter_blocking(transaction)
         return transaction
 
     async def _begin(self, outer: GlobalTransaction | None) -> GlobalTransaction:
-        engine = self._host.engine()
+        engine = self._host._require_engine()
         transaction = await begin_transaction(engine, self._options, outer=outer, blocking=True)
-        transaction.expire_at_the_deadline()
+        transaction._schedule_expiry()
         return transaction
 
     def __exit__(
@@ -304,9 +304,9 @@ class BlockingTransactionScope(_BaseScope):
             return
         self._transaction = self._token = None
         hook_error: BaseException | None = None
-        if error is None and not transaction.is_doomed:
+        if error is None and not transaction._is_doomed:
             try:
-                transaction.hooks.run_before_commit_blocking()
+                transaction._hooks.run_before_commit_blocking()
             except BaseException as raised:
                 error = hook_error = raised
         conclusion = _leave_body(transaction, token, error, self._options)
@@ -322,7 +322,7 @@ class BlockingTransactionScope(_BaseScope):
             raise
         finally:
             try:
-                transaction.hooks.run_after_end_blocking(transaction.outcome)
+                transaction._hooks.run_after_end_blocking(transaction.outcome)
             except BaseException as interrupted:
                 transaction._note_interruption(interrupted)
                 raise
@@ -354,7 +354,7 @@ async def begin_transaction(
     if outer is None:
         engine.cluster.drain_state.ensure_not_drained(options.description)
     if locks := current_locks():
-        locks = [lock for lock in locks if lock.is_for(engine) and lock.held]
+        locks = [lock for lock in locks if lock._belongs_to(engine) and lock._held_locks]
     if options.key:
         kind = NameKind.KEYED
     elif options.step:
@@ -380,9 +380,9 @@ async def begin_transaction(
     if options.first_started:
         transaction._started = options.first_started
     if options.fingerprint is not None:
-        transaction.asked = encode_fingerprint(options.fingerprint)
+        transaction._fingerprint = encode_fingerprint(options.fingerprint)
     for lock in locks:
-        transaction.name_lock(lock)
+        transaction._depend_on_lock(lock)
     return transaction
 
 
@@ -401,22 +401,22 @@ def _leave_body(
         _warn_of_undone_commit(transaction, error, options)
         if isinstance(error, GeneratorExit):
             _log_generator_closed(transaction)
-    if transaction.hooks.outside_work_checks or transaction.hooks.unknown_outcomes:
+    if transaction._hooks.outside_work_checks or transaction._hooks.unknown_outcomes:
         return _conclude_with_outside_work(transaction, error)
-    return transaction.conclude(error)
+    return transaction._conclude(error)
 
 
 async def _conclude_with_outside_work(
     transaction: GlobalTransaction, error: BaseException | None
 ) -> None:
     """Finish the transaction. Possible work outside it takes precedence over other errors."""
-    is_reportable = isinstance(error, Exception | None) or transaction.expired
+    is_reportable = isinstance(error, Exception | None) or transaction._is_expired
     if not is_reportable:
-        await transaction.conclude(error)
+        await transaction._conclude(error)
         return
-    unknown = await transaction.hooks.check_outside_work()
+    unknown = await transaction._hooks.check_outside_work()
     try:
-        await transaction.conclude(error)
+        await transaction._conclude(error)
     except TransactionAborted:
         if unknown is not None:
             raise unknown from None
@@ -437,7 +437,7 @@ def _get_join_observer(
     outer: GlobalTransaction | None, options: TransactionOptions
 ) -> JoinObserver | None:
     """Return the observer of a test's transaction. Any other transaction rejects a key."""
-    observer = None if outer is None else outer.hooks.join_observer
+    observer = None if outer is None else outer._hooks.join_observer
     if observer is None:
         idempotency.ensure_no_key_when_joining(options.key)
     return observer
@@ -449,7 +449,7 @@ def _log_generator_closed(transaction: GlobalTransaction) -> None:
     Yielding inside a transaction cannot be rejected outright, because the generator may be a
     context manager.
     """
-    if transaction.was_joined:
+    if transaction._was_joined:
         message = (
             "a generator was closed inside its block, so functions that had joined and returned "
             "are rolled back: do not yield values inside a transaction"
@@ -461,7 +461,7 @@ def _warn_of_undone_commit(
     transaction: GlobalTransaction, error: BaseException, options: TransactionOptions
 ) -> None:
     """Warn, once per function, if its exception rolls back writes that it has committed."""
-    hooks = transaction.hooks
+    hooks = transaction._hooks
     if not hooks.has_session_commit or hooks.join_observer is not None:
         return
     is_failure = isinstance(error, TransactionError) or is_retryable(error)

@@ -54,6 +54,7 @@ from ..model import (
 )
 from ..participant import Participant
 from ..runtime import asyncio_compat
+from ..runtime.aliases import alias_attribute
 from ..runtime.log_setup import describe_error_type
 from ..runtime.loop_thread import run_on_loop
 from ..runtime.outages import (
@@ -119,20 +120,21 @@ class GlobalTransaction:
         outer: GlobalTransaction | None = None,
     ) -> None:
         self.timeout = timeout
+        """Seconds allowed for the work and the commit."""
         self.blocking = blocking
-        self.outer = outer
+        self._outer = outer
         """The suspended transaction inside which this one was started, if any."""
         self.loop = driver.loop
-        self.log_id = engine.identity.id
+        self._log_id = engine.identity.id
         """The id of the decision log."""
         self._pid = os.getpid()
-        self.token: ConcurrencySlot | None = None
+        self._slot: ConcurrencySlot | None = None
         """The transaction's concurrency slot, once admitted; see `coordinator.engine.limiter`."""
         self._take_reserved_slot: Callable[[], ConcurrencySlot | None] | None = None
         """Returns the slot for which a saga's step has already waited, if it still has one."""
         self.has_external_connection = False
         """True if the transaction holds a connection of the application's own pool."""
-        self.expired = False
+        self._is_expired = False
         """True if the deadline passed before the body returned, or a deadlock cancelled it."""
         self.is_left = False
         """True after the body has returned. Tasks that still run in it have outlived it."""
@@ -143,24 +145,24 @@ class GlobalTransaction:
         self.waits_end = self.deadline - min(0.05, timeout / 10)
         """The deadline for internal waits: slightly earlier, so that they can report their cause.
         """
-        self.was_joined = False
+        self._was_joined = False
         """True if a function that joined has returned, and so assumes that its work will commit."""
         self._abort_cause: TransactionAborted | None = None
         self._admission_mutex: Mutex | None = None
         self._owns_slot = False
-        self._attachment = self.asked = b""  # recorded together; see `fingerprint_codec`
+        self._attachment = self._fingerprint = b""  # recorded together; see `fingerprint_codec`
         self._sagas: dict[str, SagaStart] = {}
         self._locks: dict[LockHandle, set[str]] = {}
         """The locks that the commit depends on, each with the participants that check its token."""
-        self.guarding: Sequence[LockHandle] = ()
+        self._fencing_locks: Sequence[LockHandle] = ()
         """The locks whose fencing tokens every capable participant must check."""
         self._thread_id = 0
         """The thread that runs the body of a synchronous transaction."""
         self._diagnosis_task: asyncio.Task[None] | None = None
-        self.waits: Sequence[str] = ()
+        self._diagnosed_waits: Sequence[str] = ()
         """What the transaction was waiting for when its deadline passed."""
-        self.hooks = TransactionHooks()
-        self.hooks.transaction = driver.core.id
+        self._hooks = TransactionHooks()
+        self._hooks.transaction = driver.core.id
         self._started = time.time()
         """The start of the first attempt. The youngest transaction of a deadlock is aborted."""
         engine.deadlocks.watch(self)
@@ -209,7 +211,7 @@ class GlobalTransaction:
         return self._driver.outcome
 
     @property
-    def has_branches(self) -> bool:
+    def _has_branches(self) -> bool:
         """True if any participant is enlisted, and so may hold locks."""
         return bool(self._driver.core.branches)
 
@@ -227,23 +229,23 @@ class GlobalTransaction:
         ]
 
     @property
-    def is_doomed(self) -> bool:
+    def _is_doomed(self) -> bool:
         """True if the transaction is rollback-only: it will abort whatever the body does."""
-        return self._abort_cause is not None or self.expired
+        return self._abort_cause is not None or self._is_expired
 
     @property
-    def has_ended(self) -> bool:
+    def _has_ended(self) -> bool:
         """True after every branch has finished."""
         return self._driver.core.phase is Phase.ENDED
 
-    def belongs_to(self, engine: TransactionEngine) -> bool:
+    def _belongs_to(self, engine: TransactionEngine) -> bool:
         """Return True if `engine` runs this transaction."""
         return self._engine is engine
 
     def __repr__(self) -> str:
         return repr(self._driver.core)
 
-    def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
+    def _check_api_kind(self, verb: str, *, blocking: bool) -> None:
         """Raise `TransactionError` if the transaction was started through the other API.
 
         `verb` names the method that was called, and `blocking` is True if that is synchronous.
@@ -270,7 +272,7 @@ class GlobalTransaction:
             call: The callback. An exception from it aborts the transaction and propagates
                 unchanged.
         """
-        self.hooks.before_commit.append(call)
+        self._hooks.before_commit.append(call)
 
     def after_end(self, call: AfterCompletionCallback, *, first: bool = False) -> None:
         """Register a callback to run when the transaction ends, before the caller resumes.
@@ -282,11 +284,11 @@ class GlobalTransaction:
             first: Run it before the callbacks that are already registered.
         """
         if first:
-            self.hooks.after_end.insert(0, call)
+            self._hooks.after_end.insert(0, call)
         else:
-            self.hooks.after_end.append(call)
+            self._hooks.after_end.append(call)
 
-    def attach(self, attachment: bytes) -> None:
+    def _set_attachment(self, attachment: bytes) -> None:
         """Record data with the commit, for as long as the key is kept. Replaces earlier data."""
         self._attachment = attachment
 
@@ -313,7 +315,7 @@ class GlobalTransaction:
         labels = check_labels({name: value}, driver.description.labels)
         driver.description = replace(driver.description, labels=labels)
 
-    def start_saga(self, start: SagaStart) -> SagaStart:
+    def _start_saga(self, start: SagaStart) -> SagaStart:
         """Start a saga if and only if the transaction commits.
 
         If the saga id is taken elsewhere before the commit, the transaction aborts and is
@@ -325,41 +327,41 @@ class GlobalTransaction:
         return self._sagas.setdefault(start.saga, start)
 
     def _replace_start(self, start: SagaStart) -> None:
-        self.start_saga(start)
+        self._start_saga(start)
         self._sagas[start.saga] = start
 
-    def name_lock(self, lock: LockHandle, compared_by: str = "") -> None:
+    def _depend_on_lock(self, lock: LockHandle, compared_by: str = "") -> None:
         """Make the commit depend on a held lock, whose token `compared_by` checks, if given."""
         participants = self._locks.setdefault(lock, set())
         if compared_by:
             participants.add(compared_by)
-        self._driver.locks = tuple(sorted(self.locked_names))
-        self.guarding = [named for named in self._locks if named.guards_all]
+        self._driver.locks = tuple(sorted(self._locked_names))
+        self._fencing_locks = [named for named in self._locks if named._fences_all]
 
     @property
-    def locked_names(self) -> set[str]:
+    def _locked_names(self) -> set[str]:
         """The names of the locks that the commit depends on."""
         return {name for lock in self._locks for name in lock.names}
 
-    def doom_by_lock(self, lost: LockLost) -> None:
+    def _doom_for_lost_lock(self, lost: LockLost) -> None:
         """Mark the transaction rollback-only after a lock was lost. The abort is retryable."""
         cause = TransactionAborted(str(lost), transaction_id=self._driver.core.id, retryable=True)
         cause.__cause__ = lost
         self.doom(cause)
 
     @property
-    def keys_kept_since_ms(self) -> int:
+    def _ticket_cutoff_ms(self) -> int:
         """The Unix time in milliseconds before which no lock ticket is still valid."""
         engine = self._engine
         oldest = engine.retention.get_cutoff_ms("key_retention", engine.clock.expiry_ms())
         return min(oldest, id_time_ms(engine.horizon))
 
-    async def abort_former_holder(self, xid: Xid) -> None:
+    async def _abort_former_holder(self, xid: Xid) -> None:
         """Propose abort for the transaction of `xid`, a prepared branch of a lock's former holder.
 
         Recovery then completes its branches according to the decision that the log holds.
         """
-        if xid.log == self.log_id:
+        if xid.log == self._log_id:
             reason = AbortReason(AbortCause.CONFLICT, message="its lock has a new holder")
             description = await self._engine.names.describe_abort(xid.transaction, reason, [xid])
             await self._engine.log.propose(
@@ -372,7 +374,7 @@ class GlobalTransaction:
             await self._confirm_locks()
         if self._is_fenced_locally():  # again, since its id may have been published meanwhile
             return ()
-        return tuple(held for lock in self._locks for held in lock.held)
+        return tuple(held for lock in self._locks for held in lock._held_locks)
 
     def _is_fenced_locally(self) -> bool:
         """Return True if it can commit in one phase, in a database that has all of its tokens."""
@@ -390,14 +392,16 @@ class GlobalTransaction:
         try:
             async with asyncio.timeout_at(self.deadline):
                 for lock in list(self._locks):
-                    for held in lock.held:
+                    for held in lock._held_locks:
                         stored = (await self._engine.log.read_key(held.claim)).attempt
                         # A concurrent renewal may have replaced the ticket.
-                        tickets = {h.ticket for h in (held, *lock.held) if h.name == held.name}
+                        tickets = {
+                            h.ticket for h in (held, *lock._held_locks) if h.name == held.name
+                        }
                         if stored is None or stored.transaction not in tickets:
-                            raise lock.lose(held.name, "it is not held any more")
+                            raise lock._report_lost(held.name, "it is not held any more")
         except LockLost as lost:
-            self.doom_by_lock(lost)
+            self._doom_for_lost_lock(lost)
         except (LogUnavailable, ConfigurationError, TimeoutError) as error:
             cause = str(error) or "no response before the deadline"
             reason = f"the decision log could not confirm the transaction's locks: {cause}"
@@ -421,26 +425,26 @@ class GlobalTransaction:
 
         A nested transaction shares the slot of the outer one. A timeout names the holders.
         """
-        holder = self.outer or self
-        if holder.token is None and holder._take_reserved_slot is not None and not holder.is_over:
-            holder.token = holder._take_reserved_slot()
-            holder._owns_slot = holder.token is not None
-        if self.token is None and self.outer is not None:
-            self.token = self.outer.token
-        if self.token is not None:
+        holder = self._outer or self
+        if holder._slot is None and holder._take_reserved_slot is not None and not holder.is_over:
+            holder._slot = holder._take_reserved_slot()
+            holder._owns_slot = holder._slot is not None
+        if self._slot is None and self._outer is not None:
+            self._slot = self._outer._slot
+        if self._slot is not None:
             return
         if self._admission_mutex is None and not self.is_over:
-            self.token = self._engine.limiter.try_acquire(self._driver.core.id)
-            self._owns_slot = self.token is not None
-        if self.token is None:
+            self._slot = self._engine.limiter.try_acquire(self._driver.core.id)
+            self._owns_slot = self._slot is not None
+        if self._slot is None:
             await self._wait_for_shared_slot()
 
     async def _wait_for_shared_slot(self) -> None:
         """Wait for the one slot that all tasks of the transaction share."""
         self._admission_mutex = self._admission_mutex or Mutex()
         async with self._admission_mutex:
-            if self.token is None:
-                self.token = await self._wait_for_admission()
+            if self._slot is None:
+                self._slot = await self._wait_for_admission()
                 self._owns_slot = True
 
     async def _wait_for_admission(self) -> ConcurrencySlot:
@@ -455,7 +459,7 @@ class GlobalTransaction:
             raise TransactionAborted(
                 reason, transaction_id=transaction_id, retryable=True
             ) from error
-        # If the transaction ended during the wait, `conclude` will not release this slot.
+        # If the transaction ended during the wait, `_conclude` will not release this slot.
         if self.is_over:
             slot.release()
             raise TransactionError(f"transaction {transaction_id} is over: nothing can enlist")
@@ -471,7 +475,7 @@ class GlobalTransaction:
         self._check_enlistment(participant, name, last_resource)
         note_use(name)
         branch = BranchId(next(engine.branch_prefixes) + driver.name.branch_suffix)
-        xid = Xid(self.log_id, engine.member, driver.core.id, branch)
+        xid = Xid(self._log_id, engine.member, driver.core.id, branch)
         carries = name in driver.context.logging_resources
         driver.post(Enlisted(Branch(xid, name), None, one_phase, last_resource, carries))
         return xid
@@ -530,7 +534,7 @@ class GlobalTransaction:
         Raises:
             TransactionError: The commit has already started.
         """
-        if self.is_over and not (self.is_doomed or self.outcome is Outcome.ABORTED):
+        if self.is_over and not (self._is_doomed or self.outcome is Outcome.ABORTED):
             raise TransactionError(f"{self!r} cannot be aborted any more: call abort() in its body")
         self.doom(TransactionAborted(reason, transaction_id=self._driver.core.id))
 
@@ -540,24 +544,24 @@ class GlobalTransaction:
 
     # Completion, called by the scope that started the transaction.
 
-    def expire_at_the_deadline(self) -> None:
+    def _schedule_expiry(self) -> None:
         """Schedule an abort at the deadline, for a body in a thread, which cannot be cancelled."""
         self._driver.timer.set(self, self.deadline, self._expire)
 
     def _expire(self) -> None:
         if self._driver.core.phase is Phase.ACTIVE:
-            self.look_for_waits().add_done_callback(self._abort_after_deadline)
+            self._start_diagnosis().add_done_callback(self._abort_after_deadline)
 
     def _abort_after_deadline(self, _: object) -> None:
         # The body may have returned during the diagnosis.
         if self._driver.core.phase is Phase.ACTIVE:
-            self.expired = True
+            self._is_expired = True
             self._abort_for_timeout()
 
     @property
     def _awaiting_outer(self) -> GlobalTransaction | None:
         """The outer transaction, if it certainly waits for this one. Another task need not."""
-        outer = self.outer
+        outer = self._outer
         return outer if outer and outer._runner == self._runner and not outer.is_left else None
 
     @property
@@ -621,10 +625,10 @@ class GlobalTransaction:
         self._driver.note_abort(AbortCause.DEADLOCK, reason, cycle=cycle)
         self._abort(DEBUG, reason, retryable=error.retryable)
 
-    def look_for_waits(self) -> asyncio.Task[None]:
-        """Start a short task that stores in `waits` what the timed-out transaction waits for."""
+    def _start_diagnosis(self) -> asyncio.Task[None]:
+        """Start a short task that stores the waits at the deadline in `_diagnosed_waits`."""
         if self._diagnosis_task is None:
-            self.waits = describe_blocked_loop(self.deadline)
+            self._diagnosed_waits = describe_blocked_loop(self.deadline)
             thread_location = describe_thread(self._thread_id) if self._thread_id else ()
             self._diagnosis_task = self.loop.create_task(self._diagnose_timeout(thread_location))
         return self._diagnosis_task
@@ -632,50 +636,52 @@ class GlobalTransaction:
     async def _diagnose_timeout(self, thread_location: Sequence[str]) -> None:
         participants = self._engine.participants.values()
         waits = await collect_waits(participants, self._driver.core.id)
-        self.waits = [*waits, *self.waits] or thread_location
+        self._diagnosed_waits = [*waits, *self._diagnosed_waits] or thread_location
 
-    async def conclude(self, error: BaseException | None) -> None:
-        """Commit as in `commit`, or roll back if the body raised `error` or the deadline passed.
+    async def _conclude(self, error: BaseException | None) -> None:
+        """Commit as in `_commit`, or roll back if the body raised `error` or the deadline passed.
 
         The caller must re-raise `error`. A passed deadline raises `TransactionAborted`.
         """
         self.is_left = True
         self._driver.timer.clear(self)
         now = self.loop.time()
-        if self.token is not None:
-            self.token.busy(now)  # keep the slot from being suspended during completion
+        if self._slot is not None:
+            self._slot.busy(now)  # keep the slot from being suspended during completion
         try:
-            # Checked first, because cancelling a victim's body also sets `expired`.
-            if self._deadlock is not None and (self.expired or isinstance(error, Exception | None)):
+            # Checked first, because cancelling a victim's body also sets `_is_expired`.
+            if self._deadlock is not None and (
+                self._is_expired or isinstance(error, Exception | None)
+            ):
                 await self._roll_back("deadlock", self._deadlock)
                 if error is self._deadlock:
                     raise error
                 raise self._deadlock from error
             # Report the timeout however the body handled its cancellation. Ctrl-C still propagates.
             if now >= self.deadline and isinstance(error, Exception | None):
-                self.expired = True
-            if self.expired and isinstance(error, Exception | asyncio.CancelledError | None):
+                self._is_expired = True
+            if self._is_expired and isinstance(error, Exception | asyncio.CancelledError | None):
                 if self._diagnosis_task is None:  # the body ended before the loop saw the deadline
-                    self.waits = describe_blocked_loop(self.deadline)
+                    self._diagnosed_waits = describe_blocked_loop(self.deadline)
                 await self._roll_back(self._deadline_message)
                 if self._diagnosis_task is not None:
                     await asyncio.wait({self._diagnosis_task})
                 if isinstance(error, TransactionAborted):  # an internal wait timed out
-                    self.waits = [str(error)]
+                    self._diagnosed_waits = [str(error)]
                 elif error is not None:
-                    self.waits = self.waits or describe_traceback(error)
+                    self._diagnosed_waits = self._diagnosed_waits or describe_traceback(error)
                 # Noted again, now that the message includes the diagnosis.
                 self._driver.note_abort(AbortCause.DEADLINE, self._timeout_message)
                 raise TransactionAborted(
                     self._timeout_message, transaction_id=self._driver.core.id, retryable=True
                 ) from error
             if error is None:
-                await self.commit()
+                await self._commit()
             else:
                 await self._attribute_error(error)
                 await self._roll_back(f"{type(error).__name__}: {get_error_message(error)}", error)
                 if isinstance(error, asyncio.CancelledError):
-                    self.note_outcome(error)
+                    self._note_outcome(error)
         except BaseException as raised:
             self._driver.event_logger.caller_result(raised)
             raise
@@ -684,12 +690,12 @@ class GlobalTransaction:
                 self._driver.debug_logger.caller_result(error)
         finally:
             self._engine.deadlocks.forget(self)
-            if self.token is not None:
-                self.token.idle()
+            if self._slot is not None:
+                self._slot.idle()
                 if self._owns_slot:
-                    self.token.release()
+                    self._slot.release()
 
-    async def commit(self) -> None:
+    async def _commit(self) -> None:
         """Commit the transaction.
 
         Raises:
@@ -707,11 +713,11 @@ class GlobalTransaction:
             if self._locks:
                 locks = await self._locks_to_compare()
         except LockLost as lost:
-            self.doom_by_lock(lost)
+            self._doom_for_lost_lock(lost)
         except asyncio.CancelledError as cancelled:
             await self._handle_cancellation(cancelled)
             raise
-        attachment = self._encode_attachment() if self._attachment or self.asked else b""
+        attachment = self._encode_attachment() if self._attachment or self._fingerprint else b""
         # Checked last, because the steps above may have made the transaction rollback-only.
         if self._abort_cause is not None:
             await self._attribute_error(self._abort_cause)
@@ -726,9 +732,9 @@ class GlobalTransaction:
             # Wait for phase two, so that the caller reads its own writes. At the deadline a
             # decision is enough, and the driver finishes the branches in the background.
             if not (await driver.wait_done() or driver.core.decided):
-                await asyncio.wait({self.look_for_waits()})
+                await asyncio.wait({self._start_diagnosis()})
                 if not driver.decided:
-                    self.waits = self.waits or driver.pending_responses
+                    self._diagnosed_waits = self._diagnosed_waits or driver.pending_responses
                     self._abort_for_timeout()
                     # A proposed commit may still win against this abort.
                     await driver.wait_decided(GRACE_SECONDS)
@@ -740,7 +746,7 @@ class GlobalTransaction:
     async def _find_deciding_branch(self, *, is_called: bool = False) -> BranchId | None:
         """Return the branch that cannot prepare, or doom the transaction if that cannot commit."""
         compares_locks = bool(self._locks) and not self._is_fenced_locally()
-        needs_record = compares_locks or bool(self._attachment or self.asked or self._sagas)
+        needs_record = compares_locks or bool(self._attachment or self._fingerprint or self._sagas)
         try:
             return await self._engine.prepare_support.find_deciding_branch(
                 self._driver.core, needs_record=needs_record, is_called=is_called
@@ -752,7 +758,7 @@ class GlobalTransaction:
     def _encode_attachment(self) -> bytes:
         """Return the bytes to record with the commit. A failing codec dooms the transaction."""
         try:
-            return self._engine.payloads.encode(self._attachment + self.asked)
+            return self._engine.payloads.encode(self._attachment + self._fingerprint)
         except PayloadCodecError as error:
             self._abort_cause = self._abort_cause or TransactionAborted(str(error), retryable=True)
             return b""
@@ -820,7 +826,7 @@ class GlobalTransaction:
             self._publish_id()
         elif not self.loop.is_closed():
             self.loop.call_soon_threadsafe(self._publish_id)
-        self.note_outcome(interruption)
+        self._note_outcome(interruption)
 
     def _report_unknown(self, reason: str) -> OutcomeUnknown:
         """Publish the id, and return the error for a thread that can wait no longer."""
@@ -829,7 +835,7 @@ class GlobalTransaction:
         recorded = core.phase is not Phase.ONE_PHASE
         return OutcomeUnknown(reason, transaction_id=core.id, recorded=recorded)
 
-    def note_outcome(self, error: BaseException) -> None:
+    def _note_outcome(self, error: BaseException) -> None:
         """Add a note with the transaction's id and outcome to the block's exception."""
         error.add_note(f"transaction {self._driver.core.id}: {self._driver.outcome}")
 
@@ -841,7 +847,7 @@ class GlobalTransaction:
     @property
     def _timeout_message(self) -> str:
         """The timeout message, including what the transaction was waiting for, if known."""
-        return ": ".join(filter(None, (self._deadline_message, "; ".join(self.waits))))
+        return ": ".join(filter(None, (self._deadline_message, "; ".join(self._diagnosed_waits))))
 
     def _raise_if_heuristic(self, cause: Exception | None = None) -> None:
         core = self._driver.core
@@ -866,10 +872,36 @@ class GlobalTransaction:
         reason = cause or self._driver.fatal_error or "; ".join(self._driver.abandoned_reasons)
         pending = core.deciding_participant or "the log"
         if not reason:
-            detail = "".join(f": {wait}" for wait in self.waits[:1])
+            detail = "".join(f": {wait}" for wait in self._diagnosed_waits[:1])
             reason = f"{pending} did not answer the commit within {self.timeout:g} s{detail}"
         raise OutcomeUnknown(reason, transaction_id=self.id, recorded=recorded)
 
-    # Aliases for the names of earlier releases.
-    let_id_out = _publish_id
-    why_late = _timeout_message
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        asked = alias_attribute("_fingerprint")
+        expired = alias_attribute("_is_expired")
+        guarding = alias_attribute("_fencing_locks")
+        hooks = alias_attribute("_hooks")
+        log_id = alias_attribute("_log_id")
+        outer = alias_attribute("_outer")
+        token = alias_attribute("_slot")
+        waits = alias_attribute("_diagnosed_waits")
+        was_joined = alias_attribute("_was_joined")
+        abort_former_holder = _abort_former_holder
+        attach = _set_attachment
+        belongs_to = _belongs_to
+        commit = _commit
+        conclude = _conclude
+        doom_by_lock = _doom_for_lost_lock
+        expire_at_the_deadline = _schedule_expiry
+        has_branches = _has_branches
+        has_ended = _has_ended
+        is_doomed = _is_doomed
+        keys_kept_since_ms = _ticket_cutoff_ms
+        locked_names = _locked_names
+        look_for_waits = _start_diagnosis
+        name_lock = _depend_on_lock
+        note_outcome = _note_outcome
+        refuse_unless_of = _check_api_kind
+        start_saga = _start_saga
+        let_id_out = _publish_id
+        why_late = _timeout_message

@@ -333,7 +333,7 @@ class Backup:
                 await (_check_dump(database) if is_dump else self._check_server(database))
             await coordinator.open(sweep=False, tolerate_unreachable=True)
             try:
-                if isinstance(log := coordinator.engine().log, PostgreSQLLog):
+                if isinstance(log := coordinator._require_engine().log, PostgreSQLLog):
                     await log._store_origin(self._run)
                 openers = {database.name: database.open for database in self._databases}
                 assert coordinator._snapshotter is not None

@@ -85,7 +85,7 @@ async def take_snapshot(
     if not unconfirmed:
         return first
     confirm_at = max(unconfirmed) + CONFIRM_SECONDS
-    await asyncio.sleep(confirm_at - coordinator.engine().loop.time())
+    await asyncio.sleep(confirm_at - coordinator._require_engine().loop.time())
     second = await _collect(coordinator, include_finished, only, first, confirm_at)
     second.changed |= first.changed
     return second
@@ -104,7 +104,7 @@ async def _collect(
     previous: ClusterSnapshot,
     started_at: float | None = None,
 ) -> ClusterSnapshot:
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     started_at = started_at or engine.loop.time()
     snapshot = ClusterSnapshot(
         {item.name for item in coordinator.participants},
@@ -346,7 +346,7 @@ async def describe_transactions(
     transactions: Sequence[TransactionId],
 ) -> Descriptions:
     """Describe each transaction from its record, its heartbeat, or the tags of its branches."""
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     descriptions = Descriptions()
     by_kind: dict[str, list[TransactionId]] = {NameKind.KEYED: [], NameKind.STEP: []}
     for number, transaction in enumerate(transactions, 1):

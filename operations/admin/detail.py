@@ -365,7 +365,7 @@ async def describe_transaction(
     branches = {
         branch.id: branch for branch in (*held, *named) if branch.id not in snapshot.foreign
     }
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     waiting = await find_waiters(engine, view, snapshot)
     holdings = await _query_branch_states(engine, branches.values())
     reports = ParticipantReports(waiting, holdings, await _describe_cycle(engine, view, snapshot))

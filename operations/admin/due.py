@@ -126,7 +126,7 @@ async def _read_or_explain(
 
 
 async def _read_schedules(coordinator: Coordinator) -> list[DueWork]:
-    log = coordinator.engine().log
+    log = coordinator._require_engine().log
     values = await RegisterSpace(log, schedules.SPACE).read_all()
     overdue_after = coordinator.settings.overdue_after
     found = []

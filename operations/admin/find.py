@@ -248,7 +248,7 @@ class _Search:
         self.matches: dict[tuple[str, str], SearchMatch] = {}
         self.gaps: list[str] = []
         self._coordinator = coordinator
-        self._engine = coordinator.engine()
+        self._engine = coordinator._require_engine()
         self._configured = {participant.name for participant in coordinator.participants}
         self._terms = terms
         self._views = {view.transaction: view for view in views}

@@ -63,7 +63,7 @@ async def read_log_contents(coordinator: Coordinator) -> LogContents:
     Raises:
         LogUnavailable: The log did not respond.
     """
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     log = engine.log
     contents = LogContents()
     async for run in iter_runs(log):

@@ -260,7 +260,7 @@ async def _abort(
         ]
         return held, {**coordinator.unreachable, **unreachable}
 
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     record = await _read_record(engine.log, order.transaction)
     decision = None
     if record is None:
@@ -372,7 +372,7 @@ async def _roll_back(
 
 
 async def _resolve_branch(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     record = await _read_record(engine.log, order.transaction)
     last = None if record is None else get_sole_last_resource(record)
     if last is not None and last.id == order.branch:
@@ -484,7 +484,7 @@ def _check_against_decision(decision: OperatorDecision, order: ResolveOrder) -> 
 
 
 def _get_participant(coordinator: Coordinator, name: str) -> Participant:
-    participant = coordinator.engine().participants.get(name)
+    participant = coordinator._require_engine().participants.get(name)
     if participant is not None:
         return participant
     cause = coordinator.unreachable.get(name)
@@ -565,7 +565,7 @@ async def acknowledge(
     if snapshot.view(transaction) is None:
         return AcknowledgeResult(known=False, status=await coordinator.status(transaction))
     result = AcknowledgeResult()
-    log = coordinator.engine().log
+    log = coordinator._require_engine().log
     for incident in snapshot.incidents.get(transaction, ()):
         if problem := _blocking_reason(incident, snapshot):
             result.left[incident.gid] = problem

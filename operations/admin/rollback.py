@@ -171,7 +171,7 @@ async def _iter_features(
 ) -> AsyncIterator[tuple[str, str]]:
     """Yield the kind and the id of each item that blocks some release."""
     async for run in iter_runs(log):
-        for kind in await _read_saga_features(log, coordinator.payloads, run.start):
+        for kind in await _read_saga_features(log, coordinator._payloads, run.start):
             yield kind, run.start.saga
     for name, schedule in (await list_schedules(log)).items():
         if not schedule.paused:

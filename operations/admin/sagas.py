@@ -520,7 +520,7 @@ async def survey_sagas(
     coordinator: Coordinator, monitor: SagaMonitor, alive: Mapping[MemberId, Heartbeat]
 ) -> SagaSurvey:
     """Refresh `monitor` from the log of an open coordinator; raises `LogUnavailable`."""
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     threshold = FailureThreshold.from_settings(coordinator.settings)
     reader = SagaReader(with_payload_codec(engine.log, engine.payloads), alive)
 
@@ -544,7 +544,7 @@ async def survey_sagas(
 
 async def list_locks_by_run(coordinator: Coordinator) -> dict[str, list[str]]:
     """Return the names of the locks that sagas hold, by run; raises `LogUnavailable`."""
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     names: dict[str, list[str]] = {}
     for lock in await list_held_locks(engine.log, engine.members):
         if lock.run:

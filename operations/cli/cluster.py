@@ -72,7 +72,7 @@ def show_due_work(options: CommonOptions) -> int:
     coordinator = options.load_with_existing_log()
 
     async def measure() -> list[DueWork]:
-        members = await coordinator.engine().cluster.read_members()
+        members = await coordinator._require_engine().cluster.read_members()
         survey = await survey_sagas(coordinator, SagaMonitor(), members)
         return [*survey.due, *await measure_schedules_and_outboxes(coordinator)]
 

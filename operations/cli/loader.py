@@ -380,7 +380,7 @@ async def open_journals(coordinator: Coordinator) -> AsyncIterator[SagaReader]:
         LogUnavailable: The log cannot be reached.
     """
     async with open_journal(coordinator.log_url) as (log, members):
-        journal = with_payload_codec(log, coordinator.payloads)
+        journal = with_payload_codec(log, coordinator._payloads)
         yield SagaReader(
             journal, await members.alive(), FailureThreshold.from_settings(coordinator.settings)
         )

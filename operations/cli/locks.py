@@ -122,6 +122,6 @@ def create(
     from syncpoint.participants.postgres.sql import fence_table
 
     async def run() -> bool:
-        return await participant.fences.create()
+        return await participant._fences.create()
 
     return create_table(participant, fence_table, run, only_print=only_print)

@@ -220,7 +220,7 @@ async def _run_rounds(
             if latest.clean or (quiet and not waits):
                 _add_skipped(report)
                 report.promotions = pending_promotions(
-                    await coordinator.engine().log.read_metadata()
+                    await coordinator._require_engine().log.read_metadata()
                 )
                 return
             await asyncio.sleep(min(RETRY_INTERVAL, remaining) if quiet else ROUND_INTERVAL)
@@ -253,7 +253,7 @@ async def _describe_case(
     named = record.decision.named if record else case.branches
     ended = record.ended if record else frozenset()
     waits_for = {branch.participant for branch in named if branch.id not in ended}
-    is_foreign = coordinator.engine().locator.is_foreign
+    is_foreign = coordinator._require_engine().locator.is_foreign
     foreign = {b.participant for b in named if b.id not in ended and is_foreign(b)}
     configured = {participant.name for participant in coordinator.participants}
     missing = sorted((waits_for - configured) | foreign)
@@ -491,7 +491,9 @@ def run_forget(coordinator: Coordinator, transaction: str, reason: str, *, as_js
 def _forget_server_incident(coordinator: Coordinator, gid: str, reason: str, as_json: bool) -> int:
     incident = run_with_coordinator(
         coordinator,
-        lambda: acknowledge_server_incident(coordinator.engine().log, gid, reason, operator_name()),
+        lambda: acknowledge_server_incident(
+            coordinator._require_engine().log, gid, reason, operator_name()
+        ),
     )
     code = ExitCode.NOT_FOUND if incident is None else ExitCode.OK
     if as_json:

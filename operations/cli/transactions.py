@@ -142,9 +142,9 @@ async def _print_transactions(
         stuck, groups = await list_stuck_sagas(coordinator, snapshot) if has_sagas else ({}, [])
         views = _iterate_async(snapshot.views)
         if finished_too:
-            log = coordinator.engine().log
+            log = coordinator._require_engine().log
             views = iter_all_views(
-                log, snapshot, backwards=newest_first, payloads=coordinator.payloads
+                log, snapshot, backwards=newest_first, payloads=coordinator._payloads
             )
         if as_json:
             rows = (entry.as_plain() async for entry in views if matches(entry))

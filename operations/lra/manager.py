@@ -75,7 +75,7 @@ class LRAManager:
     """Runs the LRAs of one daemon from `start` to `stop`, on its open coordinator's event loop."""
 
     def __init__(self, coordinator: Coordinator, caller: CallbackClient) -> None:
-        engine = coordinator.engine()
+        engine = coordinator._require_engine()
         self.member: MemberId = engine.member
         self.actions = LRAStore(engine.log)
         self.caller = caller

@@ -77,7 +77,7 @@ async def run(
     background = [
         asyncio.create_task(context.poller.run()),
         asyncio.create_task(context.audit.run(SYNC_INTERVAL)),
-        asyncio.create_task(authenticator.replicate(lambda: coordinator.engine().log)),
+        asyncio.create_task(authenticator.replicate(lambda: coordinator._require_engine().log)),
     ]
     _announce(listener, authenticator, terminal_user, secure=tls is not None)
     task = asyncio.current_task()
@@ -147,8 +147,8 @@ async def _open_coordinator(coordinator: Coordinator, health: HealthMonitor) -> 
         else:
             health.unready_reason = ""
             # A coordinator that has sagas also runs them in this process.
-            coordinator.engine().always_sweeps = True
-            coordinator.engine().is_daemon = not coordinator.companions
+            coordinator._require_engine().always_sweeps = True
+            coordinator._require_engine().is_daemon = not coordinator._extensions
             return
 
 

@@ -48,7 +48,7 @@ class HealthMonitor:
     async def _check_log(self) -> str:
         try:
             async with asyncio.timeout(LOG_TIMEOUT):
-                await self._coordinator.engine().log.resources()
+                await self._coordinator._require_engine().log.resources()
         except TimeoutError:
             return f"the decision log did not respond within {LOG_TIMEOUT:g} s"
         except LogUnavailable as error:
@@ -70,7 +70,7 @@ class HealthMonitor:
         recovery = self._coordinator._recovery
         if recovery is None or self._coordinator.is_closed:
             return None
-        return None if self._coordinator.engine().always_sweeps else recovery.standby_at
+        return None if self._coordinator._require_engine().always_sweeps else recovery.standby_at
 
 
 class Readiness(msgspec.Struct):

@@ -164,13 +164,13 @@ class _BufferedASGIResponse:
     async def _run_before_commit(self) -> BaseException | None:
         """Run the before-commit hooks, which flush ORM sessions, and return any exception."""
         transaction = self._transaction
-        if transaction.is_doomed or transaction.is_over:
+        if transaction._is_doomed or transaction.is_over:
             return None
         try:
             if transaction.blocking:
-                await asyncio.to_thread(transaction.hooks.run_before_commit_blocking)
+                await asyncio.to_thread(transaction._hooks.run_before_commit_blocking)
             else:
-                await transaction.hooks.run_before_commit()
+                await transaction._hooks.run_before_commit()
         except Exception as error:
             return error
         return None
@@ -192,10 +192,10 @@ class _BufferedASGIResponse:
             self.is_released = True
         finally:
             if transaction.blocking:
-                after_end = transaction.hooks.run_after_end_blocking
+                after_end = transaction._hooks.run_after_end_blocking
                 await asyncio.to_thread(after_end, transaction.outcome)
             else:
-                await transaction.hooks.run_after_end(transaction.outcome)
+                await transaction._hooks.run_after_end(transaction.outcome)
         return votes
 
     async def _send_failure(self, votes: str) -> None:

@@ -45,13 +45,13 @@ class Caller(NamedTuple):
         """
         services = self.services
         method = request.method
-        transaction = services.transaction_for(request.url, blocking=False)
+        transaction = services._find_transaction(request.url, blocking=False)
         with _with_headers(request, services.fences_for(request.url)):
             if transaction is None:
                 return await send(request)
-            service, call = await services.begin(transaction, request.url)
+            service, call = await services._begin_call(transaction, request.url)
             try:
-                with _with_transaction_headers(request, services.seal.sign(call), transaction):
+                with _with_transaction_headers(request, services._signer.sign(call), transaction):
                     response = await send(request)
             except BaseException as error:
                 mark_service_outage(error)
@@ -71,13 +71,13 @@ class Caller(NamedTuple):
         """Send a request once in a synchronous transaction. See `call`."""
         services = self.services
         method = request.method
-        transaction = services.transaction_for(request.url, blocking=True)
+        transaction = services._find_transaction(request.url, blocking=True)
         with _with_headers(request, services.fences_for(request.url)):
             if transaction is None:
                 return send(request)
-            service, call = transaction.run(services.begin(transaction, request.url))
+            service, call = transaction.run(services._begin_call(transaction, request.url))
             try:
-                with _with_transaction_headers(request, services.seal.sign(call), transaction):
+                with _with_transaction_headers(request, services._signer.sign(call), transaction):
                     response = send(request)
             except BaseException as error:
                 mark_service_outage(error)

@@ -118,7 +118,7 @@ class CallHandler:
             fences = parse_fences(header)
         except ValueError as error:
             raise _reject(400, f"header {FENCE_HEADER} refused: {error}") from error
-        engine = self.coordinator.engine()
+        engine = self.coordinator._require_engine()
         try:
             lost = await find_lost_lock(engine.log, engine.identity.id, fences)
         except LogUnavailable as error:
@@ -134,7 +134,7 @@ class CallHandler:
         `trace` is the `traceparent` header. Returns the transaction and the call id to pass to
         `end`. Raises `CallRejected`.
         """
-        engine = self.coordinator.engine()
+        engine = self.coordinator._require_engine()
         try:
             call = self._signer.verify(header, CallMessage)
             transaction_id = parse_transaction_id(call.transaction)
@@ -182,9 +182,9 @@ class CallHandler:
 
     async def _end(self, call: str, status: int, error: BaseException | None) -> str:
         transaction_id, transaction = self._running[call]
-        if error is None and status >= 400 and transaction.has_branches:
+        if error is None and status >= 400 and transaction._has_branches:
             error = TransactionAborted(f"the service answered {status} after it had begun to work")
-        unknown = await transaction.hooks.check_outside_work()
+        unknown = await transaction._hooks.check_outside_work()
         is_temporary = unknown is None and await _is_temporary_response(transaction, status)
         error = unknown or transaction.abort_cause or error
         if error is not None:
@@ -204,7 +204,7 @@ class CallHandler:
         self._prepared.put(call, votes.branches)
         # The caller gave up while the call ran, so no decision will name these branches.
         if call in self._abandoned:
-            await self._finish_branches(self.coordinator.engine(), (), votes.branches)
+            await self._finish_branches(self.coordinator._require_engine(), (), votes.branches)
         if votes.refusal:
             log_transaction(
                 logger, logging.DEBUG, transaction_id, "voted-no", "a call ends without its work"
@@ -222,7 +222,7 @@ class CallHandler:
 
         `has_call_header` is whether the request arrived with `CALL_HEADER`.
         """
-        engine = self.coordinator.engine()
+        engine = self.coordinator._require_engine()
         try:
             request = self._signer.verify(body.decode("ascii", "replace"), SecondPhaseRequest)
             commit = [item.branch for item in request.commit]

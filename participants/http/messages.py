@@ -254,7 +254,9 @@ def fence_headers() -> dict[str, str]:
     the id of the decision log that issued the token, since tokens of different logs are not
     comparable.
     """
-    parts = [part for lock in current_locks() for part in _format_locks(lock.held, lock.log_id)]
+    parts = [
+        part for lock in current_locks() for part in _format_locks(lock._held_locks, lock._log_id)
+    ]
     return {FENCE_HEADER: ", ".join(parts)} if parts else {}
 
 

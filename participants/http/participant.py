@@ -21,6 +21,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.model import Branch, BranchOutcome, LogId, TransactionId, Vote, Xid
 from syncpoint.coordinator.participant import BranchActivity, Finding, Level, ParticipantBinding
+from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -84,8 +85,8 @@ class Services:
         if not name:
             raise ConfigurationError("a participant needs a name, such as 'services'")
         self._name = name
-        self.seal = MessageSigner(secret)
-        self.verify = verify
+        self._signer = MessageSigner(secret)
+        self._verify = verify
         given = [urls] if isinstance(urls, str) else urls
         self._urls = tuple(_validate_url(name, url) for url in given)
         if not self._urls:
@@ -104,6 +105,7 @@ class Services:
 
     @property
     def name(self) -> str:
+        """The participant's name in log records and messages."""
         return self._name
 
     def transport(self, inner: httpx.AsyncBaseTransport | None = None) -> httpx.AsyncBaseTransport:
@@ -120,7 +122,7 @@ class Services:
 
             from .transports import ServiceTransport
 
-        inner = inner or httpx.AsyncHTTPTransport(verify=self.verify, limits=_connection_limits())
+        inner = inner or httpx.AsyncHTTPTransport(verify=self._verify, limits=_connection_limits())
         return ServiceTransport(self, inner)
 
     def aiohttp_middleware(self) -> aiohttp.ClientMiddlewareType:
@@ -139,7 +141,7 @@ class Services:
         close = aiohttp.ClientResponse.close
         return Caller(self, status, close, lambda error: not isinstance(error, not_sent)).call
 
-    def transaction_for(self, url: object, *, blocking: bool) -> GlobalTransaction | None:
+    def _find_transaction(self, url: object, *, blocking: bool) -> GlobalTransaction | None:
         """Return the transaction to propagate, or None if there is none or `url` is foreign.
 
         Raises:
@@ -150,10 +152,10 @@ class Services:
         transaction = active_transaction()
         if transaction is None or (base := self._find_base_url(url)) is None:
             return None
-        transaction.refuse_unless_of(f"a client of {self._name}", blocking=blocking)
-        if transaction.is_doomed or transaction.is_over:
+        transaction._check_api_kind(f"a client of {self._name}", blocking=blocking)
+        if transaction._is_doomed or transaction.is_over:
             raise TransactionError(f"{base} can no longer be called: {transaction!r} is ending")
-        if self._binding is None or self._binding.log != transaction.log_id:
+        if self._binding is None or self._binding.log != transaction._log_id:
             raise ConfigurationError(
                 f"participant {self._name!r} is not open in the coordinator whose transaction runs "
                 "here: name it in Coordinator(participants=[...])"
@@ -168,7 +170,7 @@ class Services:
         """
         return {} if self._find_base_url(url) is None else fence_headers()
 
-    async def begin(
+    async def _begin_call(
         self, transaction: GlobalTransaction, url: object
     ) -> tuple[RemoteService, CallMessage]:
         """Start a call on the transaction's loop; return the service and the header's message."""
@@ -177,7 +179,7 @@ class Services:
         services = self._remote_services.setdefault(transaction, {})
         if base not in services:
             services[base] = RemoteService(
-                base, transaction, self.seal, self._sender, self._urls_that_voted
+                base, transaction, self._signer, self._sender, self._urls_that_voted
             )
         return services[base], await services[base].begin(transaction, Address.parse(url))
 
@@ -192,7 +194,7 @@ class Services:
     async def open(self, binding: ParticipantBinding) -> str:
         """Create the HTTP transport for phase two; see `Participant.open`."""
         self._binding = binding
-        self._sender = Sender(self.verify, KEEPALIVE_SECONDS)
+        self._sender = Sender(self._verify, KEEPALIVE_SECONDS)
         return f"services:{self._name}"
 
     async def close(self) -> None:
@@ -221,8 +223,8 @@ class Services:
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
         """Check that each service responds and would participate; see `Checkable.check`."""
-        async with (sender := Sender(self.verify, KEEPALIVE_SECONDS)):
-            checks = (check_service(base, sender, self.seal, log) for base in self._urls)
+        async with (sender := Sender(self._verify, KEEPALIVE_SECONDS)):
+            checks = (check_service(base, sender, self._signer, log) for base in self._urls)
             return await asyncio.gather(*checks)
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
@@ -247,6 +249,12 @@ class Services:
     def __repr__(self) -> str:
         return f"<Services {self._name!r} {', '.join(map(str, self._urls))}>"
 
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        seal = alias_attribute("_signer")
+        verify = alias_attribute("_verify")
+        begin = _begin_call
+        transaction_for = _find_transaction
+
 
 class BlockingServices:
     """Synchronous API of `Services`, for `httpx.Client` and `requests.Session`."""
@@ -262,7 +270,7 @@ class BlockingServices:
             from .transports import BlockingServiceTransport
 
         inner = inner or httpx.HTTPTransport(
-            verify=self._services.verify, limits=_connection_limits()
+            verify=self._services._verify, limits=_connection_limits()
         )
         return BlockingServiceTransport(self._services, inner)
 

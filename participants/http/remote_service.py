@@ -75,7 +75,7 @@ class RemoteService:
         self._address = base
         # Keep no reference to the transaction, which is the weak key for this object.
         self._decisions = get_decision_log(transaction)
-        self._log = transaction.log_id
+        self._log = transaction._log_id
         self._id = transaction.id  # reading the id forces the commit to be logged
         self._signer = signer
         self._sender = sender
@@ -131,7 +131,7 @@ class RemoteService:
         self._lost_calls.add(call.call)
         self._has_lost_response = True
         if method not in _SAFE_METHODS:
-            transaction.hooks.outside_work_checks.append(
+            transaction._hooks.outside_work_checks.append(
                 partial(self._check_lost_call, transaction, call, was_sent)
             )
 
@@ -189,14 +189,14 @@ class RemoteService:
                 record_fault(cause, FaultKind.NO_RESPONSE)
             transaction.doom(cause)
             if may_be_outside and not await self._had_no_outside_effect(call, status):
-                raise transaction.hooks.unknown_outcomes[call.call] from None
-            transaction.hooks.unknown_outcomes.pop(call.call, None)
+                raise transaction._hooks.unknown_outcomes[call.call] from None
+            transaction._hooks.unknown_outcomes.pop(call.call, None)
             return
         self._header_arrives = True
         self._urls_that_voted.add(self.name)
         if votes.refusal:
             reason = f"{self.name} cannot commit: {votes.refusal}"
-            if votes.cycle is not None and not (transaction.is_doomed or transaction.is_over):
+            if votes.cycle is not None and not (transaction._is_doomed or transaction.is_over):
                 # Another worker may still hold a lost call's locks, which a new attempt is free of.
                 retryable = votes.retryable or self._has_lost_response
                 raise adopt_deadlock(
@@ -206,7 +206,7 @@ class RemoteService:
             transaction.doom(cause)
             if votes.outside:
                 unknown = self._unknown_outcome(reason)
-                transaction.hooks.unknown_outcomes[call.call] = unknown
+                transaction._hooks.unknown_outcomes[call.call] = unknown
                 raise unknown
             return
         transaction._callee_outage_status = status if votes.retryable else None
@@ -224,7 +224,7 @@ class RemoteService:
             f"the header {CALL_HEADER}, it has committed its work outside the transaction; "
             "everything else is rolled back (`syncpoint check` detects this)"
         )
-        transaction.hooks.unknown_outcomes[call.call] = unknown
+        transaction._hooks.unknown_outcomes[call.call] = unknown
         return unknown
 
     def _unknown_outcome(self, reason: str) -> OutcomeUnknown:

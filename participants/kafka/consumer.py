@@ -30,7 +30,7 @@ from collections.abc import (
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import zip_longest
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener, TopicPartition
 from aiokafka.errors import KafkaError, OffsetOutOfRangeError
@@ -124,7 +124,7 @@ class Consumer:
                 f"{events.name} is not a participant of this coordinator: name it in "
                 "Coordinator(participants=[...])"
             )
-        if events.outbox is not None:
+        if events._outbox is not None:
             raise ConfigurationError(
                 f"participant {events.name!r} is in mode outbox, which cannot commit offsets: "
                 "consume with mode prepared or last_resource"
@@ -143,7 +143,7 @@ class Consumer:
         self._group = group
         self._timeout = timeout
         self._options = {
-            **events.location.client_options,
+            **events._connection_config.client_options,
             "group_id": group,
             "auto_offset_reset": "none",
             "enable_auto_commit": False,
@@ -156,7 +156,8 @@ class Consumer:
         self._options.setdefault("metadata_max_age_ms", METADATA_MAX_AGE_MS)
         self._options.setdefault(
             "request_timeout_ms",
-            _longest_broker_wait_ms(self._options) + int(events.location.request_timeout * 1000),
+            _longest_broker_wait_ms(self._options)
+            + int(events._connection_config.request_timeout * 1000),
         )
         # aiokafka would deserialize while fetching, where an error has no record to belong to.
         self._deserializers = {
@@ -192,7 +193,7 @@ class Consumer:
             TransactionError: The coordinator is closed.
             ConfigurationError: This consumer is already running.
         """
-        self._coordinator.engine()
+        self._coordinator._require_engine()
         if self._is_running:
             raise ConfigurationError(
                 f"this consumer of group {self._group} is already running: create one for each "
@@ -210,14 +211,14 @@ class Consumer:
                     self._client_failures += 1
                     self._log_retry(", ".join(self._topics), self._client_failures, error)
                 await asyncio.sleep(backoff_delay(self._client_failures))
-                self._coordinator.engine()  # raises once the coordinator is closed
+                self._coordinator._require_engine()  # raises once the coordinator is closed
         finally:
             self._is_running = False
 
     async def _run_client(self, handle: RecordHandler) -> None:
         """Join the group with a new aiokafka consumer, and handle records until an exception."""
         name = self._kafka.name
-        engine = self._coordinator.engine()
+        engine = self._coordinator._require_engine()
         missing = engine.left_out.get(name)
         if missing is not None and missing.is_outage and name not in engine.participants:
             raise KafkaUnavailable(missing.reason)  # the brokers return before it rejoins
@@ -228,17 +229,21 @@ class Consumer:
                 await consumer.start()
             if self._start == "latest":
                 for topic in self._topics:
-                    await self._history(topic).note_missing_topic(await self._kafka.cluster())
+                    await self._history(topic).note_missing_topic(
+                        await self._kafka._connect_cluster()
+                    )
             consumer.subscribe(self._topics, listener=listener)
             await _run_together(
                 _stay_in_group(consumer),
                 self._consume_assignments(consumer, handle, listener.has_assigned),
             )
         finally:
-            self.revoked()
+            self._on_revoked()
             await aiokafka_compat.stop_consumer(consumer)
 
-    def assigned(self, consumer: AIOKafkaConsumer, partitions: Iterable[TopicPartition]) -> None:
+    def _on_assigned(
+        self, consumer: AIOKafkaConsumer, partitions: Iterable[TopicPartition]
+    ) -> None:
         """Record all partitions that are now assigned to this member. Called on a rebalance."""
         self._membership = GroupMembership.from_argument(consumer)
         self._cursors = [_Cursor(partition, self._membership) for partition in partitions]
@@ -246,7 +251,7 @@ class Consumer:
             consumer.pause(cursor.partition)
             consumer.seek(cursor.partition, 0)  # or aiokafka raises if no offset is committed
 
-    def revoked(self) -> None:
+    def _on_revoked(self) -> None:
         """Clear the partition assignment. Called on a rebalance."""
         self._membership = None
         self._cursors = []
@@ -255,7 +260,9 @@ class Consumer:
         return cursor.membership is self._membership
 
     def _history(self, topic: str) -> GroupHistory:
-        return GroupHistory(self._coordinator.engine().log, self._kafka.name, self._group, topic)
+        return GroupHistory(
+            self._coordinator._require_engine().log, self._kafka.name, self._group, topic
+        )
 
     async def _consume_assignments(
         self, consumer: AIOKafkaConsumer, handle: RecordHandler, has_assigned: asyncio.Event
@@ -292,7 +299,7 @@ class Consumer:
                 await self._fetch(consumer, cursor, cursor.position)
         except BaseException as error:
             if not _should_retry(error):
-                self.revoked()  # keeps other partitions from starting a handler
+                self._on_revoked()  # keeps other partitions from starting a handler
                 raise
             if isinstance(error, OutcomeUnknown):
                 cursor.position = None  # the stable offset will reveal the outcome
@@ -305,7 +312,7 @@ class Consumer:
         history = self._history(partition.topic)
         try:
             stored, position, loss = await find_position(
-                await self._kafka.cluster(), history, partition, self._start, self._reset
+                await self._kafka._connect_cluster(), history, partition, self._start, self._reset
             )
         except PositionLost:
             if self._owns(cursor):  # else a new owner may have changed the offset
@@ -356,7 +363,7 @@ class Consumer:
         now = asyncio.get_running_loop().time()
         if end > position.offset and (records or now >= cursor.idle_commit_at):
             # After the fetch, to show that the records are from the log that was validated.
-            state = await fetch_state(await self._kafka.cluster(), partition)
+            state = await fetch_state(await self._kafka._connect_cluster(), partition)
             if (state.topic_id, state.epoch) != (position.topic_id, position.epoch):
                 return
             offsets = [*(record.offset for record in records[1:]), end]
@@ -454,6 +461,10 @@ class Consumer:
             partition=partition,
             reason=reason,
         )
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        assigned = _on_assigned
+        revoked = _on_revoked
 
 
 class _ClientFailed(TransactionError):
@@ -607,8 +618,8 @@ class _RebalanceListener(ConsumerRebalanceListener):  # type: ignore[misc]
         self.has_assigned = asyncio.Event()
 
     async def on_partitions_revoked(self, revoked: Any) -> None:
-        self._consumer.revoked()
+        self._consumer._on_revoked()
 
     async def on_partitions_assigned(self, assigned: Any) -> None:
-        self._consumer.assigned(self._client, assigned)
+        self._consumer._on_assigned(self._client, assigned)
         self.has_assigned.set()

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
@@ -269,7 +269,7 @@ class Outbox:
         partition: int | None,
         records: list[KafkaRecord],
     ) -> None:
-        connection = await self.database.drivers.executor()
+        connection = await self.database._outbox_drivers.executor()
         for chunk in _chunks(records):
             with _doom_on_error(transaction), self.translate_errors():
                 await connection.execute(*build_insert(self.name, topic, partition, chunk))
@@ -283,7 +283,7 @@ class Outbox:
     ) -> None:
         if alias := getattr(self.database, "_django", None):
             alias.join()  # so that the branch is on Django's connection
-        connection = self.database.drivers.blocking_executor()
+        connection = self.database._outbox_drivers.blocking_executor()
         for chunk in _chunks(records):
             with _doom_on_error(transaction), self.translate_errors():
                 connection.execute(*build_insert(self.name, topic, partition, chunk))
@@ -417,7 +417,7 @@ class OutboxDatabase(Participant, Protocol):
     """A participant that can store outbox rows."""
 
     @property
-    def drivers(self) -> OutboxDrivers:
+    def _outbox_drivers(self) -> OutboxDrivers:
         """Runs the inserts of rows."""
 
     def connection(self) -> Awaitable[Any]:
@@ -441,12 +441,15 @@ class OutboxBatch(Batch):
         super().__init__(options)
         self.records: list[KafkaRecord] = []
 
-    def append_record(self, record: KafkaRecord) -> Any:
-        """See `Batch.append_record`."""
-        appended = super().append_record(record)
+    def _append_record(self, record: KafkaRecord) -> Any:
+        """See `Batch._append_record`."""
+        appended = super()._append_record(record)
         if appended is not None:
             self.records.append(record)
         return appended
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        append_record = _append_record
 
 
 class OutboxRow(msgspec.Struct, frozen=True, gc=False):
@@ -525,7 +528,7 @@ def _validate_batch(
             raise TransactionError(
                 "batch is not from create_batch(): create one with it, fill it and send it"
             )
-        batch.give_away()
+        batch._hand_over()
         return *destination, batch.records
 
 

@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from aiokafka.structs import RecordMetadata
 
@@ -37,6 +37,7 @@ from syncpoint.coordinator.participant import (
     ResourceBranchState,
     SendRequest,
 )
+from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.schema.interface import DatabaseSchema
 from syncpoint.coordinator.transaction.context import reject_left_out, required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
@@ -109,7 +110,8 @@ class Kafka:
     ) -> None:
         self._name = check_name(name)
         self.mode = KafkaMode.parse(name, mode)
-        self.location = KafkaConnectionConfig.from_options(
+        """How the participant commits; see the argument `mode`."""
+        self._connection_config = KafkaConnectionConfig.from_options(
             name, bootstrap_servers, request_timeout=request_timeout, **security
         )
         self._options = ProducerOptions(
@@ -117,7 +119,7 @@ class Kafka:
             max_request_size,
             compression_type,
             linger_ms,
-            replication_seconds=self.location.request_timeout * 0.8,
+            replication_seconds=self._connection_config.request_timeout * 0.8,
             partitioner=partitioner,
         ).check(name)
         if self.mode is KafkaMode.OUTBOX:
@@ -131,7 +133,7 @@ class Kafka:
                 f"participant {name!r}: outbox has no effect in mode {self.mode}: leave it out, or "
                 "set mode='outbox'"
             )
-        self.outbox = None if outbox is None else Outbox(name, outbox, self._options)
+        self._outbox = None if outbox is None else Outbox(name, outbox, self._options)
         """The outbox that stores records in mode `outbox`, otherwise None."""
         self._manager: KafkaResourceManager | None = None
         self._possible_outboxes: list[str] = []
@@ -140,6 +142,7 @@ class Kafka:
 
     @property
     def name(self) -> str:
+        """The participant's name in log records and messages."""
         return self._name
 
     # Sending.
@@ -186,13 +189,13 @@ class Kafka:
         """
         transaction = required(f"{self._name}.send()", blocking=False)
         headers = add_trace_headers(headers)
-        if self.outbox is not None:
+        if self._outbox is not None:
             row = value, key, timestamp_ms, headers
-            coroutine = self.outbox.send(transaction, topic, partition, row)
+            coroutine = self._outbox.send(transaction, topic, partition, row)
         else:
             record = topic, value, key, partition, timestamp_ms, headers
             coroutine = self._call_producer(transaction, BranchProducer.send, *record)
-        return transaction.hooks.await_tracker.track_as(f"{self._name}.send", coroutine)
+        return transaction._hooks.await_tracker.track_as(f"{self._name}.send", coroutine)
 
     def create_batch(self) -> Batch:
         """Create an empty batch to fill and pass to `send_batch`.
@@ -225,12 +228,12 @@ class Kafka:
             TransactionAborted: As for `send`.
         """
         transaction = required(f"{self._name}.send_batch()", blocking=False)
-        if self.outbox is not None:
-            coroutine = self.outbox.send_batch(transaction, batch, topic, partition)
+        if self._outbox is not None:
+            coroutine = self._outbox.send_batch(transaction, batch, topic, partition)
         else:
             record = batch, topic, partition
             coroutine = self._call_producer(transaction, BranchProducer.send_batch, *record)
-        return transaction.hooks.await_tracker.track_as(f"{self._name}.send_batch", coroutine)
+        return transaction._hooks.await_tracker.track_as(f"{self._name}.send_batch", coroutine)
 
     def send_offsets(self, offsets: Mapping[Any, Any], group: Any) -> Coroutine[Any, Any, None]:
         """Commit a consumer group's offsets if and only if the transaction commits.
@@ -247,11 +250,11 @@ class Kafka:
             TransactionError: As for `send`, or the mode is `outbox`.
             TransactionAborted: As for `send`.
         """
-        if self.outbox is not None:
-            raise self.outbox.reject_offsets("send_offsets()", blocking=False)
+        if self._outbox is not None:
+            raise self._outbox.reject_offsets("send_offsets()", blocking=False)
         transaction = required(f"{self._name}.send_offsets()", blocking=False)
         coroutine = self._call_producer(transaction, BranchProducer.send_offsets, offsets, group)
-        return transaction.hooks.await_tracker.track_as(f"{self._name}.send_offsets", coroutine)
+        return transaction._hooks.await_tracker.track_as(f"{self._name}.send_offsets", coroutine)
 
     # Participant interface.
 
@@ -265,13 +268,13 @@ class Kafka:
         self._possible_outboxes = [
             name for name, other in participants.items() if isinstance(other, OutboxDatabase)
         ]
-        if self.outbox is None:
+        if self._outbox is None:
             return
-        self.outbox.meet(participants)
+        self._outbox.meet(participants)
         for other in participants.values():
             if other is self or not isinstance(other, Kafka):
                 continue
-            if set(self.location.servers) & set(other.location.servers):
+            if set(self._connection_config.servers) & set(other._connection_config.servers):
                 raise ConfigurationError(
                     f"participants {self._name!r} and {other.name!r} are one Kafka cluster, and "
                     "their branches could not be told apart: configure it once"
@@ -297,18 +300,18 @@ class Kafka:
                 f"{self._manager.binding.cluster!r}: give each coordinator a participant of its own"
             )
         manager = KafkaResourceManager(
-            self, binding, KafkaCluster(self._name, self.location), self._options
+            self, binding, KafkaCluster(self._name, self._connection_config), self._options
         )
         self._repairer = MarkerRepairer(self._name, manager)
-        if self.outbox is not None:  # writing outbox rows needs no broker
+        if self._outbox is not None:  # writing outbox rows needs no broker
             self._manager = manager
-            return self.outbox.identity
+            return self._outbox.identity
         try:
             await manager.connect()
         except KafkaUnavailable as error:
             await manager.close()
             raise ConfigurationError(
-                f"participant {self._name!r} at {self.location}: {error}"
+                f"participant {self._name!r} at {self._connection_config}: {error}"
             ) from error
         except BaseException:
             await manager.close()
@@ -454,16 +457,18 @@ class Kafka:
 
     async def _repair_lost_markers(self, log: Log, *, dry_run: bool) -> Mapping[Xid, str]:
         await self._connected_manager()
-        return await self._repairer.repair(log, self.location, dry_run=dry_run)
+        return await self._repairer.repair(log, self._connection_config, dry_run=dry_run)
 
     # Diagnostics.
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
         """Check the brokers, topics and outbox; see `Checkable.check`."""
-        findings = await check_cluster(self._name, self.location, self.mode, log, settings)
-        if self.outbox is None:
+        findings = await check_cluster(
+            self._name, self._connection_config, self.mode, log, settings
+        )
+        if self._outbox is None:
             return findings
-        return [*findings, *await self.outbox.check(settings.overdue_after)]
+        return [*findings, *await self._outbox.check(settings.overdue_after)]
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
         """Describe a transaction's unacknowledged sends; see `WaitReporter.waits_of`."""
@@ -477,25 +482,27 @@ class Kafka:
 
     def schemas(self) -> Sequence[DatabaseSchema]:
         """Return the outbox table, in mode `outbox`. See `SchemaProvider`."""
-        return () if self.outbox is None else self.outbox.schemas()
+        return () if self._outbox is None else self._outbox.schemas()
 
     def role_sql(self) -> str:
         """Return shell commands that grant the required ACLs. See `Checkable.role_sql`."""
-        return acl_commands(self._name, self.location)
+        return acl_commands(self._name, self._connection_config)
 
     async def holdings(self, branches: Collection[Branch]) -> Sequence[ResourceBranchState]:
         """Describe the branches' state at the brokers; see `BranchStateReporter.holdings`."""
         manager = await self._connected_manager()
         located = [await manager.completer.with_token(branch) for branch in branches]
-        return await describe_branches(self._name, manager.cluster, str(self.location), located)
+        return await describe_branches(
+            self._name, manager.cluster, str(self._connection_config), located
+        )
 
     def __repr__(self) -> str:
         state = "open" if self._manager is not None else "closed"
-        return f"<Kafka {self._name!r} {self.location} {self.mode} {state}>"
+        return f"<Kafka {self._name!r} {self._connection_config} {self.mode} {state}>"
 
     # Internals.
 
-    async def cluster(self) -> KafkaCluster:
+    async def _connect_cluster(self) -> KafkaCluster:
         """Return the connected cluster client, for requests outside a transaction.
 
         Raises:
@@ -537,7 +544,7 @@ class Kafka:
 
     def _new_batch(self) -> Batch:
         self._require_manager()
-        return Batch(self._options) if self.outbox is None else self.outbox.create_batch()
+        return Batch(self._options) if self._outbox is None else self._outbox.create_batch()
 
     async def _call_producer(
         self, transaction: GlobalTransaction, method: Callable[..., Awaitable[_T]], *arguments: Any
@@ -565,6 +572,11 @@ class Kafka:
                 "a coordinator of its own"
             )
         return self._manager
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        location = alias_attribute("_connection_config")
+        outbox = alias_attribute("_outbox")
+        cluster = _connect_cluster
 
 
 class BlockingKafka:
@@ -598,7 +610,7 @@ class BlockingKafka:
             A future that completes when the brokers have acknowledged the record.
         """
         headers = add_trace_headers(headers)
-        if (outbox := self._participant.outbox) is not None:
+        if (outbox := self._participant._outbox) is not None:
             return outbox.send_blocking(topic, partition, (value, key, timestamp_ms, headers))
         record = topic, value, key, partition, timestamp_ms, headers
         return self._send("send()", BranchProducer.send, *record)
@@ -616,13 +628,13 @@ class BlockingKafka:
         Returns:
             A future for the metadata of the first record, or for None if the batch is empty.
         """
-        if (outbox := self._participant.outbox) is not None:
+        if (outbox := self._participant._outbox) is not None:
             return outbox.send_batch_blocking(batch, topic, partition)
         return self._send("send_batch()", BranchProducer.send_batch, batch, topic, partition)
 
     def send_offsets(self, offsets: Mapping[Any, Any], group: Any) -> None:
         """Commit a group's offsets with the current transaction. See `Kafka.send_offsets`."""
-        if (outbox := self._participant.outbox) is not None:
+        if (outbox := self._participant._outbox) is not None:
             raise outbox.reject_offsets("blocking.send_offsets()", blocking=True)
         transaction = self._require_transaction("send_offsets()")
         method = BranchProducer.send_offsets

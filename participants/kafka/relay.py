@@ -97,7 +97,7 @@ class Relay:
         rows_max: int = MAX_ROWS,
         progress: Callable[[int], None] | None = None,
     ) -> None:
-        if events.outbox is None:
+        if events._outbox is None:
             raise ConfigurationError(
                 f"participant {events.name!r} is in mode {events.mode}: a relay is for mode outbox"
             )
@@ -110,8 +110,8 @@ class Relay:
             raise ConfigurationError(f"rows_max is {rows_max!r}: it must be an int of at least 1")
         self._coordinator = coordinator
         self._kafka = events
-        self._outbox = events.outbox
-        self._batches = BatchPublisher(coordinator, events.outbox)
+        self._outbox = events._outbox
+        self._batches = BatchPublisher(coordinator, events._outbox)
         self._floor = OutboxFloor(events.name)
         self._is_polling = False
         self._max_rows = rows_max
@@ -137,7 +137,7 @@ class Relay:
         Raises:
             TransactionError: The coordinator is closed.
         """
-        self._coordinator.engine()
+        self._coordinator._require_engine()
         delay = MIN_POLL_INTERVAL
         slowdown = 1
 
@@ -305,7 +305,7 @@ class Relay:
 
     async def _inspect(self, rows: Sequence[OutboxRow]) -> Mapping[str, TopicHealth]:
         """Return the health of the rows' topics. Raises `_RowRejected` if one is missing."""
-        cluster = await self._kafka.cluster()
+        cluster = await self._kafka._connect_cluster()
         health = await self._inspector.inspect(cluster, {row.topic for row in rows})
         for row in rows:
             if health[row.topic].partitions:
@@ -338,7 +338,7 @@ class Relay:
         manager = await self._kafka._connected_manager()
         producer = await manager.get_producer(required("a relay", blocking=False))
         # A single pass has no later poll, so it also waits for a new topic or leader to be ready.
-        extra_seconds = 0.0 if self._is_polling else self._kafka.location.request_timeout
+        extra_seconds = 0.0 if self._is_polling else self._kafka._connection_config.request_timeout
         producer.limit_retries(PARTITION_RETRY_SECONDS + extra_seconds)
         try:
             for row in rows:

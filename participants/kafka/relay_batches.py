@@ -101,7 +101,7 @@ class BatchPublisher:
     async def create(self, connection: Any, rows: Sequence[OutboxRow]) -> RelayBatch:
         """Write the intent of a new batch. The caller holds the relay lock, and must commit."""
         key = f"{TABLE}:{secrets.token_hex(16)}"
-        log = self._coordinator.engine().identity.id
+        log = self._coordinator._require_engine().identity.id
         batch = RelayBatch(key, log, asyncio.get_running_loop().time(), rows)
         ids = msgspec.json.encode([row.id for row in rows])
         parameters = {**self._names, "key": key, "log": log.encode(), "ids": ids}
@@ -143,7 +143,7 @@ class BatchPublisher:
             ) as transaction:
                 self._require_known_outcome(batch)
                 if send is None:
-                    transaction.attach(_CANCELLED)
+                    transaction._set_attachment(_CANCELLED)
                 else:
                     await send(batch.rows)
         except AlreadyDecided as decided:
@@ -154,7 +154,7 @@ class BatchPublisher:
 
     def _require_known_outcome(self, batch: RelayBatch) -> None:
         """Raise unless the absence of the batch's key proves that it was not sent."""
-        engine = self._coordinator.engine()
+        engine = self._coordinator._require_engine()
         age = engine.loop.time() - batch.created_at
         if batch.log != engine.identity.id:
             cause = "was begun by a relay with another decision log"

@@ -126,7 +126,7 @@ class KafkaResourceManager:
     async def _enlist_once(self, transaction: GlobalTransaction) -> BranchId:
         """Return the transaction's branch id. The first task to get here opens the branch."""
         name = self._participant.name
-        if transaction.log_id != self.binding.log:
+        if transaction._log_id != self.binding.log:
             raise ConfigurationError(
                 f"{name} was opened by another coordinator than the one whose transaction runs "
                 "here: one coordinator must have both"

@@ -79,7 +79,7 @@ class CallbackRouter:
         Raises:
             ActionRefused: The action is unknown, or its coordinator does not respond.
         """
-        function = participant.functions.get(task)
+        function = participant._callbacks.get(task)
         id = headers.get((ENDED if task == "after" else CONTEXT).lower(), "")
         if function is None or not id:
             return (

@@ -8,13 +8,14 @@ import os
 from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import wraps
-from typing import Any, Literal, ParamSpec, TypeVar, get_args, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, get_args, overload
 from urllib.parse import unquote, urlsplit
 
 import httpx
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.runtime.aliases import alias_attribute
 
 from .client import LRAClient, RequestSteps
 from .context import (
@@ -114,19 +115,20 @@ class Participant:
                 "for none, as in {'http://lra:8080/lra-coordinator': ''}"
             )
         self.name = name
-        self.functions: dict[str, Callable[[Action], Any]] = {}
+        """The participant's name."""
+        self._callbacks: dict[str, Callable[[Action], Any]] = {}
         """The registered callbacks, by link relation."""
         self._url = f"{url.rstrip('/')}{CALLBACK_PATH}/{name}"
         self._path_prefix = unquote(urlsplit(url).path).rstrip("/")
         self._client = LRAClient(coordinator, token, other_coordinators or {}, os.fspath(ca or ""))
 
     def __repr__(self) -> str:
-        return f"<Participant {self.name}: {', '.join(self.functions) or 'no functions yet'}>"
+        return f"<Participant {self.name}: {', '.join(self._callbacks) or 'no functions yet'}>"
 
     @property
-    def links(self) -> Links:
+    def _links(self) -> Links:
         """The URLs of the registered callbacks."""
-        return Links(**{name: f"{self._url}/{name}" for name in self.functions})
+        return Links(**{name: f"{self._url}/{name}" for name in self._callbacks})
 
     # Callbacks.
 
@@ -176,7 +178,7 @@ class Participant:
     def _register_callback(self, name: str, function: F) -> F:
         if not callable(function):
             raise ConfigurationError(f"@{self.name}.{name} decorates a function, without arguments")
-        self.functions[name] = function
+        self._callbacks[name] = function
         return function
 
     # Endpoints.
@@ -318,10 +320,10 @@ class Participant:
             outer = incoming if propagation == "nested" else None
             action = yield from self._client.begin(self.name, action_options.timeout, outer)
         assert action is not None
-        if self.functions:
+        if self._callbacks:
             try:
                 seconds = 0 if begins else action_options.timeout
-                action = yield from self._client.join(action, self.links, seconds)
+                action = yield from self._client.join(action, self._links, seconds)
             except ActionRefused:
                 if begins:
                     yield from self._client.end(action.id, "cancel")
@@ -455,6 +457,10 @@ class Participant:
         """
         with use_context(ActionContext(action, self)):
             yield action
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        functions = alias_attribute("_callbacks")
+        links = _links
 
 
 def _record_rejection(steps: RequestSteps[R]) -> Generator[httpx.Request, httpx.Response, R]:

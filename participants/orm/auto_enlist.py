@@ -146,7 +146,7 @@ def _may_join(guard: Guard | None) -> bool:
 def _require_api(transaction: Transaction, participant: Any, dialect: Dialect) -> Scope:
     if isinstance(transaction, CalleeTransaction):  # the first use chooses the API
         with suppress(TransactionError):
-            transaction.refuse_unless_of("", blocking=running_loop() is None)
+            transaction._check_api_kind("", blocking=running_loop() is None)
     if dialect.is_async == transaction.blocking:
         kind = "asynchronous" if dialect.is_async else "synchronous"
         raise ConfigurationError(
@@ -401,7 +401,7 @@ def join_session(
     if checkpoint.is_in_block:  # in a retry, the ended block rejects these before any event
         call_before(session, dict.fromkeys(("add", "add_all", "merge"), join_session))
         call_before(session, _SESSION_JOINS)
-    before_retry = cast(Any, found[0]).hooks.before_retry
+    before_retry = cast(Any, found[0])._hooks.before_retry
     if candidate.is_async and session.identity_map and before_retry is not None:
         before_retry.append(partial(scope.run, _reload, session))
     guard_class = AutoSessionGuard if found[1] in _strict else LenientSessionGuard

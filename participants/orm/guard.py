@@ -232,7 +232,7 @@ class Scope:
         """Runs last, to return connections to their pools."""
         self._locks: dict[object, TransactionLock] = {}
         transaction.after_end(partial(self.run, self._end))
-        cast(Any, transaction).hooks.after_return.append(self._keep_work)
+        cast(Any, transaction)._hooks.after_return.append(self._keep_work)
 
     def _keep_work(self) -> None:
         """Let a framework close the sessions between the function's return and the commit."""
@@ -245,7 +245,7 @@ class Scope:
         The application expects that rollback to undo its work in the other participants too.
         """
         transaction = cast(GlobalTransaction, self.transaction)
-        if transaction.is_doomed or transaction.is_over:
+        if transaction._is_doomed or transaction.is_over:
             return
         try:
             has_work = (
@@ -266,7 +266,7 @@ class Scope:
     def has_work_besides(self, shared: SharedConnection) -> bool:
         """Return True if a participant other than that of `shared` may have changes."""
         transaction = cast(GlobalTransaction, self.transaction)
-        if transaction.is_doomed or transaction.is_over or transaction._has_work_elsewhere:
+        if transaction._is_doomed or transaction.is_over or transaction._has_work_elsewhere:
             return True
         handles = (each.handle for each in self.connections if each.shared is not shared)
         own = shared.database.participant
@@ -312,7 +312,7 @@ class Scope:
 
     def _end(self, outcome: Outcome) -> None:
         del _scopes[self.transaction]
-        cast(Any, self.transaction).hooks.after_return.remove(self._keep_work)
+        cast(Any, self.transaction)._hooks.after_return.remove(self._keep_work)
         with self.cleanup as stack:  # every step runs, even if a listener raises
             stack.callback(self._break_cycles)
             for shared in self.shared.values():

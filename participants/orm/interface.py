@@ -250,7 +250,7 @@ def _load_await() -> Callable[[Coroutine[Any, Any, _T]], _T]:
 
 def admit(transaction: Transaction) -> None:
     """Wait for a concurrency slot. The loop is not involved if the transaction has one."""
-    if not isinstance(transaction, GlobalTransaction) or transaction.token is None:
+    if not isinstance(transaction, GlobalTransaction) or transaction._slot is None:
         run_coroutine(transaction, transaction.admit())
 
 

@@ -434,7 +434,7 @@ class ConnectionHandle(BaseProxy):
             self.shared.savepoint.release(self)
         if self.has_uncommitted_writes:
             self.shared.has_committed_writes = True
-            cast(Any, self.shared.transaction).hooks.has_session_commit = True
+            cast(Any, self.shared.transaction)._hooks.has_session_commit = True
         self.has_committed_work |= self.has_uncommitted_writes or self._untracked_uses > 0
         self.forget_work()
         if self._has_own:

@@ -109,7 +109,9 @@ class PostgresFences:
                 with self._translate_errors(tables), self._evicting(transaction, held):
                     counts = [
                         await _count_rows(entry, statement)
-                        for statement in fence_table.fence_statements(tables, held, required.ttl_ms)
+                        for statement in fence_table.fence_statements(
+                            tables, held, required._ttl_ms
+                        )
                     ]
                 self._record_check(transaction, entry, required, held, min(counts))
 
@@ -124,7 +126,9 @@ class PostgresFences:
                 with self._translate_errors(tables), self._evicting(transaction, held):
                     counts = [
                         psycopg.Cursor(managed).execute(statement).rowcount
-                        for statement in fence_table.fence_statements(tables, held, required.ttl_ms)
+                        for statement in fence_table.fence_statements(
+                            tables, held, required._ttl_ms
+                        )
                     ]
                 self._record_check(transaction, entry, required, held, min(counts))
 
@@ -146,12 +150,12 @@ class PostgresFences:
             with suppress(TransactionError, psycopg.Error):
                 for gid, _ in await self._execute(fence_table.evict_previous_holders_sql(held)):
                     if xid := Xid.parse(gid or ""):
-                        await transaction.abort_former_holder(xid)
+                        await transaction._abort_former_holder(xid)
 
     def _unchecked_locks(
         self, transaction: GlobalTransaction, entry: Enlistment, lock: LockHandle | None
     ) -> Iterator[tuple[LockHandle, Sequence[HeldLock]]]:
-        required = [*transaction.guarding, *([] if lock is None else [lock])]
+        required = [*transaction._fencing_locks, *([] if lock is None else [lock])]
         for candidate in dict.fromkeys(required):
             if candidate in entry.checked_locks:
                 continue
@@ -162,9 +166,9 @@ class PostgresFences:
                     "or session(), and take several names with one coordinator.lock(...)"
                 )
             try:
-                yield candidate, candidate.held
+                yield candidate, candidate._held_locks
             except LockLost as lost:
-                transaction.doom_by_lock(lost)
+                transaction._doom_for_lost_lock(lost)
                 raise
 
     def _record_check(
@@ -178,11 +182,13 @@ class PostgresFences:
         """Record a passed check, or raise `LockLost` if fewer `rows` than names were written."""
         if rows != len(held):
             names = ", ".join(repr(held_lock.name) for held_lock in held)
-            lost = lock.lose(held[0].name, f"{self._name} has seen a later holder of {names}")
-            transaction.doom_by_lock(lost)
+            lost = lock._report_lost(
+                held[0].name, f"{self._name} has seen a later holder of {names}"
+            )
+            transaction._doom_for_lost_lock(lost)
             raise lost
         entry.checked_locks.add(lock)
-        transaction.name_lock(lock, compared_by=self._name)
+        transaction._depend_on_lock(lock, compared_by=self._name)
 
     @contextmanager
     def _translate_errors(self, tables: FenceTables) -> Iterator[None]:
@@ -287,7 +293,7 @@ async def fenced(
     name: str, lock: LockHandle, connect: Callable[..., Awaitable[psycopg.AsyncConnection[Any]]]
 ) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
     """Run the block in a local transaction that first checks the lock's fencing token."""
-    async with TransactionScope(lock.coordinator.engine, _scope_options(name, lock)):
+    async with TransactionScope(lock._coordinator._require_engine, _scope_options(name, lock)):
         yield await connect(lock=lock)
 
 
@@ -296,7 +302,7 @@ def fenced_blocking(
     name: str, lock: LockHandle, connect: Callable[..., psycopg.Connection[Any]]
 ) -> Iterator[psycopg.Connection[Any]]:
     """Run the block in a synchronous local transaction that first checks the fencing token."""
-    with BlockingTransactionScope(lock.coordinator.blocking, _scope_options(name, lock)):
+    with BlockingTransactionScope(lock._coordinator.blocking, _scope_options(name, lock)):
         yield connect(lock=lock)
 
 
@@ -307,4 +313,4 @@ def _scope_options(name: str, lock: LockHandle) -> TransactionOptions:
             f"{caller} starts its own transaction, but another one is active: use "
             f"{name}.connection(lock=lock)"
         )
-    return TransactionOptions(timeout=lock.coordinator.settings.timeout, description=caller)
+    return TransactionOptions(timeout=lock._coordinator.settings.timeout, description=caller)

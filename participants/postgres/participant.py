@@ -12,6 +12,7 @@ import os
 from collections.abc import Collection, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, suppress
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 import psycopg
@@ -43,6 +44,7 @@ from syncpoint.coordinator.participant import (
     ParticipantBinding,
     SendRequest,
 )
+from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.runtime.outages import OutageProbe
 from syncpoint.coordinator.schema.postgresql import PostgresSchema
 from syncpoint.coordinator.transaction.context import (
@@ -137,36 +139,31 @@ class PostgreSQL(OutageProbe):
         self._name = check_name(name)
         self._factory = create_factory(name, url, configure)
         check_pool_size(name, pool_size)
-        self.pool_limits = derive_pool_limits(self._factory.engine, pool_size)
+        self._pool_limits = derive_pool_limits(self._factory.engine, pool_size)
         """The size of the pool and the lifetime of its connections."""
-        self._pool_size = self.pool_limits.size
+        self._pool_size = self._pool_limits.size
         self._idle_timeout = (_to_milliseconds(name, "idle_timeout", idle_timeout) or 0) / 1000
         self._begin_options = BeginOptions(
             _to_milliseconds(name, "lock_timeout", lock_timeout),
             _to_milliseconds(name, "statement_timeout", statement_timeout),
         )
         self._manager: PostgresResourceManager | None = None
-        self.neighbours = ColocatedDatabases(self._pool_size)
+        self._colocated = ColocatedDatabases(self._pool_size)
         self._database = PostgresDatabase(self, self._factory, auto_enlist=auto_enlist)
-        self.drivers = self._database
+        self._outbox_drivers = self._database
         self._django: DjangoAlias | None = None
         """The `DjangoAlias`, if `syncpoint.django` created the participant."""
         self.blocking = BlockingPostgreSQL(self)
         """The synchronous API."""
         self.barriers = PostgreSQLBarriers(name, self._factory, self._require_open)
         """Barriers for saga steps that name this participant as their `barrier`."""
-        self.fences = PostgresFences(name, self._require_open)
+        self._fences = PostgresFences(name, self._require_open)
         """Fencing-token checks for work done under a distributed lock."""
 
     @property
     def name(self) -> str:
         """The participant's name in log records and messages."""
         return self._name
-
-    @property
-    def pool_size(self) -> int:
-        """Maximum number of connections used for transactions."""
-        return self._pool_size
 
     @property
     def idle_timeout(self) -> float:
@@ -219,7 +216,7 @@ class PostgreSQL(OutageProbe):
         transaction = required(method, blocking=False)
         self._require_open()
         acquire = partial(self._database.connection, transaction, lock)
-        return EnlistmentHandle(method, acquire, transaction.hooks.await_tracker)
+        return EnlistmentHandle(method, acquire, transaction._hooks.await_tracker)
 
     def session(self, *, lock: LockHandle | None = None) -> EnlistmentHandle[AsyncSession]:
         """Return the current transaction's SQLAlchemy session for this database.
@@ -245,7 +242,7 @@ class PostgreSQL(OutageProbe):
         transaction = required(method, blocking=False)
         self._require_open()
         acquire = partial(self._database.session, transaction, lock)
-        return EnlistmentHandle(method, acquire, transaction.hooks.await_tracker)
+        return EnlistmentHandle(method, acquire, transaction._hooks.await_tracker)
 
     def enlist(
         self, made_elsewhere: Any, *, lock: LockHandle | None = None, flush_on_commit: bool = False
@@ -281,7 +278,7 @@ class PostgreSQL(OutageProbe):
         method = f"{self._name}.enlist"
         ensure_no_snapshot(f"{method}() was called")
         transaction = required(f"{method}()", blocking=False)
-        return transaction.hooks.await_tracker.track_as(
+        return transaction._hooks.await_tracker.track_as(
             method, self._enlist(transaction, made_elsewhere, lock, flush_on_commit)
         )
 
@@ -294,8 +291,8 @@ class PostgreSQL(OutageProbe):
     def meet(self, participants: Mapping[str, Participant]) -> None:
         """Find the databases that may share the server's slots; see `DependentParticipant.meet`."""
         others = (other for other in participants.values() if other is not self)
-        self.neighbours.set_candidates(
-            [other.neighbours for other in others if isinstance(other, PostgreSQL)]
+        self._colocated.set_candidates(
+            [other._colocated for other in others if isinstance(other, PostgreSQL)]
         )
 
     def fenced(self, lock: LockHandle) -> AbstractAsyncContextManager[psycopg.AsyncConnection[Any]]:
@@ -345,7 +342,7 @@ class PostgreSQL(OutageProbe):
         self._manager = PostgresResourceManager(
             self, binding, self._factory, self._begin_options, first
         )
-        self.neighbours.register(self._manager.server_key)
+        self._colocated.register(self._manager.server_key)
         self._database.identity = self.identity
         unenlisted.watch(self._database, self._factory.engine)
         return self.identity
@@ -598,7 +595,7 @@ class PostgreSQL(OutageProbe):
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
         """Inspect the server's configuration for `syncpoint check`; see `Checkable.check`."""
         neighbours = (
-            neighbour for neighbour in self.neighbours.group if neighbour is not self.neighbours
+            neighbour for neighbour in self._colocated.group if neighbour is not self._colocated
         )
         other_pool_sizes = [neighbour.pool_size for neighbour in neighbours]
         return await check_database(
@@ -696,6 +693,13 @@ class PostgreSQL(OutageProbe):
                 "a coordinator of its own"
             )
         return self._manager
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        drivers = alias_attribute("_outbox_drivers")
+        pool_size = property(attrgetter("_pool_size"))
+        fences = alias_attribute("_fences")
+        neighbours = alias_attribute("_colocated")
+        pool_limits = alias_attribute("_pool_limits")
 
 
 class BlockingPostgreSQL:

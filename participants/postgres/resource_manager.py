@@ -81,13 +81,13 @@ class PostgresResourceManager:
         self.process = os.getpid()
         self.branches: dict[BranchId, PostgresBranch] = {}
         self.in_doubt: dict[BranchId, InDoubtPrepare] = {}
-        pool_limit = BackendLimit(participant.name, participant.pool_size, self.connect)
+        pool_limit = BackendLimit(participant.name, participant._pool_size, self.connect)
         completion_limit = BackendLimit(participant.name, COMPLETION_CONNECTIONS, self.connect)
         (completion_limit if first.is_pooled else pool_limit).track(first)
-        limits = participant.pool_limits
+        limits = participant._pool_limits
         self.pool = PostgresPool(
             pool_limit.connect,
-            participant.pool_size,
+            participant._pool_size,
             participant.idle_timeout,
             max_lifetime=limits.recycle if limits.reuses_connections else 0,
         )
@@ -104,7 +104,7 @@ class PostgresResourceManager:
         )
         self.reader_pool = PostgresPool(
             self.connect,
-            participant.pool_size,
+            participant._pool_size,
             participant.idle_timeout,
             max_lifetime=limits.recycle if limits.reuses_connections else 0,
         )
@@ -129,7 +129,7 @@ class PostgresResourceManager:
         self.clones: dict[str, IncarnationTracker] = {}
         """Incarnation trackers of participants on clones of this server, by participant name."""
         self._participant = participant
-        self.fences = participant.fences
+        self.fences = participant._fences
         self._name = participant.name
         self._factory = factory
         self._begin_options = begin
@@ -143,7 +143,7 @@ class PostgresResourceManager:
         self._transactions: dict[BranchId, GlobalTransaction] = {}
 
     def _count_sharers(self) -> int:
-        return self.binding.sharers() * len(self._participant.neighbours.group)
+        return self.binding.sharers() * len(self._participant._colocated.group)
 
     def server_key(self) -> tuple[object, ...]:
         """Return a key that is equal for databases on one server and differs between clones."""
@@ -165,7 +165,7 @@ class PostgresResourceManager:
         if entry.driver is not None:
             raise self.second_connection_error(entry)
         assert entry.branch is not None and entry.branch.managed is not None
-        if lock is not None or transaction.guarding:
+        if lock is not None or transaction._fencing_locks:
             await self.fences.check_tokens(transaction, entry, lock)
         entry.is_used = True
         entry.is_lent |= lends
@@ -186,7 +186,7 @@ class PostgresResourceManager:
         one holds elsewhere. A transaction with other branches therefore gives up early enough for a
         retry.
         """
-        if not self.pool.is_behind_pooler or not (transaction.has_branches or transaction.outer):
+        if not self.pool.is_behind_pooler or not (transaction._has_branches or transaction._outer):
             return transaction.waits_end
         now = self.loop.time()
         seconds = random.uniform(*POOLER_WAIT_RANGE)  # jitter, so that one waiter gives up first
@@ -201,7 +201,7 @@ class PostgresResourceManager:
             entry = transaction.run(self._open_once(transaction, self._open_branch))
         if entry.driver is not None:
             raise self.second_connection_error(entry)
-        if lock is not None or transaction.guarding:
+        if lock is not None or transaction._fencing_locks:
             self.fences.check_tokens_blocking(transaction, entry, lock)
         entry.is_used = True
         entry.is_lent |= lends
@@ -325,7 +325,7 @@ class PostgresResourceManager:
         open_branch: Callable[[GlobalTransaction, Enlistment], Awaitable[None]],
     ) -> Enlistment:
         """Return the transaction's enlistment; the first task to arrive opens the branch."""
-        if transaction.log_id != self.binding.log:
+        if transaction._log_id != self.binding.log:
             raise ConfigurationError(
                 f"{self._name} was opened by a different coordinator than the one that runs this "
                 "transaction: use one coordinator for both"
@@ -338,7 +338,7 @@ class PostgresResourceManager:
             return entry
         entry.is_opening = True
         try:
-            if transaction.token is None:
+            if transaction._slot is None:
                 await transaction.admit()
             await open_branch(transaction, entry)
         except (psycopg.Error, DatabaseUnavailable) as error:
@@ -405,8 +405,8 @@ class PostgresResourceManager:
             transaction.deadline,
             transaction.waits_end,
             transaction.loop,
-            transaction.token,
-            None if transaction.blocking else transaction.hooks.await_tracker,
+            transaction._slot,
+            None if transaction.blocking else transaction._hooks.await_tracker,
         )
 
     def _create_branch(
@@ -427,7 +427,7 @@ class PostgresResourceManager:
         return self._begin_options
 
     async def _acquire(self, transaction: GlobalTransaction, deadline: float) -> ServerConnection:
-        nested = transaction.outer is not None
+        nested = transaction._outer is not None
         note_use(self._name)
         try:
             return await self.pool.acquire(deadline, nested=nested)

@@ -273,7 +273,7 @@ class ServiceResolver:
         types: list[object] = []
         for definition in definitions:
             with suppress(NameError):  # reported when the function is called
-                types += definition.hints.values()
+                types += definition._hints.values()
         for hint in types:
             types += get_args(hint)
             if isinstance(hint, type):

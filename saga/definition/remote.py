@@ -35,7 +35,7 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
         substitute: A saga of this service that runs instead, in a test.
     """
 
-    KIND = "remote saga"
+    _KIND = "remote saga"
 
     def __init__(
         self,
@@ -50,11 +50,11 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
         super().__init__(function, instances, sagas, name, errors=errors)
         if name is None and "." in self.name:  # the call would wait for a saga that does not exist
             raise ConfigurationError(
-                f"{self.display_name} is declared in a class, which the other service does not "
+                f"{self._display_name} is declared in a class, which the other service does not "
                 f"share: give the saga's name there, as in name={self.function.__name__!r}"
             )
         # As for a step: a class such as `Exception` would turn an outage into a refusal.
-        self.errors = DeclaredErrorCodec(errors, self.display_name)
+        self._error_codec = DeclaredErrorCodec(errors, self._display_name)
         self.service = validate_name("service", service)
         self.substitute: SagaFunction[..., Any, Any] | None = None
 
@@ -66,13 +66,13 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
     @property
     def optional_parameters(self) -> tuple[str, ...]:
         """The names of the parameters that have a default."""
-        parameters = self.signature.parameters.values()
+        parameters = self._signature.parameters.values()
         return tuple(each.name for each in parameters if each.default is not each.empty)
 
     def export_arguments(self, arguments: bytes) -> bytes:
         """Convert recorded arguments to the input that the other service validates."""
-        assert isinstance(self.parameters, RemoteArgumentsCodec)
-        return self.parameters.export(arguments)
+        assert isinstance(self._arguments_codec, RemoteArgumentsCodec)
+        return self._arguments_codec.export(arguments)
 
     def import_result(self, child: str, result: bytes) -> bytes:
         """Validate the result that the other service recorded, and return its stored form here.
@@ -80,14 +80,14 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
         Raises:
             ConfigurationError: The result does not fit the annotation.
         """
-        annotation = self.resolve_hints()["return"]
+        annotation = self._resolve_hints()["return"]
         if annotation is type(None):  # the other service may begin to return a value
-            return self.result.encode(None)
+            return self._result_codec.encode(None)
         try:
-            return self.result.encode_input(to_input(result, annotation))
+            return self._result_codec.encode_input(to_input(result, annotation))
         except Exception as error:  # the application's validators may raise anything
             raise ConfigurationError(
-                f"{self.display_name} has completed in service {self.service}, as saga {child}, "
+                f"{self._display_name} has completed in service {self.service}, as saga {child}, "
                 f"but its result does not fit the annotation here: {error}. Correct the "
                 "annotation, or give new fields a default"
             ) from error
@@ -95,13 +95,16 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
     def find_refusal(self, done: SagaFinished) -> Exception | None:
         """Return the declared error that compensated the saga, as this service's class."""
         declared = done.cause.value if done.cause and done.state is SagaState.COMPENSATED else b""
-        return self.errors.find_refusal(declared) if declared else None
+        return self._error_codec.find_refusal(declared) if declared else None
 
     def _create_codecs(self, hints: Mapping[str, Any]) -> tuple[ArgumentsCodec, RecordedValueCodec]:
         return (
-            RemoteArgumentsCodec(self.signature, self.display_name, hints),
-            RecordedValueCodec(hints["return"], f"the result of {self.display_name}"),
+            RemoteArgumentsCodec(self._signature, self._display_name, hints),
+            RecordedValueCodec(hints["return"], f"the result of {self._display_name}"),
         )
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        KIND = _KIND
 
 
 class RemoteArgumentsCodec(ArgumentsCodec):

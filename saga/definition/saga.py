@@ -20,6 +20,7 @@ from typing import (
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat
+from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.transaction.context import active_transaction
 
 from ..django_connections import warn_if_in_atomic
@@ -106,13 +107,13 @@ class SagaInvocation(Generic[P, R, H]):
         async def result() -> Any:
             if active_transaction() is not None:
                 raise TransactionError(
-                    f"{self._saga.display_name} would begin when this transaction has "
+                    f"{self._saga._display_name} would begin when this transaction has "
                     "committed: use "
                     f"{self._saga.name}.start() here, and wait for its result outside"
                 )
             return await (await start()).result()
 
-        return result() if self._saga.is_coroutine else self._starter.wait(result())  # type: ignore
+        return result() if self._saga._is_async else self._starter.wait(result())  # type: ignore
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Start the saga without waiting for it to end.
@@ -124,7 +125,7 @@ class SagaInvocation(Generic[P, R, H]):
             TransactionError: A saga with this id exists with different arguments.
         """
         start = self._bind_start(args, kwargs)
-        if self._saga.is_coroutine:
+        if self._saga._is_async:
             return start()  # type: ignore[return-value]
         wait = self._starter.wait
         return BlockingHandleAdapter(wait(start()), wait)  # type: ignore[return-value]
@@ -133,12 +134,12 @@ class SagaInvocation(Generic[P, R, H]):
         """Encode the arguments and return a function that starts the saga."""
         if isinstance(asyncio_compat.running_loop(), FunctionRunner):
             raise ConfigurationError(
-                f"{self._saga.display_name} was started by another saga function, which can only "
+                f"{self._saga._display_name} was started by another saga function, which can only "
                 f"call it plainly, as in `await {self._saga.name}(...)`. For anything else, start "
                 f"it in a step, with an id: {self._saga.name}.with_id(sagas.idempotency_key())"
             )
-        self._saga.check_not_replaced()
-        arguments = self._saga.parameters.encode(args, kwargs)
+        self._saga._check_not_replaced()
+        arguments = self._saga._arguments_codec.encode(args, kwargs)
         if self._at is not None:
             warn_if_in_atomic(self._saga.name)
         return partial(
@@ -155,7 +156,7 @@ class SagaInvocation(Generic[P, R, H]):
 class SagaFunction(RecordedFunction, Generic[P, R, H]):
     """A saga function. It runs on a deterministic event loop; the engine runs its steps."""
 
-    KIND = "saga"
+    _KIND = "saga"
 
     _child_call: StepFunction[..., Any, Any]
     """The step through which another saga function calls this one."""
@@ -175,17 +176,17 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         super().__init__(function, instances, name)
         if timeout is not None and not is_duration(timeout, MAX_SAGA_SECONDS):
             raise ConfigurationError(
-                f"{self.display_name}: timeout is {timeout!r}: give seconds above 0 and up to "
+                f"{self._display_name}: timeout is {timeout!r}: give seconds above 0 and up to "
                 f"{MAX_SAGA_SECONDS:.0f}, or leave it out"
             )
         if not isinstance(errors, tuple | list):
             raise ConfigurationError(
-                f"{self.display_name}: errors is {errors!r}: give a tuple of exception classes"
+                f"{self._display_name}: errors is {errors!r}: give a tuple of exception classes"
             )
-        self.timeout = timeout
-        self.errors = DeclaredErrorCodec(errors, self.display_name, is_saga=True)
-        self.undeclared_errors = check_undeclared_errors(undeclared_errors, self.display_name)
-        check_deterministic(self.function, self.display_name)
+        self._timeout = timeout
+        self._error_codec = DeclaredErrorCodec(errors, self._display_name, is_saga=True)
+        self._undeclared_errors = check_undeclared_errors(undeclared_errors, self._display_name)
+        check_deterministic(self.function, self._display_name)
         self._starter = sagas
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -339,6 +340,12 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
     def __get__(self, instance: Any, owner: Any = None) -> Any:
         self._check_instance(instance)
         return self
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        errors = alias_attribute("_error_codec")
+        timeout = alias_attribute("_timeout")
+        undeclared_errors = alias_attribute("_undeclared_errors")
+        KIND = _KIND
 
 
 class SagaDecorator(Protocol):

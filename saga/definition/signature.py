@@ -13,9 +13,10 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any, get_type_hints
+from typing import TYPE_CHECKING, Any, get_type_hints
 
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.transaction.decorator import ensure_decoratable, is_coroutine_function
 from syncpoint.coordinator.transaction.idempotency import get_definition_locals
 
@@ -59,7 +60,7 @@ class UserFunction:
     `name` appears in messages and in the journal, and defaults to the function's own name.
     """
 
-    KIND = "function"
+    _KIND = "function"
     """The noun for this kind of function in messages."""
 
     def __init__(self, function: Any, name: str | None = None) -> None:
@@ -71,29 +72,31 @@ class UserFunction:
             )
         is_static = isinstance(function, staticmethod)
         self.function: Callable[..., Any] = function.__func__ if is_static else function
+        """The undecorated function."""
         if isinstance(self.function, UserFunction):
             wrapper = self.function
             raise ConfigurationError(
-                f"{wrapper.name}() is a {type(wrapper).KIND} already: decorate another "
+                f"{wrapper.name}() is a {type(wrapper)._KIND} already: decorate another "
                 f"function, or {wrapper.name}.function, which it was made of"
             )
         ensure_decoratable(self.function)
         qualname = getattr(self.function, "__qualname__", type(function).__name__)
-        self.qualified_name = f"{self.function.__module__}.{qualname}"
+        self._qualified_name = f"{self.function.__module__}.{qualname}"
         """The module and qualified name of its definition."""
         default_name = qualname.rpartition("<locals>.")[2]
         if not isinstance(name, str | None):
             raise ConfigurationError(f"{default_name}(): name is {name!r}: give text")
         self.name: str = name or default_name
-        self.display_name = f"{self.name}()"
-        self.is_coroutine = is_coroutine_function(self.function)
-        self.signature = inspect.signature(self.function)
-        self.is_method = (
-            "." in default_name and not is_static and _has_self_parameter(self.signature)
+        """The name under which journals record the function."""
+        self._display_name = f"{self.name}()"
+        self._is_async = is_coroutine_function(self.function)
+        self._signature = inspect.signature(self.function)
+        self._is_method = (
+            "." in default_name and not is_static and _has_self_parameter(self._signature)
         )
-        if self.is_method:
-            own_parameters = tuple(self.signature.parameters.values())[1:]
-            self.signature = self.signature.replace(parameters=own_parameters)
+        if self._is_method:
+            own_parameters = tuple(self._signature.parameters.values())[1:]
+            self._signature = self._signature.replace(parameters=own_parameters)
         self._check_annotated()
         self._namespace = get_definition_locals("syncpoint.saga.")
 
@@ -101,20 +104,20 @@ class UserFunction:
         return f"<{type(self).__name__} {self.name}>"
 
     @functools.cached_property
-    def hints(self) -> dict[str, Any]:
+    def _hints(self) -> dict[str, Any]:
         """The resolved annotations. Raises `NameError` while a forward reference is undefined."""
         function = inspect.unwrap(self.function)
         hints = get_type_hints(function, localns=dict(self._namespace), include_extras=True)
         self._namespace = {}
         return hints
 
-    def resolve_hints(self) -> dict[str, Any]:
+    def _resolve_hints(self) -> dict[str, Any]:
         """Return the resolved annotations. Raises `ConfigurationError` if that is impossible."""
         try:
-            return self.hints
+            return self._hints
         except NameError as error:
             raise ConfigurationError(
-                f"an annotation of {self.display_name} cannot be read: {error}. Import "
+                f"an annotation of {self._display_name} cannot be read: {error}. Import "
                 "what it names "
                 "where the function is defined, and not only for type checkers"
             ) from error
@@ -122,17 +125,27 @@ class UserFunction:
     def _check_annotated(self) -> None:
         missing = [
             f"parameter {parameter.name!r}"
-            for parameter in self.signature.parameters.values()
+            for parameter in self._signature.parameters.values()
             if parameter.annotation is parameter.empty
         ]
-        if self.signature.return_annotation is inspect.Signature.empty:
+        if self._signature.return_annotation is inspect.Signature.empty:
             missing.append("its result")
         if missing:
             raise ConfigurationError(
-                f"{self.display_name} has no annotation for {', '.join(missing)}: "
+                f"{self._display_name} has no annotation for {', '.join(missing)}: "
                 "arguments and results "
                 "are recorded by their types, so write them (`-> None` if it returns nothing)"
             )
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        display_name = alias_attribute("_display_name")
+        hints = alias_attribute("_hints")
+        is_coroutine = alias_attribute("_is_async")
+        is_method = alias_attribute("_is_method")
+        qualified_name = alias_attribute("_qualified_name")
+        signature = alias_attribute("_signature")
+        KIND = _KIND
+        resolve_hints = _resolve_hints
 
 
 class RecordedFunction(UserFunction):
@@ -142,49 +155,51 @@ class RecordedFunction(UserFunction):
         """Also raise `ConfigurationError` for types that cannot be recorded."""
         super().__init__(function, name)
         functools.update_wrapper(self, self.function, updated=())  # type: ignore[arg-type]
-        self.instances = instances
+        self._instances = instances
         """The registered instances of the `Sagas` that defined this function."""
-        self.replaced_by: RecordedFunction | None = None
+        self._replaced_by: RecordedFunction | None = None
         """A later definition with the same name, to which the journal now refers."""
         self._owner: type = object
         try:
             self._codecs: tuple[ArgumentsCodec, RecordedValueCodec] | None = self._create_codecs(
-                self.hints
+                self._hints
             )
         except NameError:
             self._codecs = None
 
     @functools.cached_property
-    def parameters(self) -> ArgumentsCodec:
+    def _arguments_codec(self) -> ArgumentsCodec:
         """The codec of the function's arguments."""
         return self._resolve_codecs()[0]
 
     @functools.cached_property
-    def result(self) -> RecordedValueCodec:
+    def _result_codec(self) -> RecordedValueCodec:
         """The codec of the function's result."""
         return self._resolve_codecs()[1]
 
-    def bind(self, arguments: bytes) -> Callable[[], Any]:
+    def _bind_arguments(self, arguments: bytes) -> Callable[[], Any]:
         """Bind the function to recorded arguments.
 
         Raises:
             TransactionError: The arguments no longer match the annotations.
             ConfigurationError: The function is a method and no instance is registered.
         """
-        args, kwargs = self.parameters.decode(arguments)
-        return functools.partial(self.function, *self.self_arguments(self), *args, **kwargs)
+        args, kwargs = self._arguments_codec.decode(arguments)
+        return functools.partial(self.function, *self._self_arguments(self), *args, **kwargs)
 
-    def self_arguments(self, function: UserFunction) -> tuple[object, ...]:
+    def _self_arguments(self, function: UserFunction) -> tuple[object, ...]:
         """Return `(instance,)` if `function` is a method of the same class, otherwise `()`."""
-        return (self.instances.get(self._owner, self.display_name),) if function.is_method else ()
+        return (
+            (self._instances.get(self._owner, self._display_name),) if function._is_method else ()
+        )
 
-    def check_not_replaced(self) -> None:
+    def _check_not_replaced(self) -> None:
         """Raise `ConfigurationError` if a later function with the same name would run instead."""
-        if self.replaced_by is not None:
+        if self._replaced_by is not None:
             raise ConfigurationError(
-                f"two functions are named {self.name}: this one, in {self.qualified_name}, "
+                f"two functions are named {self.name}: this one, in {self._qualified_name}, "
                 "and a later one, "
-                f"in {self.replaced_by.qualified_name}, which would run in its place. Give "
+                f"in {self._replaced_by._qualified_name}, which would run in its place. Give "
                 "each a name=... "
                 "of its own"
             )
@@ -194,19 +209,28 @@ class RecordedFunction(UserFunction):
 
     def _check_instance(self, instance: object) -> None:
         """Check that a method is accessed through the registered instance."""
-        if instance is not None and self.is_method:
-            self.instances.check_registered(instance, self._owner, self.display_name)
+        if instance is not None and self._is_method:
+            self._instances.check_registered(instance, self._owner, self._display_name)
 
     def _resolve_codecs(self) -> tuple[ArgumentsCodec, RecordedValueCodec]:
         if self._codecs is None:
-            self._codecs = self._create_codecs(self.resolve_hints())
+            self._codecs = self._create_codecs(self._resolve_hints())
         return self._codecs
 
     def _create_codecs(self, hints: Mapping[str, Any]) -> tuple[ArgumentsCodec, RecordedValueCodec]:
         return (
-            ArgumentsCodec(self.signature, self.display_name, hints),
-            RecordedValueCodec(hints["return"], f"the result of {self.display_name}"),
+            ArgumentsCodec(self._signature, self._display_name, hints),
+            RecordedValueCodec(hints["return"], f"the result of {self._display_name}"),
         )
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        instances = alias_attribute("_instances")
+        parameters = alias_attribute("_arguments_codec")
+        replaced_by = alias_attribute("_replaced_by")
+        result = alias_attribute("_result_codec")
+        bind = _bind_arguments
+        check_not_replaced = _check_not_replaced
+        self_arguments = _self_arguments
 
 
 def _has_self_parameter(signature: inspect.Signature) -> bool:

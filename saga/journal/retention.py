@@ -57,7 +57,7 @@ async def purge_sagas(
     `saga_id_retention`. `cursors` keeps the position in each participant's barrier table between
     the calls of a periodic job.
     """
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     await engine.refresh_clock()
     now_ms = engine.clock.expiry_ms()
     # A heartbeat is always a little old, so only a larger difference means another clock.

@@ -92,9 +92,9 @@ class SagaEngine:
     def __init__(
         self, coordinator: Coordinator, registry: SagaRegistry, clock: WorkerClock
     ) -> None:
-        self.engine = coordinator.engine()
+        self.engine = coordinator._require_engine()
         log = self.engine.log
-        self.journal = with_payload_codec(log, coordinator.payloads)
+        self.journal = with_payload_codec(log, coordinator._payloads)
         self.threads = SagaThreadPool(self.engine.settings.saga_threads)
         self.executor = StepExecutor(self, coordinator, registry, clock)
         self.clock = clock
@@ -103,7 +103,7 @@ class SagaEngine:
         self.watched = WatchList()
         self.scanner = SagaScanner(self, registry)
         self.takeovers = SagaTakeovers(self, registry)
-        self.scheduler = Scheduler(self, registry, coordinator.payloads)
+        self.scheduler = Scheduler(self, registry, coordinator._payloads)
         self.child_waits = ChildWaits(self)
         self.fitness = WorkerFitness(self)
         self.queue = WorkQueue(self, registry)

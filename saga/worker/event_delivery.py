@@ -95,7 +95,7 @@ async def _send_on_commit(
             f"event {sent.name} was sent inside a transaction of a calling service, whose commit "
             "cannot carry it: send it in the service that began the transaction"
         )
-    if not transaction.belongs_to(engine.engine):
+    if not transaction._belongs_to(engine.engine):
         raise ConfigurationError(
             f"event {sent.name} was sent inside a transaction of another coordinator, whose commit "
             "cannot carry it: send it outside"

@@ -93,7 +93,7 @@ class EvictableFunction:
             raise
         except ProtocolError as error:
             raise TransactionError(
-                f"{self._saga.display_name} took a different path when it was replayed "
+                f"{self._saga._display_name} took a different path when it was replayed "
                 "with the same "
                 f"results ({error}): read nondeterministic inputs, such as the time or random "
                 "numbers, in a step"
@@ -137,7 +137,7 @@ class EvictableFunction:
         return commands
 
     def _load(self) -> FunctionRunner:
-        if not self._saga.is_coroutine:
+        if not self._saga._is_async:
             self._threads.reserve(self)
         if self._runner is None:
             # The loop methods that mypy reports as missing are added dynamically.

@@ -19,7 +19,7 @@ class SagaExtension:
 
     def __init__(self, runtime: SagaRuntime) -> None:
         self._runtime = runtime
-        runtime.coordinator.companions.append(cast(CoordinatorExtension, self))
+        runtime.coordinator._extensions.append(cast(CoordinatorExtension, self))
 
     if not TYPE_CHECKING:  # only the coordinator calls these, so editors should not offer them
 
@@ -35,4 +35,4 @@ class SagaExtension:
 
 def list_runtimes(coordinator: Coordinator) -> list[SagaRuntime]:
     """Return the runtime of every `Sagas` object of a coordinator."""
-    return [each._runtime for each in coordinator.companions if isinstance(each, SagaExtension)]
+    return [each._runtime for each in coordinator._extensions if isinstance(each, SagaExtension)]

@@ -263,7 +263,7 @@ class RunHandle:
 
     def _check_returns_none(self) -> None:
         """Raise `SagaPurged` for a purged result, unless the function returns None anyway."""
-        if self._saga is None or self._saga.resolve_hints()["return"] not in (None, type(None)):
+        if self._saga is None or self._saga._resolve_hints()["return"] not in (None, type(None)):
             raise SagaPurged(
                 f"saga {self._id} has ended, COMPLETED, and does not run again under this id; its "
                 "result was kept for saga_retention: keep it yourself, or raise that setting",
@@ -306,7 +306,7 @@ class RunHandle:
     def _decode_result(self, result: bytes) -> Any:
         if self._saga is None:
             return to_plain(result)
-        return self._saga.result.decode(result, ignore_unknown=True)
+        return self._saga._result_codec.decode(result, ignore_unknown=True)
 
     def _compensation_error(
         self, cause: CompensationCause | None, remaining: tuple[str, ...]
@@ -321,9 +321,9 @@ class RunHandle:
             return None
         step = self._runtime.registry.steps.get(cause.step)
         if step is not None:
-            return step.errors.decode(cause.value)
+            return step._error_codec.decode(cause.value)
         if cause.value and not cause.step and self._saga is not None:
-            return self._saga.errors.decode(cause.value)
+            return self._saga._error_codec.decode(cause.value)
         return _to_step_failed(cause)
 
 

@@ -7,7 +7,7 @@ renewal or timely release, and pass to any process that takes the saga over.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
@@ -28,8 +28,8 @@ class SagaLock(msgspec.Struct, frozen=True):
     """
 
     held: tuple[HeldLock, ...]
-    guards_all: ClassVar[bool] = False
-    ttl_ms: ClassVar[None] = None
+    _fences_all: ClassVar[bool] = False
+    _ttl_ms: ClassVar[None] = None
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -42,11 +42,15 @@ class SagaLock(msgspec.Struct, frozen=True):
         return {lock.name: lock.token for lock in self.held}
 
     @property
-    def coordinator(self) -> Any:
+    def _held_locks(self) -> tuple[HeldLock, ...]:
+        return self.held
+
+    @property
+    def _coordinator(self) -> Any:
         """The coordinator of the running step."""
         return current_coordinator()
 
-    def lose(self, name: str, reason: str) -> LockLost:
+    def _report_lost(self, name: str, reason: str) -> LockLost:
         """Create the error for a lock that turned out to have another holder.
 
         Args:
@@ -57,6 +61,12 @@ class SagaLock(msgspec.Struct, frozen=True):
             The exception to raise.
         """
         return LockLost(name, reason)
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        coordinator = _coordinator
+        guards_all = _fences_all
+        lose = _report_lost
+        ttl_ms = _ttl_ms
 
 
 async def acquire_locks(

@@ -264,9 +264,9 @@ def explain_newer_step(state: SagaJournalState, steps: Mapping[str, RecordedFunc
         if definition is None or not (may_be_called or state.cause is None):
             continue
         digest = None if may_be_called else step.id.rpartition(":")[0].rpartition(":")[2]
-        reason = definition.parameters.explain_newer_call(step.started.arguments, digest)
+        reason = definition._arguments_codec.explain_newer_call(step.started.arguments, digest)
         if not reason and may_be_called and step.result is not None:
-            reason = definition.result.explain_newer_value(step.result)
+            reason = definition._result_codec.explain_newer_value(step.result)
         if reason:
             return reason
     return ""

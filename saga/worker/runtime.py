@@ -43,12 +43,12 @@ class SagaRuntime:
             if isinstance(participant, BarrierProvider)
         }
         for step in self.registry.steps.values():
-            barrier = step.options.barrier
+            barrier = step._options.barrier
             if barrier is not None and barrier.name not in with_barriers:
-                raise ConfigurationError(f"{step.display_name}: {no_barriers_error(barrier.name)}")
+                raise ConfigurationError(f"{step._display_name}: {no_barriers_error(barrier.name)}")
         if self.registry.functions:
             with suppress(LogUnavailable):  # the keys of the first steps depend on the members
-                await self.coordinator.engine().cluster.live_member_ids()
+                await self.coordinator._require_engine().cluster.live_member_ids()
             self.engine()
 
     async def close(self) -> None:
@@ -80,7 +80,7 @@ class SagaRuntime:
             TransactionError: The coordinator cannot be used here, for example because it is not
                 open.
         """
-        coordinator_engine = self.coordinator.engine()
+        coordinator_engine = self.coordinator._require_engine()
         if self.current_engine is None or self.current_engine.engine is not coordinator_engine:
             verify_asyncio()
             evictable_function.close_abandoned()

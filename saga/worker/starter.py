@@ -207,7 +207,7 @@ class SagaStarter:
 
     def _begin_on_commit(self, transaction: GlobalTransaction, start: SagaStart) -> SagaStart:
         """Attach the start to a transaction: the saga starts if and only if that commits."""
-        if not transaction.belongs_to(self._coordinator.engine()):
+        if not transaction._belongs_to(self._coordinator._require_engine()):
             raise ConfigurationError(
                 "a saga was started inside a transaction of another coordinator, which could not "
                 "begin it with its commit: start it outside"
@@ -224,8 +224,8 @@ class SagaStarter:
                 loop.call_soon_threadsafe(engine.drive_when_started, start.saga)
 
         transaction.after_end(begin)
-        payloads = self._coordinator.payloads
-        encoded = transaction.start_saga(envelopes.encode_start(payloads, start))
+        payloads = self._coordinator._payloads
+        encoded = transaction._start_saga(envelopes.encode_start(payloads, start))
         return envelopes.decode_start(payloads, encoded)
 
     def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:

@@ -229,7 +229,7 @@ class BenchCase(ABC):
 
     async def _open_coordinator(self, coordinator: Coordinator) -> None:
         await self._stack.enter_async_context(coordinator)
-        log = coordinator.engine().log
+        log = coordinator._require_engine().log
         self._counter = LogUsageCounter(log) if isinstance(log, SQLiteLog) else None
 
 

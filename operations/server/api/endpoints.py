@@ -64,7 +64,7 @@ class APIContext:
     def __init__(self, coordinator: Coordinator, health: HealthMonitor, audit: AuditLog) -> None:
         self.coordinator = coordinator
         self.health = health
-        self.audit = DaemonAuditLog(audit.path, lambda: coordinator.engine().log)
+        self.audit = DaemonAuditLog(audit.path, lambda: coordinator._require_engine().log)
         self.poller = ClusterPoller(coordinator)
         self.checks = CheckCache(coordinator, self.poller)
         self.actions = TransactionActions(coordinator, self.poller)

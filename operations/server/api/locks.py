@@ -12,7 +12,7 @@ from .transactions import ActionRequest, validate_reason
 
 async def list_locks(coordinator: Coordinator) -> LockList:
     """Return all locks that are currently held."""
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     return LockList(await list_held_locks(engine.log, engine.members))
 
 
@@ -32,7 +32,7 @@ async def free_lock(coordinator: Coordinator, name: str, request: ActionRequest)
     if request.dry_run:
         said = f"lock {name} would be taken from {view.holder}"
         return ActionResult(dry_run=True, said=said, version=version)
-    if not await force_release(coordinator.engine().log, view):
+    if not await force_release(coordinator._require_engine().log, view):
         raise version_conflict(f"lock {name}", (await _get_lock(coordinator, name)).version)
     return ActionResult(dry_run=False, said=f"lock {name} was taken from {view.holder}")
 

@@ -43,7 +43,7 @@ def list_members(coordinator: Coordinator, poll: PollResult) -> list[MemberSumma
     """Return all live members, this daemon first."""
     if poll.snapshot is None:
         return []
-    own_id = "" if coordinator.is_closed else coordinator.engine().member
+    own_id = "" if coordinator.is_closed else coordinator._require_engine().member
     summaries = [_summarize_member(*item, own_id, poll) for item in poll.snapshot.members.items()]
     return sorted(
         summaries,
@@ -68,7 +68,7 @@ def build_member_alerts(poll: PollResult) -> Iterator[Alert]:
 
 async def show_member(coordinator: Coordinator, poll: PollResult, text: str) -> MemberResponse:
     """Return a member's current state, with its in-flight transactions from the latest poll."""
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     member = MemberId(text)
     heartbeat = (await engine.cluster.read_members()).get(member)
     if heartbeat is None:
@@ -147,7 +147,7 @@ async def send_drain_order(
     """Publish a drain or resume order in this daemon's heartbeat and wait for confirmation."""
     reason = validate_reason(request.reason)
     member = MemberId(text)
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     alive = await engine.cluster.read_members()
     heartbeat = alive.get(member)
     if heartbeat is None:

@@ -153,7 +153,7 @@ def _list_failing_sagas(poll: PollResult) -> list[FailingSaga]:
 
 def list_participants(coordinator: Coordinator, poll: PollResult) -> list[ParticipantSummary]:
     """Return the status of every configured participant, ordered by name."""
-    open_participants = {} if coordinator.is_closed else coordinator.engine().participants
+    open_participants = {} if coordinator.is_closed else coordinator._require_engine().participants
     unreachable = coordinator.unreachable if poll.snapshot is None else poll.snapshot.unreachable
     summaries = []
     for participant in sorted(coordinator.participants, key=lambda participant: participant.name):
@@ -176,7 +176,9 @@ def list_participants(coordinator: Coordinator, poll: PollResult) -> list[Partic
 
 def _log_status(coordinator: Coordinator, poll: PollResult) -> LogStatus:
     stats = coordinator.measures
-    engine: TransactionEngine | None = None if coordinator.is_closed else coordinator.engine()
+    engine: TransactionEngine | None = (
+        None if coordinator.is_closed else coordinator._require_engine()
+    )
     counts = (stats.log.get("read") or Histogram()).counts
     return LogStatus(
         coordinator.log_url.partition(":")[0],

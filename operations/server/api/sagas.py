@@ -114,7 +114,7 @@ def describe_choice(choice: SagaChoice, timeline: Timeline) -> AvailableAction:
 
 async def get_saga_reader(coordinator: Coordinator) -> SagaReader:
     """Return a reader for the daemon's saga journals."""
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     return SagaReader(
         with_payload_codec(engine.log, engine.payloads),
         await engine.members.alive(),

@@ -29,7 +29,7 @@ async def search(
     gaps = describe_unreachable({} if poll.snapshot is None else poll.snapshot.unreachable)
     if poll.problem:
         gaps.append(f"The unfinished transactions may be out of date: {poll.problem}")
-    if coordinator.payloads.codec is not None:
+    if coordinator._payloads.codec is not None:
         gaps.append("Labels are encoded, so only `syncpoint find` searches them.")
     try:
         parse_search(query.q)

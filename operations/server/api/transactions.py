@@ -117,7 +117,7 @@ async def list_finished(
 
     With a selective filter, a page may be short or empty and still have a continuation.
     """
-    engine = coordinator.engine()
+    engine = coordinator._require_engine()
     limit = min(max(query.limit, 1), MAX_PAGE_SIZE)
     configured = {item.name for item in coordinator.participants}
     alive = {} if poll.snapshot is None else poll.snapshot.members
@@ -130,7 +130,7 @@ async def list_finished(
             break
         scanned = scanned + 1
         after = record.transaction
-        view = view_from_record(record, configured, alive, coordinator.payloads, engine.names)
+        view = view_from_record(record, configured, alive, coordinator._payloads, engine.names)
         page += query.select(PollResult(views=[view]))
     else:
         after = None
@@ -401,7 +401,7 @@ class TransactionActions:
     ) -> ActionResult:
         """Run recovery for a transaction now. Rejected while its owner may still decide."""
         transaction = view.transaction
-        engine = self._coordinator.engine()
+        engine = self._coordinator._require_engine()
         record = snapshot.records.get(transaction)
         if (
             view.state is TransactionViewState.NEEDS_PERSON

@@ -151,7 +151,7 @@ class ClusterPoller:
         """Keep the charts current while a backlog makes polls slow or rare."""
         if not (self._has_sampled or self.latest.problem):
             self._record_sample(
-                await self._coordinator.engine().cluster.read_members(), *self._gauges
+                await self._coordinator._require_engine().cluster.read_members(), *self._gauges
             )
         self._has_sampled = False
 
@@ -204,7 +204,7 @@ class ClusterPoller:
     async def _sample_counters(self) -> None:
         started = time.monotonic()
         try:
-            members = await self._coordinator.engine().cluster.read_members()
+            members = await self._coordinator._require_engine().cluster.read_members()
             stuck = len((await self._survey_sagas(members)).stuck)
             sweep = self._coordinator.latest_round
             in_doubt = len(sweep.orphaned.union(*sweep._overdue.values())) if sweep else 0

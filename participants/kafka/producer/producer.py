@@ -165,7 +165,7 @@ class BranchProducer:
             name = validate_topic(topic)
             chosen = validate_partition(partition)
             queue = await self._select_queue(name, chosen, None)
-            batch.give_away()
+            batch._hand_over()
             if not batch.record_count():
                 empty: asyncio.Future[RecordMetadata | None]
                 empty = asyncio.get_running_loop().create_future()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -318,9 +318,9 @@ class Batch:
         """
         headers = add_trace_headers(headers)
         record = validate_record(value, key, timestamp, headers, self._max_record_size)
-        return self.append_record(record)
+        return self._append_record(record)
 
-    def append_record(self, record: KafkaRecord) -> Any:
+    def _append_record(self, record: KafkaRecord) -> Any:
         """Like `append`, for a record that is already validated."""
         if self._closed:
             return None
@@ -353,7 +353,7 @@ class Batch:
         """Return the number of records in the batch."""
         return self._count
 
-    def give_away(self) -> None:
+    def _hand_over(self) -> None:
         """Close the batch and mark it as sent.
 
         Raises:
@@ -364,7 +364,7 @@ class Batch:
         self._is_sent = True
         self._closed = True
 
-    def build(self, producer_id: int, epoch: int, sequence: int) -> bytes:
+    def _build(self, producer_id: int, epoch: int, sequence: int) -> bytes:
         """Encode the batch for the wire. It cannot be used afterwards.
 
         Args:
@@ -378,6 +378,11 @@ class Batch:
         self._closed = True
         self._builder.set_producer_state(producer_id, epoch, sequence)
         return bytes(self._builder.build())
+
+    if not TYPE_CHECKING:  # internal members that released programs may use
+        append_record = _append_record
+        build = _build
+        give_away = _hand_over
 
 
 def _is_int(value: object) -> Any:

@@ -153,10 +153,10 @@ class PartitionQueue:
         last = self.batches[-1] if self.batches else None
         appended = None
         if last is not None and not last.whole:
-            appended = last.batch.append_record(record)
+            appended = last.batch._append_record(record)
         if last is None or appended is None:
             last = PendingBatch(Batch(options))
-            appended = last.batch.append_record(record)
+            appended = last.batch._append_record(record)
             self.batches.append(last)
         return last.add_waiter(appended.timestamp)
 
@@ -169,7 +169,7 @@ class PartitionQueue:
         """Return the encoded first batch. The bytes are cached, so every retry is identical."""
         pending = self.batches[0]
         if pending.bytes is None:
-            pending.bytes = pending.batch.build(producer_id, epoch, self._sequence)
+            pending.bytes = pending.batch._build(producer_id, epoch, self._sequence)
         return pending.bytes
 
     def acknowledge(self, base_offset: int, broker_ms: int, log_start: int) -> str:

@@ -202,7 +202,7 @@ class TransactionalIdPool:
         for _ in range(len(idle)):
             pooled = idle.popleft()
             # Until a last resource's outcome is logged, the id's state is its only evidence.
-            if pooled.transaction is not None and not pooled.transaction.has_ended:
+            if pooled.transaction is not None and not pooled.transaction._has_ended:
                 idle.append(pooled)
                 continue
             if (

@@ -134,7 +134,7 @@ class PostgresDatabase:
 
         can_reset = self.engine.driver not in OTHER_DRIVERS
         on_connect = self._on_connect if can_reset else None
-        self.load_sqlalchemy().copy_pool(self.participant.pool_size, on_connect)
+        self.load_sqlalchemy().copy_pool(self.participant._pool_size, on_connect)
         if not can_reset:
             event.listen(self.engine, "after_cursor_execute", _note_sent)
 
@@ -193,7 +193,7 @@ class PostgresDatabase:
         from sqlalchemy.util import greenlet_spawn
 
         manager = self._get_manager()
-        waits_for_locks = lock is not None or transaction.guarding
+        waits_for_locks = lock is not None or transaction._fencing_locks
         if self.engine is not None and not waits_for_locks and not manager.find_open(transaction):
             await transaction.admit()
             if manager.pool.is_behind_pooler:
@@ -462,7 +462,7 @@ class PostgresDatabase:
             entry = await self._open_driver_branch(manager, transaction, session)
         if entry.driver is None or entry.driver.driver.raw is not session.driver.raw:
             raise manager.second_connection_error(entry)
-        if lock is not None or transaction.guarding:
+        if lock is not None or transaction._fencing_locks:
             await manager.fences.check_tokens(transaction, entry, lock)
         entry.is_used = True
         return entry.driver

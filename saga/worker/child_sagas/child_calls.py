@@ -89,41 +89,43 @@ class ChildCall(StepFunction[..., Any, Any]):
         self._runtime = starter.runtime
         registry = starter.runtime.registry
         options = StepOptions().with_defaults(registry.step_defaults, {})
-        super().__init__(function, options, saga.instances, name or CHILD_STEP_PREFIX + saga.name)
-        self.is_coroutine = True
+        super().__init__(function, options, saga._instances, name or CHILD_STEP_PREFIX + saga.name)
+        self._is_async = True
         # Both errors are final for the child's id, so calling the step again would change nothing.
         errors = SagaCompensated, CompensationFailed
-        self.errors = DeclaredErrorCodec(errors, self.name, registry.get_error_codecs, is_saga=True)
+        self._error_codec = DeclaredErrorCodec(
+            errors, self.name, registry.get_error_codecs, is_saga=True
+        )
         limit = options.to_policy(compensatable=True).compensation_attempts
-        self.policy = StepPolicy(compensatable=True, attempts=0, compensation_attempts=limit)
+        self._policy = StepPolicy(compensatable=True, attempts=0, compensation_attempts=limit)
 
     def _create_codecs(self, hints: Mapping[str, Any]) -> tuple[ArgumentsCodec, RecordedValueCodec]:
         return self._saga._create_codecs(hints)
 
     def compensation(self, function: Any, /) -> Any:
         """Register the function that undoes a completed child; see `SagaFunction.compensation`."""
-        if self.compensator is not None:
+        if self._compensator is not None:
             raise ConfigurationError(
-                f"{self._saga.display_name} has two compensations, "
-                f"{self.compensator.display_name} and another: keep one"
+                f"{self._saga._display_name} has two compensations, "
+                f"{self._compensator._display_name} and another: keep one"
             )
-        self.compensator = CompensationFunction(function, self._saga, receives_unknown=False)
+        self._compensator = CompensationFunction(function, self._saga, receives_unknown=False)
         return function
 
-    def check(self) -> None:
+    def _check_definition(self) -> None:
         """Raise `ConfigurationError` for an invalid annotation. The compensation is optional."""
-        if self.compensator is not None:
-            super().check()
+        if self._compensator is not None:
+            super()._check_definition()
 
-    def bind(self, arguments: bytes) -> Callable[[], Any]:
+    def _bind_arguments(self, arguments: bytes) -> Callable[[], Any]:
         """Return a function that runs the child with these recorded arguments."""
         return partial(self._run, arguments)
 
-    def bind_compensation(self, result: bytes | None, arguments: bytes) -> Callable[[], Any]:
+    def _bind_compensation(self, result: bytes | None, arguments: bytes) -> Callable[[], Any]:
         """Return a function that calls the compensation if the child, now ended, has completed."""
-        if self.compensator is None:
+        if self._compensator is None:
             return partial(self._warn_if_completed, result)
-        bind = super().bind_compensation
+        bind = super()._bind_compensation
         if result is not None:
             return bind(result, arguments)
 
@@ -135,7 +137,7 @@ class ChildCall(StepFunction[..., Any, Any]):
             found = self._starter.wait(self._find_result(step_key()))
             return None if found is None else bind(found, arguments)()
 
-        return undo if self.compensator.is_coroutine else undo_blocking
+        return undo if self._compensator._is_async else undo_blocking
 
     async def _run(self, arguments: bytes) -> StepResult:
         engine = self._runtime.engine()
@@ -175,7 +177,7 @@ class ChildCall(StepFunction[..., Any, Any]):
         return done if done is not None and done.state is SagaState.COMPLETED else None
 
     def _get_result(self, child: str, done: SagaFinished) -> bytes:
-        if done.result or self._saga.resolve_hints()["return"] in (None, type(None)):
+        if done.result or self._saga._resolve_hints()["return"] in (None, type(None)):
             return done.result or NULL_RESULT
         raise ConfigurationError(
             f"child saga {child} has completed, but its result was purged before its parent read "
@@ -202,25 +204,25 @@ class RemoteCall(ChildCall):
     def __init__(
         self, saga: RemoteSaga, function: Any, starter: SagaStarter, *, pivot: bool
     ) -> None:
-        StepOptions(pivot=pivot).validate(saga.display_name)
+        StepOptions(pivot=pivot).validate(saga._display_name)
         super().__init__(saga, function, starter, REMOTE_STEP_PREFIX + saga.full_name)
-        self.errors.classes += saga.errors.classes
+        self._error_codec.classes += saga._error_codec.classes
         if pivot:
-            self.policy = StepPolicy(pivot=True, attempts=0)
+            self._policy = StepPolicy(pivot=True, attempts=0)
 
     def compensation(self, function: Any, /) -> Any:
         """Register the function that undoes a completed child, unless the call is the pivot."""
-        if self.policy.pivot:
+        if self._policy.pivot:
             raise ConfigurationError(
-                f"{self._saga.display_name} is the pivot, after which nothing is undone: it has "
+                f"{self._saga._display_name} is the pivot, after which nothing is undone: it has "
                 "no compensation"
             )
         return super().compensation(function)
 
-    def check(self) -> None:
+    def _check_definition(self) -> None:
         """Raise `ConfigurationError` for an invalid annotation."""
-        self._saga.resolve_hints()
-        super().check()
+        self._saga._resolve_hints()
+        super()._check_definition()
 
     def _get_result(self, child: str, done: SagaFinished) -> bytes:
         assert isinstance(self._saga, RemoteSaga)

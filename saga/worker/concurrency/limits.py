@@ -136,19 +136,19 @@ def derive_key(step: StepFunction[..., Any, Any], arguments: bytes) -> str:
         ConfigurationError: `limit_key` failed.
         TransactionError: The arguments no longer match the annotations.
     """
-    if step.options.limit_key is None:
+    if step._options.limit_key is None:
         return ""
-    args, kwargs = step.parameters.decode(arguments)
+    args, kwargs = step._arguments_codec.decode(arguments)
     try:
-        key: object = step.options.limit_key(*args, **kwargs)
+        key: object = step._options.limit_key(*args, **kwargs)
     except Exception as error:
         raise ConfigurationError(
-            f"the limit_key of {step.display_name} raised {describe_error_type(error)}: give a "
+            f"the limit_key of {step._display_name} raised {describe_error_type(error)}: give a "
             "function that takes the same arguments as the step and returns a string"
         ) from error
     if not isinstance(key, str | int | UUID):
         raise ConfigurationError(
-            f"the limit_key of {step.display_name} returned {type(key).__name__}: return a "
+            f"the limit_key of {step._display_name} returned {type(key).__name__}: return a "
             "string, an integer or a UUID"
         )
     return hashlib.sha256(str(key).encode(errors="surrogatepass")).hexdigest()[:32]

@@ -491,7 +491,9 @@ class WorkQueue:
         given = get_arguments(codec.decode_start(start.body, run=start.run), entries)
         if isinstance(given, InputArguments):
             with suppress(TransactionError):  # the driver parks the saga with the reason
-                valid = self._registry.functions[start.definition].parameters.encode_input(given)
+                valid = self._registry.functions[start.definition]._arguments_codec.encode_input(
+                    given
+                )
                 self._report_ignored(start, stored.parse(given))
                 # A secret always differs, so the journal tells operators' tools to mask it.
                 if stored.to_plain(valid) != stored.parse(given):
@@ -500,7 +502,7 @@ class WorkQueue:
 
     def _report_ignored(self, start: SagaStart, arguments: Iterable[str]) -> None:
         """Warn once about each optional argument that the function lacks: it may be misspelled."""
-        parameters = self._registry.functions[start.definition].signature.parameters
+        parameters = self._registry.functions[start.definition]._signature.parameters
         for name in arguments:
             if name not in parameters and (start.definition, name) not in self._ignored:
                 self._ignored.add((start.definition, name))

@@ -118,12 +118,12 @@ class StepExecutor:
     ) -> None:
         self._host = host
         self._coordinator = coordinator
-        self._engine = coordinator.engine()
+        self._engine = coordinator._require_engine()
         self._registry = registry
         self.clock = clock
-        self.limiter = StepLimiter(coordinator.engine(), lambda: self.clock)
+        self.limiter = StepLimiter(coordinator._require_engine(), lambda: self.clock)
         self._stalls = StallMonitor(
-            coordinator.engine().loop, coordinator.settings.failure_detection_timeout
+            coordinator._require_engine().loop, coordinator.settings.failure_detection_timeout
         )
         self._in_threads: set[asyncio.Task[Any] | None] = set()
         self.backoffs: set[asyncio.Task[Any]] = set()
@@ -139,7 +139,7 @@ class StepExecutor:
         """
         call = admission.call
         step = self._get_step(call)
-        limit = step.options.limit
+        limit = step._options.limit
         key = ""
         refusal = None
         try:
@@ -151,7 +151,7 @@ class StepExecutor:
         except TransactionError as error:
             raise StepUnavailable(str(error)) from error
         backoff = self._get_backoff(run, call, step)
-        needs_thread = not _get_function(call, step).is_coroutine
+        needs_thread = not _get_function(call, step)._is_async
         try:
             await admission.acquire(backoff, limit, key, needs_thread=needs_thread)
             if not step.name.startswith((CHILD_STEP_PREFIX, LOCK_STEP)):
@@ -167,7 +167,7 @@ class StepExecutor:
         """Return the seconds to wait before a retry, or None if the call has no backoff."""
         if not call.failures or call.skip_backoff:
             return None
-        delay = backoff_delay(step.options.backoff, call.failures)
+        delay = backoff_delay(step._options.backoff, call.failures)
         requested = (call.not_before_ms - self.clock.now_ms()) / 1000
         if (observer := self.find_observer()) is not None:
             delay = observer.adjust_backoff(run, call, delay)
@@ -182,14 +182,16 @@ class StepExecutor:
     def is_coroutine(self, call: CallStep) -> bool:
         """Return whether the step is a coroutine, which can be cancelled, and has no limit."""
         step = self._registry.steps.get(call.started.name)
-        return step is not None and step.is_coroutine and step.options.limit is None
+        return step is not None and step._is_async and step._options.limit is None
 
     def check_mark(self, action: CheckMark) -> MarkValidated:
         """Convert an operator's result to the step's declared return type."""
         mark = action.mark
         assert mark.result is not None
         try:
-            result = self._registry.steps[action.started.name].result.encode_input(mark.result)
+            result = self._registry.steps[action.started.name]._result_codec.encode_input(
+                mark.result
+            )
         except Exception as error:  # the application's validators may raise anything
             return MarkValidated(
                 mark.step, mark.number, None, safe_str(error) or type(error).__name__
@@ -248,8 +250,10 @@ class StepExecutor:
         except (StepUnavailable, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # sys.exit() would otherwise kill each worker in turn
-            if call.operation is OperationKind.STEP and step.errors.declares(error):
-                return completed(DeclaredError(step.errors.encode(error)), self.clock.now_ms())
+            if call.operation is OperationKind.STEP and step._error_codec.declares(error):
+                return completed(
+                    DeclaredError(step._error_codec.encode(error)), self.clock.now_ms()
+                )
             self.report_failure(run, call, error)
             if is_resource_exhaustion(error) and (
                 call.failures < MAX_SHORTAGE_RETRIES or call.operation is OperationKind.COMPENSATION
@@ -274,17 +278,17 @@ class StepExecutor:
                 has_timed_out=context.timeout.has_expired,
                 was_stalled=has_failure_timeout and monitored.is_victim,
             )
-            verdict = classify_failure(call, step.options, attempt)
+            verdict = classify_failure(call, step._options, attempt)
             stall = ""
             if has_failure_timeout and verdict.needs_stall_check:
                 stall = await self._explain_stall(run, call, monitored)
             is_final = isinstance(error, PERMANENT_ERRORS)
             failures = call.failures + 1
-            delay = backoff_delay(step.options.backoff, failures)
+            delay = backoff_delay(step._options.backoff, failures)
             not_before_ms = context.not_before_ms
-            if step.options.backoff > MAX_BACKOFF and not (verdict.parks or verdict.is_outage):
+            if step._options.backoff > MAX_BACKOFF and not (verdict.parks or verdict.is_outage):
                 # Recorded as a time, so that a takeover does not start the wait again.
-                backoff_ms = round(1000 * step.options.backoff)
+                backoff_ms = round(1000 * step._options.backoff)
                 not_before_ms = max(not_before_ms, self.clock.now_ms() + backoff_ms)
             return completed(
                 to_step_failure(error),
@@ -293,7 +297,9 @@ class StepExecutor:
                 is_final,
                 backoff_ms=round(1000 * delay * _jitter_factor(run, call, failures)),
                 traceback=capture_traceback(error, call.started.arguments),
-                result_schema=step.result.schema if call.operation is OperationKind.STEP else b"",
+                result_schema=step._result_codec.schema
+                if call.operation is OperationKind.STEP
+                else b"",
                 parks=verdict.parks,
                 not_before_ms=not_before_ms,
                 is_outage=verdict.is_outage,
@@ -338,7 +344,7 @@ class StepExecutor:
 
     def find_observer(self) -> RetryObserver | None:
         """Return the observer that was installed last."""
-        extensions = reversed(self._coordinator.companions)
+        extensions = reversed(self._coordinator._extensions)
         return next((item for item in extensions if isinstance(item, RetryObserver)), None)
 
     def stop(self, task: asyncio.Task[None], *, force: bool = False) -> None:
@@ -385,7 +391,7 @@ class StepExecutor:
 
     def _decode_barrier_result(self, stored: bytes) -> bytes:
         return (
-            self._coordinator.payloads.decode(stored, "the result in a barrier row") or NULL_RESULT
+            self._coordinator._payloads.decode(stored, "the result in a barrier row") or NULL_RESULT
         )
 
     def _get_step(self, call: CallStep) -> StepFunction[..., Any, Any]:
@@ -398,9 +404,9 @@ class StepExecutor:
         """Return the timeout of an attempt. Only a plain step can be without one."""
         if call.operation is OperationKind.STEP and step.name.startswith(CHILD_STEP_PREFIX):
             return None
-        if step.options.timeout is None and call.started.kind.mode is not StepMode.PLAIN:
+        if step._options.timeout is None and call.started.kind.mode is not StepMode.PLAIN:
             return self._coordinator.settings.timeout
-        return step.options.timeout
+        return step._options.timeout
 
     def _perform(
         self,
@@ -412,9 +418,9 @@ class StepExecutor:
         """Return a coroutine that runs the operation and returns its encoded result."""
         try:
             if call.operation is OperationKind.STEP:
-                function = step.bind(call.started.arguments)
+                function = step._bind_arguments(call.started.arguments)
             else:
-                function = step.bind_compensation(call.result, call.started.arguments)
+                function = step._bind_compensation(call.result, call.started.arguments)
         except TransactionError as error:
             raise StepUnavailable(str(error)) from error
         body = _BoundFunction(function, worker, context)
@@ -480,7 +486,7 @@ class StepExecutor:
                 await guard_writer.protect(result)  # before the commit stores the result
                 if guard_writer.held is not None:
                     await guard_writer.held.protect(transaction)
-                transaction.attach(result)
+                transaction._set_attachment(result)
             return result
 
         def in_transaction() -> bytes:
@@ -490,14 +496,14 @@ class StepExecutor:
                 transaction._shortened_by = max_timeout - timeout
                 result = body.call()
                 guard_writer.protect_blocking(result)
-                transaction.attach(result)
+                transaction._set_attachment(result)
             return result
 
         return await body.worker.call(in_transaction)
 
     def _get_barriers(self, name: str) -> BarrierStore:
         """Return a participant's barriers. Raises a retryable error if it is not yet reachable."""
-        participant: object = self._coordinator.engine().participants.get(name)
+        participant: object = self._coordinator._require_engine().participants.get(name)
         # `isinstance` with a protocol is too slow to run for every step.
         barriers: BarrierStore | None = getattr(participant, "barriers", None)
         if barriers is not None:
@@ -526,7 +532,7 @@ class StepExecutor:
     ) -> bool:
         """Return whether the error is a retryable abort or an outage that uses up no attempt."""
         faults = classify(error)
-        engine = self._coordinator.engine()
+        engine = self._coordinator._require_engine()
         participants = engine.participants.values()
         is_transactional = call.started.kind.mode is StepMode.TRANSACTIONAL
         if not is_transactional:
@@ -537,7 +543,7 @@ class StepExecutor:
             if isinstance(participant, BarrierProvider)
         ):
             return True
-        if has_attempt_limit(call, step.options):
+        if has_attempt_limit(call, step._options):
             return False
         if faults & RETRIED_BY_STEPS or (is_transactional and FaultKind.REFUSAL in faults):
             return True
@@ -614,7 +620,7 @@ def no_barriers_error(name: str) -> ConfigurationError:
 
 def _get_function(call: CallStep, step: StepFunction[..., Any, Any]) -> UserFunction:
     """Return the function to call: the step or its compensation."""
-    return step if call.operation is OperationKind.STEP else step.compensator or step
+    return step if call.operation is OperationKind.STEP else step._compensator or step
 
 
 def _create_context(
@@ -622,8 +628,10 @@ def _create_context(
 ) -> StepContext:
     key = call.started.step
     if call.operation is OperationKind.STEP:
-        return StepContext(run, key, call.operation, step.display_name, step.result, timeout)
-    name = f"the compensation of {step.display_name}"
+        return StepContext(
+            run, key, call.operation, step._display_name, step._result_codec, timeout
+        )
+    name = f"the compensation of {step._display_name}"
     return StepContext(run, key, call.operation, name, None, timeout)
 
 

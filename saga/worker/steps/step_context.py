@@ -220,7 +220,7 @@ class AttemptTimeout:
         try:
             await timeout.__aexit__(kind, error, traceback)
         except TimeoutError:
-            waits = self.transaction.waits if self.transaction is not None else ()
+            waits = self.transaction._diagnosed_waits if self.transaction is not None else ()
             waits = waits or (describe_traceback(error) if error is not None else ())
             message = ": ".join(filter(None, (f"it took longer than {self.seconds:g} s", *waits)))
             raise TimeoutError(message) from error
@@ -234,7 +234,7 @@ class AttemptTimeout:
         if self.transaction is None:
             self._expire()
         else:
-            self.transaction.look_for_waits().add_done_callback(self._expire)
+            self.transaction._start_diagnosis().add_done_callback(self._expire)
 
     def _expire(self, _: object = None) -> None:
         if self._timeout is not None:
@@ -500,7 +500,7 @@ class BarrierBlock:
         if self._result == NULL_RESULT:
             self._effect.result(b"")  # reads as None, and saves an UPDATE of the row
         else:
-            self._effect.result(self._context.coordinator.payloads.encode(self._result))
+            self._effect.result(self._context.coordinator._payloads.encode(self._result))
 
     async def __aenter__(self) -> BarrierBlock:
         self._effect = await self._block.__aenter__()

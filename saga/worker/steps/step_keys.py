@@ -138,7 +138,7 @@ class StepKeys:
             return False  # a restore rewinds its effect
         # The only application code of a built-in step is the compensation of a child.
         if started.name.startswith(CHILD_STEP_PREFIX):
-            return self._steps[started.name].compensator is not None
+            return self._steps[started.name]._compensator is not None
         return started.name != LOCK_STEP
 
     def _number_pivot(self, started: StepStarted) -> None:
@@ -154,9 +154,9 @@ class StepKeys:
         if step is None or self._is_child:  # a child's own arguments can change
             return _NO_DIGEST
         try:
-            args, kwargs = self._saga.parameters.decode(self._arguments)
-            given = dict(zip(self._saga.signature.parameters, args, strict=False)) | kwargs
-            shared = {key: given[key] for key in step.signature.parameters if key in given}
-            return step.parameters.encode((), shared)[1]
+            args, kwargs = self._saga._arguments_codec.decode(self._arguments)
+            given = dict(zip(self._saga._signature.parameters, args, strict=False)) | kwargs
+            shared = {key: given[key] for key in step._signature.parameters if key in given}
+            return step._arguments_codec.encode((), shared)[1]
         except Exception:  # they do not fit, and the application's validators may raise anything
             return _NO_DIGEST

@@ -54,7 +54,9 @@ class TransactionalOperation:
 
         It never joins another transaction, and its commit is always recorded.
         """
-        return TransactionScope(self._coordinator.engine, self._options(transaction, timeout))
+        return TransactionScope(
+            self._coordinator._require_engine, self._options(transaction, timeout)
+        )
 
     def attempt_blocking(
         self, transaction: TransactionId, *, timeout: float | None = None
@@ -76,7 +78,7 @@ class TransactionalOperation:
         )
 
     async def _describe_abort(self, attempt: TransactionId) -> bytes:
-        engine = self._coordinator.engine()
+        engine = self._coordinator._require_engine()
         known = engine.names.recall(attempt, ())
         if not known.name:
             known = msgspec.structs.replace(known, service=engine.names.service, **self._names)
@@ -93,7 +95,7 @@ class TransactionalOperation:
         Raises:
             LogUnavailable: Retrying is safe.
         """
-        log = self._coordinator.engine().log
+        log = self._coordinator._require_engine().log
         while True:
             # The attempt's record may have been purged; the claim outlives it.
             await resolve_attempt(log, attempt, describe=partial(self._describe_abort, attempt))
@@ -102,7 +104,7 @@ class TransactionalOperation:
                 return None
             if state.committed:
                 subject = f"the result of step {self._claim.key}"
-                result = self._coordinator.payloads.decode(state.attachment, subject)
+                result = self._coordinator._payloads.decode(state.attachment, subject)
                 return CommittedAttempt(state.holder, result)
             # Another attempt holds the claim and may still commit, so decide that one too.
             attempt = state.holder
@@ -113,7 +115,7 @@ class TransactionalOperation:
         The wait ends after the transaction timeout if a database is unreachable. Raises
         `LogUnavailable`.
         """
-        engine = self._coordinator.engine()
+        engine = self._coordinator._require_engine()
         clock = asyncio.get_running_loop().time
         deadline = clock() + engine.settings.timeout
         while clock() < deadline:

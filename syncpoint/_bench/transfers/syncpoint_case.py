@@ -72,7 +72,7 @@ class SyncpointCase(BenchCase):
         await self._transfer(source, target)
 
     async def close(self) -> None:
-        self.deadlocks = self._coordinator.engine().stats.deadlocks
+        self.deadlocks = self._coordinator._require_engine().stats.deadlocks
         await super().close()
 
     def _create_participant(self, name: str, url: str) -> PostgreSQL:

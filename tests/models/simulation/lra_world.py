@@ -91,7 +91,7 @@ class LRASimulation:
             clock=SimpleNamespace(expiry_ms=lambda: int(self.now * 1000)),
             participants={},
         )
-        coordinator: Any = SimpleNamespace(engine=lambda: engine, log_url="memory:")
+        coordinator: Any = SimpleNamespace(_require_engine=lambda: engine, log_url="memory:")
         caller: Any = self
         manager = self.managers[member] = LRAManager(coordinator, caller)
         manager.start()

@@ -120,13 +120,13 @@ class Process:
         self.retention = self
         self.skew_ms = world.random.choice((-3, 0, 0, 3)) * HOUR_MS
 
-    def engine(self) -> Any:
+    def _require_engine(self) -> Any:
         return self
 
     async def record(self, setting: str) -> None:
         """All simulated processes have the same retention."""
 
-    def refuse_lock(self) -> None:
+    def _check_outside_transaction(self) -> None:
         """Locks can be taken."""
 
     @property

@@ -11,9 +11,10 @@ from functools import cache
 from importlib import import_module
 from typing import Any, get_overloads
 
-from docgen.api import API_PAGES, INTERNAL, NOT_INSTANTIATED, PARTICIPANT_METHODS
+from docgen.api import API_PAGES, NOT_INSTANTIATED, PARTICIPANT_METHODS
 from tests.repository.docs.pages import DOCS, ROOT
 from tests.repository.sources import PRODUCT, python_files
+from tests.support.hidden_members import list_hidden_members
 
 MODULES = [path.stem for path in API_PAGES.glob("syncpoint*.md")]
 MODULES += ["syncpoint.testing.fixtures", "syncpoint.saga"]
@@ -68,7 +69,7 @@ def signatures(value: Any) -> Iterator[tuple[str, Any, dict[str, Any]]]:
             yield value.__qualname__, inspect.unwrap(function), function.__annotations__
     if not inspect.isclass(value):
         return
-    hidden = set(INTERNAL.get(value.__name__, ()))
+    hidden = list_hidden_members(value)
     if value.__name__ in NOT_INSTANTIATED or value not in exports().values():
         hidden.add("__init__")
     if hasattr(value, "prepare") and hasattr(value, "recover") and value.__name__ != "Participant":
@@ -86,9 +87,7 @@ def signatures(value: Any) -> Iterator[tuple[str, Any, dict[str, Any]]]:
                 member = getattr(member, wrapped, member)
             yield from signatures(member)
         code = getattr(vars(cls).get("__init__"), "__code__", None)
-        if code is not None and "blocking" in set(code.co_names) - INTERNAL.get(
-            cls.__name__, set()
-        ):
+        if code is not None and "blocking" in code.co_names:
             for name in (name for name in code.co_names if name.startswith("Blocking")):
                 yield from signatures(getattr(sys.modules[cls.__module__], name))
 

@@ -14,10 +14,10 @@ from urllib.parse import urljoin, urlsplit
 
 import pytest
 
-from docgen.api import INTERNAL
 from syncpoint import Coordinator, Sagas
 from tests.repository.docs.pages import CONFIG, DOCS, RELEASED_PAGES, ROOT
 from tests.repository.docs.promises import GENERATED, article_text, problems, recorded
+from tests.support.hidden_members import list_hidden_members
 
 MODULES = sorted(path.stem for path in DOCS.glob("reference/api/syncpoint*.md"))
 
@@ -145,7 +145,7 @@ def test_every_public_method_is_documented(site: dict[str, str], cls: type) -> N
     methods = {name for name, _ in inspect.getmembers(cls, inspect.isroutine) if name[0] != "_"}
     html = site["/reference/api/syncpoint/"]
     documented = set(re.findall(rf'id="syncpoint\.{cls.__name__}\.(\w+)"', html))
-    assert methods - documented - INTERNAL[cls.__name__] == set()
+    assert methods - documented - list_hidden_members(cls) == set()
 
 
 def test_internal_members_are_not_documented(site: dict[str, str]) -> None:

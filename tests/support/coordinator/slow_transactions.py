@@ -13,11 +13,11 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 @contextmanager
 def slow_transactions() -> Iterator[None]:
     """List each transaction for a heartbeat just before it commits, as if it were old enough."""
-    commit = GlobalTransaction.commit
+    commit = GlobalTransaction._commit
 
     async def list_and_commit(transaction: GlobalTransaction) -> None:
         transaction._engine._publish_in_flight(transaction.loop.time() + 2 * PUBLISH_AFTER_SECONDS)
         await commit(transaction)
 
-    with patch.object(GlobalTransaction, "commit", list_and_commit):
+    with patch.object(GlobalTransaction, "_commit", list_and_commit):
         yield

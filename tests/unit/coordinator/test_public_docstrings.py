@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from docgen.api import INTERNAL
 from syncpoint import Handle, adapter
 from syncpoint.coordinator import participant
+from tests.support.hidden_members import list_hidden_members
 
 MODULES = (
     "",
@@ -44,7 +44,7 @@ def public_callables(module: str) -> Iterator[tuple[str, Any, str]]:
             if inspect.isfunction(value.__init__) and is_ours(value.__init__):
                 yield export, value.__init__, f"{value.__doc__}\n{value.__init__.__doc__}"
             for name, member in inspect.getmembers(value, inspect.isroutine):
-                is_shown = not name.startswith("_") and name not in INTERNAL.get(export, ())
+                is_shown = not name.startswith("_") and name not in list_hidden_members(value)
                 if is_shown and is_ours(member):
                     yield f"{export}.{name}", member, member.__doc__ or ""
 

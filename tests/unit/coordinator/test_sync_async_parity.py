@@ -25,6 +25,7 @@ from syncpoint.testing import (
     rolled_back,
     rolled_back_blocking,
 )
+from tests.support.hidden_members import list_runtime_aliases
 
 PAIRS: list[tuple[type, type]] = [
     (Coordinator, BlockingCoordinator),
@@ -62,9 +63,6 @@ LOGGING_RESOURCE_METHODS = (
 )
 EXCEPTIONS: dict[tuple[type, str], str] = {
     (Coordinator, "from_config"): "creates a coordinator, which then has both APIs",
-    (Coordinator, "options"): "internal: checks the arguments of both APIs",
-    (Coordinator, "lock_times"): "internal: checks the arguments of both APIs",
-    (Coordinator, "refuse_lock"): "internal: validates requests of both APIs",
     (Coordinator, "is_closed"): "the same coordinator, whichever API is used",
     (Coordinator, "is_drained"): "the same process, whichever API is used",
     (Coordinator, "loop"): "there is one loop, whichever API is used",
@@ -82,7 +80,6 @@ EXCEPTIONS: dict[tuple[type, str], str] = {
     (Memory, "committed"): "a plain value in both APIs",
     (Memory, "name"): "a plain value in both APIs",
     (PostgreSQL, "name"): "a plain value in both APIs",
-    (PostgreSQL, "pool_size"): "a plain value in both APIs",
     (PostgreSQL, "at_once"): "a plain value in both APIs",
     (PostgreSQL, "idle_timeout"): "a plain value in both APIs",
     (PostgreSQL, "prepared_slots"): "a plain value in both APIs",
@@ -119,7 +116,8 @@ def public_members(api: type) -> dict[str, object]:
     for base in reversed(api.__mro__):
         if base.__module__.startswith("syncpoint."):
             found |= {name: value for name, value in vars(base).items() if is_public(name)}
-    return {name.replace("__a", "__"): value for name, value in found.items()}
+    aliases = list_runtime_aliases(api)
+    return {name.replace("__a", "__"): found[name] for name in found if name not in aliases}
 
 
 def is_public(name: str) -> bool:
