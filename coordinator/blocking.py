@@ -29,7 +29,12 @@ from .participant import Participant
 from .runtime.greenlets import CooperativeLock, is_gevent_active
 from .runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked, LoopThread, run_on_loop
 from .snapshot import BlockingSnapshotScope
-from .transaction.context import ensure_no_running_loop, wrong_context_manager
+from .transaction.context import (
+    BlockPropagationName,
+    PropagationName,
+    ensure_no_running_loop,
+    wrong_context_manager,
+)
 from .transaction.decorator import F, get_function_name
 from .transaction.labels import Labels, LabelsOption, get_block_name
 from .transaction.scope import BlockingTransactionScope
@@ -236,7 +241,7 @@ class BlockingCoordinator:
         *,
         timeout: float | None = None,
         key: str | None = None,
-        propagation: str = "required",
+        propagation: BlockPropagationName | str = "required",
         name: str | None = None,
         labels: Labels | None = None,
     ) -> AbstractContextManager[GlobalTransaction, None]:
@@ -260,7 +265,7 @@ class BlockingCoordinator:
         /,
         *,
         timeout: float | None = None,
-        propagation: str = "required",
+        propagation: PropagationName | str = "required",
         attempts: int = 1,
         idempotency_key: Callable[..., str] | None = None,
         record_result: bool = False,

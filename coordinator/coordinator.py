@@ -37,7 +37,9 @@ from .runtime.payloads import PayloadCodec, Payloads
 from .runtime.scheduling import run_concurrently, stop_tasks
 from .snapshot import SnapshotScope, Snapshotter
 from .transaction.context import (
+    BlockPropagationName,
     Propagation,
+    PropagationName,
     active_transaction,
     ensure_no_transaction_for_lock,
     ensure_not_in_saga_function,
@@ -496,7 +498,7 @@ class Coordinator:
         *,
         timeout: float | None = None,
         key: str | None = None,
-        propagation: str = "required",
+        propagation: BlockPropagationName | str = "required",
         name: str | None = None,
         labels: Labels | None = None,
     ) -> TransactionScope:
@@ -536,7 +538,7 @@ class Coordinator:
         /,
         *,
         timeout: float | None = None,
-        propagation: str = "required",
+        propagation: PropagationName | str = "required",
         attempts: int = 1,
         idempotency_key: Callable[..., str] | None = None,
         record_result: bool = False,
@@ -552,7 +554,7 @@ class Coordinator:
         /,
         *,
         timeout: float | None = None,
-        propagation: str = "required",
+        propagation: PropagationName | str = "required",
         attempts: int = 1,
         idempotency_key: Callable[..., str] | None = None,
         record_result: bool = False,

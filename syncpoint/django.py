@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 from django import conf
@@ -21,10 +21,24 @@ from syncpoint.coordinator.urls.postgresql import libpq_options
 from syncpoint.participants.orm.django import DjangoAlias
 from syncpoint.participants.orm.django_requests import AtomicRequestsMiddleware
 
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    from syncpoint.mysql import MySQL
+    from syncpoint.postgres import PostgreSQL
+
+    # Unlike a plain union, this lets the annotation of a variable select one of the classes.
+    # mypy infers it only within a union, hence the `Any` in the return type.
+    PostgreSQLOrMySQL = TypeVar(
+        "PostgreSQLOrMySQL", bound=PostgreSQL | MySQL, default=PostgreSQL | MySQL
+    )
+
 __all__ = ["atomic_requests", "participant"]
 
 
-def participant(alias: str = "default", *, name: str | None = None, **options: Any) -> Any:
+def participant(
+    alias: str = "default", *, name: str | None = None, **options: Any
+) -> PostgreSQLOrMySQL | Any:
     """Create the participant for an alias in `DATABASES`, on PostgreSQL or MySQL.
 
     In a synchronous transaction, Django's connection joins at its first use, and
@@ -38,7 +52,8 @@ def participant(alias: str = "default", *, name: str | None = None, **options: A
         **options: Keyword arguments of `PostgreSQL` or `MySQL`, such as `pool_size`.
 
     Returns:
-        A `syncpoint.postgres.PostgreSQL` or a `syncpoint.mysql.MySQL`.
+        A `syncpoint.postgres.PostgreSQL` or a `syncpoint.mysql.MySQL`. To tell a type checker
+        which, annotate the variable: `accounts: PostgreSQL = participant()`.
 
     Raises:
         ConfigurationError: Django has no settings or no such alias, or it is another database.
@@ -46,7 +61,7 @@ def participant(alias: str = "default", *, name: str | None = None, **options: A
     url = _read_url(alias)
     module, kind = ("mysql", "MySQL") if url.startswith("mysql") else ("postgres", "PostgreSQL")
     adapter = getattr(import_module(f"syncpoint.{module}"), kind)  # the other may lack its extra
-    database = adapter(alias if name is None else name, url, **options)
+    database: PostgreSQLOrMySQL = adapter(alias if name is None else name, url, **options)
     database._django = DjangoAlias(database, alias, partial(_read_url, alias))
     return database
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 from ..coordinator import Coordinator
 from ..errors import ConfigurationError, LogUnavailable, TransactionError
@@ -67,7 +67,10 @@ class Fault:
 
 @contextmanager
 def lose_response(
-    target: Participant | Coordinator, verb: str, *, times: int = 1
+    target: Participant | Coordinator,
+    verb: Literal["prepare", "commit", "rollback", "commit_one_phase", "ask", "propose"] | str,
+    *,
+    times: int = 1,
 ) -> Iterator[Fault]:
     """Let a call take effect, and then fail it as if its response had been lost.
 

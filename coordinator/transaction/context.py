@@ -17,7 +17,7 @@ from contextvars import ContextVar, Token
 from dataclasses import dataclass
 from enum import Enum, StrEnum
 from types import CodeType, FrameType
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn
 from weakref import WeakSet
 
 from ..engine.engine import TransactionEngine
@@ -279,6 +279,12 @@ def ensure_not_in_saga_function(loop: asyncio.AbstractEventLoop | None) -> None:
             f"{function} uses a transaction outside of a step: a saga function runs again after a "
             "crash, and would do its work again. Call it in a step"
         )
+
+
+BlockPropagationName = Literal["required", "requires_new", "mandatory"]
+"""The values of `Propagation` that always give a block a transaction, for editors to suggest."""
+PropagationName = Literal[BlockPropagationName, "supports", "not_supported", "never"]
+"""All values of `Propagation`, for editors to suggest."""
 
 
 class Propagation(StrEnum):

@@ -30,7 +30,7 @@ from collections.abc import (
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener, TopicPartition
 from aiokafka.errors import KafkaError, OffsetOutOfRangeError
@@ -113,8 +113,8 @@ class Consumer:
         group: str,
         *,
         timeout: float | None = None,
-        start: str = "earliest",
-        reset: str | None = None,
+        start: Literal["earliest", "latest"] | str = "earliest",
+        reset: Literal["earliest", "latest"] | str | None = None,
         on_deserialization_error: Callable[[ConsumerRecord, Exception], Awaitable[object]]
         | None = None,
         **options: Any,

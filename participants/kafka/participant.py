@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from aiokafka.structs import RecordMetadata
 
@@ -98,14 +98,16 @@ class Kafka:
         name: str,
         bootstrap_servers: str | Iterable[str],
         *,
-        mode: str = KafkaMode.PREPARED,
+        mode: Literal["prepared", "last_resource", "outbox"] | str = KafkaMode.PREPARED,
         outbox: object = None,
         request_timeout: float = REQUEST_TIMEOUT,
         max_batch_size: int = 16_384,
         max_request_size: int = 1_048_576,
-        compression_type: str | None = None,
+        compression_type: Literal["gzip", "snappy", "lz4", "zstd"] | str | None = None,
         linger_ms: float = 5,
-        partitioner: str | Callable[[bytes | None, list[int], list[int]], int] = "murmur2_random",
+        partitioner: Literal["murmur2_random", "murmur2", "consistent_random", "consistent"]
+        | str
+        | Callable[[bytes | None, list[int], list[int]], int] = "murmur2_random",
         **security: Any,
     ) -> None:
         self._name = check_name(name)

@@ -26,7 +26,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Literal, Self
 from urllib.parse import quote
 
 from syncpoint.coordinator.embedded import downloads
@@ -203,7 +203,7 @@ class EmbeddedServer(ServerProcess, Startable):
                 raise ConfigurationError(f"the embedded PostgreSQL server did not start: {tail}")
             time.sleep(_POLL_SECONDS * 10)
 
-    def stop(self, mode: str = "fast") -> None:
+    def stop(self, mode: Literal["smart", "fast", "immediate"] | str = "fast") -> None:
         """Stop the server if it is running.
 
         Args:

@@ -11,8 +11,18 @@ import sqlalchemy
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from syncpoint import Coordinator, GlobalTransaction, Outcome, Settings, Status, TransactionId
+from syncpoint import (
+    Coordinator,
+    GlobalTransaction,
+    Outcome,
+    Settings,
+    Status,
+    TransactionId,
+    django,
+)
 from syncpoint.coordinator.engine.recovery import SweepResult
+from syncpoint.kafka import Consumer, Kafka
+from syncpoint.mysql import MySQL
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import (
@@ -239,3 +249,21 @@ async def tests() -> None:
     with rolled_back_blocking(coordinator) as transaction:
         assert_type(transaction, GlobalTransaction)
     await assert_atomic(coordinator, within=1)
+
+
+async def django_participants() -> None:
+    either = django.participant()
+    assert_type(either, PostgreSQL | MySQL | Any)
+    either.blocking.connection().execute("SELECT 1")
+    await (await either.connection()).execute("SELECT 1")
+    postgresql: PostgreSQL = django.participant()
+    mysql: MySQL = django.participant("stock")
+    Coordinator("memory:", cluster="a", participants=[postgresql, mysql, django.participant()])
+
+
+def options_from_variables(shop: Coordinator, option: str) -> None:
+    shop.transaction(propagation=option)
+    shop.transactional(propagation=option)
+    shop.blocking.transaction(propagation=option)
+    events = Kafka("events", "kafka:9092", mode=option, compression_type=option, partitioner=option)
+    Consumer(shop, events, "orders", "billing", start=option, reset=option)
