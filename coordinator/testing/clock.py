@@ -36,7 +36,7 @@ class SagaClock:
 
     def __init__(self, coordinators: tuple[Coordinator, ...]) -> None:
         self._coordinators = coordinators
-        self._clock = _FakeWorkerClock()
+        self._clock = FakeWorkerClock()
 
     def __enter__(self) -> SagaClock:
         self._clock.install(self._coordinators)
@@ -70,6 +70,10 @@ class SagaClock:
         return self._clock.now_ms()
 
     if not TYPE_CHECKING:  # internal members that released programs may use
+        source = property(
+            lambda self: self._clock.source,
+            lambda self, source: setattr(self._clock, "source", source),
+        )
 
         def dated(self, run: RunId) -> RunId:
             return self._clock.dated(run)
@@ -84,7 +88,7 @@ class SagaClock:
             await self._clock.pause(seconds)
 
 
-class _FakeWorkerClock(WorkerClock):
+class FakeWorkerClock(WorkerClock):
     """The time and the timers that sagas use within the block of a `SagaClock`."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ from ..coordinator import Coordinator
 from ..errors import ConfigurationError
 from ..model import RunId
 from ..sanitize import get_error_message
-from .clock import SagaClock
+from .clock import FakeWorkerClock
 
 DEFAULT_MAX_ATTEMPTS = 25
 MAX_BACKOFF_SECONDS = 0.04
@@ -106,7 +106,7 @@ class _RetryLimiter(RetryObserver):
         engine, driver = self._find_saga(run)
         if self._max_attempts is None or engine is None or driver is None:
             return seconds
-        if isinstance(engine.clock, SagaClock):
+        if isinstance(engine.clock, FakeWorkerClock):
             return seconds
         has_default_attempts = (
             call.operation is OperationKind.STEP
@@ -213,7 +213,11 @@ class _LenientRetryLimiter(_RetryLimiter):
 
     def _appears_to_hang(self, run: RunId, call: CallStep | FenceStep) -> bool:
         engine, _ = self._find_saga(run)
-        if engine is not None and isinstance(engine.clock, SagaClock) and not engine.has_waiters:
+        if (
+            engine is not None
+            and isinstance(engine.clock, FakeWorkerClock)
+            and not engine.has_waiters
+        ):
             # The test moves the clock itself, so these retries end with its `advance`.
             self._first_failures.pop((run, call.started.step, call.operation), None)
             return False
