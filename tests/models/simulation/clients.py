@@ -54,6 +54,9 @@ class Plan:
         if short < 0.3 and options.on("short-deadline"):
             self.seconds = 0.03 + 0.2 * seconds
         self.work = 0.1 * draw.random() + (DEADLINE if draw.random() < 0.02 else 0.0)
+        if options.unpreparable and number % 2:
+            self.shape = "one-phase"
+            self.work += 0.85 * DEADLINE
         self.error = draw.random() < 0.06
         meddle, at = draw.random(), draw.random()
         self.meddle_at = 0.3 * at if meddle < 0.08 else -1.0

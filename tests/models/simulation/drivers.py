@@ -158,6 +158,7 @@ class Driver:
         slot = world.slots[action.branch.xid.branch]
         self.preparing[slot.id] = slot
         slot.driven, slot.may_stay = True, action.carries
+        slot.may_delegate = action.may_delegate and world.options.unpreparable
         self.out += 1
         extra = 0.0
         if world.late_prepare and world.random() < world.late_prepare:
@@ -185,7 +186,7 @@ class Driver:
             vote = NO_ANSWER
         else:
             slot.doubt = False
-        self.post(Voted(slot.id, vote))
+        self.post(Voted(slot.id, vote, as_last_resource=slot.may_delegate and slot.last))
 
     def carry(self, action: CommitWithDecision) -> None:
         if not self._comes_to_propose():
@@ -266,6 +267,9 @@ class Driver:
 
     def commit_one_phase(self, action: CommitOnePhase) -> None:
         slot = self.process.world.slots[action.branch.xid.branch]
+        # The commit of a last resource is the decision, so it meets the same faults.
+        if slot.last and not self._comes_to_propose():
+            return
         if len(self.core.branches) > 1:
             self.process.world.count("a writer commits in one phase after the readers")
         self.out += 1

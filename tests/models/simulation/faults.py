@@ -108,6 +108,7 @@ class Options:
         "shortened",
         "stock",
         "transactions",
+        "unpreparable",
     )
 
     def __init__(
@@ -126,6 +127,8 @@ class Options:
         """Some databases also host the log."""
         self.stock = False
         """The first database cannot prepare its coordinators' own branches."""
+        self.unpreparable = False
+        """Every other transaction is slow, and has one branch with work such as NOTIFY."""
         self.transactions = transactions
         self.dropped = dropped
         self.only = only

@@ -247,7 +247,7 @@ class Process:
                 if driver.core.awaits_one_phase:
                     continue
                 if driver.core.private and not driver.core.decided:
-                    driver.post(Published())
+                    driver.post(Published(by_heartbeat=True))
                 left = max(driver.deadline - now, 0.0)
                 in_flight.append(InFlightTransaction(driver.core.id, left, driver.core.phase.value))
         clock_ms = self.wall_ms()

@@ -91,6 +91,7 @@ class Slot:
         "last",
         "log",
         "lost",
+        "may_delegate",
         "may_stay",
         "one_phase",
         "prepared_at",
@@ -128,6 +129,8 @@ class Slot:
         """The client whose called service prepared it and completes it on request."""
         self.may_stay = self.carried = False
         """Its commit may record the decision; it is doing so, or has."""
+        self.may_delegate = False
+        """It has work that cannot be prepared, and may stay open as a last resource."""
         self.can_prepare = True
         self.came_back = False
         self.lost = False
@@ -191,6 +194,11 @@ class Resource:
             return VOTED_READY
         if not slot.writes:
             return VOTED_READ_ONLY
+        if slot.may_delegate:
+            self.world.count("a slow branch stays open as a last resource")
+            self.persist_xids()
+            slot.last = True
+            return VOTED_PREPARED
         if not slot.can_prepare:
             return self._refuse(slot, VOTED_DISABLED, "a writer cannot prepare")
         if self.full:
@@ -211,6 +219,10 @@ class Resource:
             slot.held = True
             return HANGS
         return VOTED_PREPARED
+
+    def persist_xids(self) -> None:
+        """Flush the WAL, so that a crash cannot reassign the xid of an open branch."""
+        self.xids.flush()
 
     def _refuse(self, slot: Slot, vote: Vote, what: str) -> Vote:
         self._end(slot, ABORTED)
@@ -283,6 +295,21 @@ class Resource:
         token = self.world.parts.volatile_xid.from_server(slot.xid8, greeting(slot.crashes))
         is_ours = token.is_valid_on(greeting(self.xids.crashes))
         return Verdict.COMMIT if is_ours else Verdict.DELEGATED
+
+    def ask(self, request: tuple[Branch, bool]) -> Verdict | None:
+        """Return the status of a last resource's xid. A request to abort terminates its session."""
+        branch, commit = request
+        slot = self.slots[branch.xid.branch]
+        if slot.state == WORKING:
+            if not commit:
+                self.world.count("recovery terminates the session of a last resource")
+                self._end(slot, ABORTED)
+            return None
+        self.world.count("recovery reads the status of a last resource")
+        if slot.xid8 >= len(self.xids.owners):
+            return Verdict.ABORT
+        owner = self.xids.owners[slot.xid8]
+        return Verdict.COMMIT if owner is None or owner.state == COMMITTED else Verdict.ABORT
 
     def disconnect(self, slot: Slot) -> None:
         """Notice that the session's client disconnected, after handling its earlier requests."""
@@ -361,7 +388,7 @@ class Resource:
             self.world.count("S26 a resource restarts in the second phase")
         self.release_held(canceled=True)
         for slot in self.slots.values():
-            if slot.state == WORKING and not slot.last:
+            if slot.state == WORKING and (slot.may_delegate or not slot.last):
                 self._end(slot, ABORTED)
 
     def roll_back_manually(self) -> None:
