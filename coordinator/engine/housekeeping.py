@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from ..log.base import PAGE_SIZE, DecisionRecord, Incident
 from ..members.base import Heartbeat
@@ -29,7 +30,8 @@ class Housekeeper:
     def __init__(self, engine: TransactionEngine) -> None:
         self._engine = engine
         self.promotions: list[Incident] = []
-        """The unacknowledged promotions, as of the last run."""
+        """The unacknowledged promotions, as of the last check for restores."""
+        self._restore_check = asyncio.Lock()
         self._purged_ms = 0
         self._purged_state: object = None
         """The newest id and the listed participants at the last purge, if it left no backlog."""
@@ -55,7 +57,7 @@ class Housekeeper:
         newest = max([engine.newest_id, *records, *(beat.newest_id for beat in alive.values())])
         state = newest, set(prepared)
         if is_idle and state == self._purged_state and self._may_postpone_purge(started_ms):
-            self.promotions = await detect_restores(engine, prepared)
+            await self.check_restores(prepared)
             return False
         await engine.retention.refresh()
         retention_ms = started_ms - engine.retention.get_cutoff_ms("retention", started_ms)
@@ -70,7 +72,7 @@ class Housekeeper:
             )
             await log.swept(engine.locator.get_key(name), watermark, started_ms)
         # Before purging, because lost commits are identified by their finished records.
-        self.promotions = await detect_restores(engine, prepared)
+        await self.check_restores(prepared)
         candidate = horizon_candidate(
             retention_ms=retention_ms,
             absence_limit_ms=int(engine.settings.absence_limit * 1000),
@@ -88,6 +90,12 @@ class Housekeeper:
         self._purged_ms = started_ms
         self._purged_state = None if has_backlog else state
         return has_backlog
+
+    async def check_restores(self, names: Iterable[str]) -> None:
+        """Compare the named participants with their stored history, and update it."""
+        # Concurrent sweeps would report a restore twice, or store the older history last.
+        async with self._restore_check:
+            self.promotions = await detect_restores(self._engine, names)
 
     def _may_postpone_purge(self, started_ms: int) -> bool:
         if self._engine.is_heartbeat_failing:

@@ -67,7 +67,6 @@ from .recovery_rules import (
     list_rollbacks,
     smallest_clock_ms,
 )
-from .restore_detection import detect_restores
 
 logger = logging.getLogger("syncpoint.recovery")
 
@@ -311,7 +310,7 @@ class RecoveryLoop:
             self._mark_work_followed()
             try:
                 listed, _ = await scan_participants(engine)
-                await detect_restores(engine, listed)
+                await self._housekeeper.check_restores(listed)
                 await engine.refresh_horizon()
                 await engine.refresh_clock()
             except LogUnavailable:
@@ -367,6 +366,7 @@ class RecoveryLoop:
         # Reading the members gets costlier with cluster size, and most sweeps do not need them.
         clock = asyncio.get_running_loop().time
         is_housekeeping_due = not dry_run and self._is_housekeeping_due
+        checks_restores = is_housekeeping_due or (kind is SweepKind.REQUESTED and not dry_run)
         read_members = partial(
             engine.cluster.read_members, promptly=kind is not SweepKind.REQUESTED
         )
@@ -431,8 +431,10 @@ class RecoveryLoop:
                     members_before, readable, records, started_ms, is_idle=is_idle
                 ):
                     self._housekeeping_at = float("-inf")  # the next sweep continues
+            elif checks_restores:
+                await self._housekeeper.check_restores(prepared)
         report.promotions = self._housekeeper.promotions
-        if cases or is_housekeeping_due:  # housekeeping reports the commits that a server has lost
+        if cases or checks_restores:  # that check reports the commits that a server has lost
             report.incidents = list(await engine.log.incidents())
         report.orphaned = report.in_doubt - find_owned(seen, records, alive)
         report.places = group_by_participant(report.in_doubt, seen, records)

@@ -109,6 +109,26 @@ async def test_sweep_that_detects_restore_returns_its_incidents(
         copy.close()
 
 
+async def test_recover_detects_restore_soon_after_another_sweep(
+    tmp_path: Path, server: EmbeddedServer, database: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recovery, "HOUSEKEEPING_SECONDS", 3600.0)
+    bank = DurableBank(tmp_path, clean_database(server), database)
+    copy = Copy(server)
+    try:
+        copy.take()
+        async with without_periodic_sweeps(bank) as coordinator:
+            await coordinator.recover()
+            lost = await bank.transfer()
+            copy.replace_origin()
+            while (result := await coordinator.recover()).unreachable:
+                pass  # its connection ended with the server
+        (incident,) = result.incidents
+        assert str(lost) in incident.gid
+    finally:
+        copy.close()
+
+
 @asynccontextmanager
 async def without_periodic_sweeps(bank: DurableBank) -> AsyncIterator[Coordinator]:
     await bank.coordinator.open(sweep=False)
