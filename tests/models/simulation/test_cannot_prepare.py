@@ -33,8 +33,9 @@ def build_stock_options(seed):
 
 
 def build_unpreparable_options(seed):
-    # After the dropped faults, only an operator can tell how a last resource ended.
-    options = Options(seed, dropped=("promotion", "resource-restored"))
+    # After these faults, the lookup of an xid can wait for an operator: the server has forgotten
+    # it, or a crash has reassigned it to a prepared branch that is quarantined.
+    options = Options(seed, dropped=("promotion", "resource-restored", "early-horizon"))
     options.unpreparable = True
     options.rates |= {"backend-crash": 0.5, "pause-at-decision": 1.0}
     return options
