@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import httpx
 
 from tests.faults.timing import pace
 from tests.faults.torture.soak.checker import RECOVERY_BOUND, Round
-from tests.faults.torture.soak.model import ROUTES, kind_of
+from tests.faults.torture.soak.model import POOL_SIZE, ROUTES, kind_of
 from tests.faults.torture.soak.services.environment import ServicesEnvironment
 from tests.faults.torture.soak.workload import CYCLE_SECONDS, Workload
 
 FIRST_RETRY_DELAY = 0.5
 MAX_RETRY_DELAY = 8.0
+MAX_OUTAGE_RETRIES = POOL_SIZE
+"""The concurrent retries of work that needs a failed service. Such work accumulates, so without a
+limit the load would rise throughout an outage, and the check for growth would count its sockets.
+"""
 
 
 class ServicesWorkload(Workload):
@@ -24,6 +28,7 @@ class ServicesWorkload(Workload):
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
+        self._outage_retries = asyncio.Semaphore(MAX_OUTAGE_RETRIES)
         # With a new connection for each request, all processes of a service get some.
         limits = httpx.Limits(max_keepalive_connections=0)
         async with (
@@ -67,8 +72,10 @@ class ServicesWorkload(Workload):
         work = evidence.work[name]
         delay = FIRST_RETRY_DELAY
         while evidence is self.stage.round:
+            is_outage_retry = work.is_affected and delay > FIRST_RETRY_DELAY
             try:
-                response = await self._http.post(url, json={"id": name, **route.body})
+                async with self._outage_retries if is_outage_retry else nullcontext():
+                    response = await self._http.post(url, json={"id": name, **route.body})
             except httpx.TransportError as error:  # a process that stops resets its backlog
                 work.error = repr(error)
             else:
