@@ -262,6 +262,7 @@ def _create_json_formatter() -> logging.Formatter:
             record = logging.makeLogRecord(vars(record))
             record.msg = get_raw_message(record)
             record.args = None
+            vars(record).pop("message", None)  # another formatter leaves the escaped text there
             return super().format(record)
 
     return RawJsonFormatter(
@@ -269,12 +270,13 @@ def _create_json_formatter() -> logging.Formatter:
             structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
             structlog.stdlib.add_log_level,
             structlog.stdlib.add_logger_name,
+            # structlog keeps the message under `event`, which is also the name of a field.
+            structlog.processors.EventRenamer("message"),
             structlog.stdlib.ExtraAdder(),
         ],
         processors=[
             structlog.stdlib.ProcessorFormatter.remove_processors_meta,
             structlog.processors.format_exc_info,
-            structlog.processors.EventRenamer("message"),
             structlog.processors.JSONRenderer(dump_safe_json),
         ],
     )

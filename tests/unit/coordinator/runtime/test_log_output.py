@@ -145,6 +145,15 @@ def test_json_format_has_one_object_per_line_with_all_fields() -> None:
     }  # fmt: skip
 
 
+def test_json_format_keeps_the_message_beside_a_field_named_event(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    log_saga(logging.WARNING, "set-aside", "order", "1", "{event} was rejected", event="paid\n")
+    output = json.loads(log_setup._create_json_formatter().format(caplog.records[-1]))
+    assert output["message"] == "saga order (run 1): paid\n was rejected"
+    assert output["event"] == "paid\n"
+
+
 def _raised(text: str) -> Any:
     try:
         raise ZeroDivisionError(text)
