@@ -14,6 +14,7 @@ from syncpoint.coordinator.errors import ConfigurationError, LockTimeout, Transa
 from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.locks.lock import check_seconds
 from syncpoint.coordinator.participant import Participant
+from syncpoint.coordinator.runtime.aliases import alias_attribute
 
 from .core.failing import FailureThreshold
 from .core.model import LOCK_STEP, SagaState
@@ -651,10 +652,10 @@ class Sagas(SagaExtension):
         )
 
     if not TYPE_CHECKING:  # internal members that released programs may use
-        steps = property(attrgetter("_registry.steps"))
-        functions = property(attrgetter("_registry.functions"))
+        steps = alias_attribute("_registry.steps")
+        functions = alias_attribute("_registry.functions")
         services = _services = property(attrgetter("_registry.services"))
-        context_variables = property(attrgetter("_registry.context_variables"))
+        context_variables = alias_attribute("_registry.context_variables")
         running = property(attrgetter("_runtime.current_engine"))
 
         def check(self) -> None:

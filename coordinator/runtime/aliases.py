@@ -5,14 +5,16 @@ A public class defines such names under `if not TYPE_CHECKING:`, so that editors
 
 from __future__ import annotations
 
+from functools import reduce
 from operator import attrgetter
 
 
-def alias_attribute(name: str) -> property:
-    """Return a property that reads, assigns and deletes the instance attribute `name`."""
+def alias_attribute(path: str) -> property:
+    """Return a property that reads, assigns and deletes an attribute, such as `_registry.steps`."""
+    *parents, name = path.split(".")
     return property(
-        attrgetter(name),
-        lambda instance, value: setattr(instance, name, value),
-        lambda instance: delattr(instance, name),
-        doc=f"Alias of `{name}`.",
+        attrgetter(path),
+        lambda instance, value: setattr(reduce(getattr, parents, instance), name, value),
+        lambda instance: delattr(reduce(getattr, parents, instance), name),
+        doc=f"Alias of `{path}`.",
     )

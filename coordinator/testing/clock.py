@@ -17,6 +17,7 @@ from syncpoint.saga.worker.runtime import SagaRuntime
 from ..coordinator import Coordinator
 from ..errors import ConfigurationError
 from ..model import RunId, id_floor
+from ..runtime.aliases import alias_attribute
 from ..runtime.scheduling import now_ms
 
 STEP_SECONDS = 1.0
@@ -70,10 +71,7 @@ class SagaClock:
         return self._clock.now_ms()
 
     if not TYPE_CHECKING:  # internal members that released programs may use
-        source = property(
-            lambda self: self._clock.source,
-            lambda self, source: setattr(self._clock, "source", source),
-        )
+        source = alias_attribute("_clock.source")
 
         def dated(self, run: RunId) -> RunId:
             return self._clock.dated(run)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
 from syncpoint import Coordinator, SagaLock, Sagas, TransactionError
 from syncpoint.saga.worker.clock import WorkerClock
+from syncpoint.testing import saga_clock
 
 
 async def test_released_members_reach_definitions_and_engine() -> None:
@@ -38,6 +40,22 @@ async def test_released_members_reach_definitions_and_engine() -> None:
         sagas.died(TransactionError("killed"))
         with pytest.raises(TransactionError, match="killed"):
             await double(1)
+
+
+@pytest.mark.parametrize("name", ["steps", "functions", "context_variables"])
+def test_released_attribute_can_be_patched(name: str) -> None:
+    sagas = Sagas(Coordinator("memory:", cluster="shop"))
+    original = getattr(sagas, name)
+    with patch.object(sagas, name) as replacement:
+        assert getattr(sagas._registry, name) is replacement
+    assert getattr(sagas, name) is original
+
+
+def test_source_of_saga_clock_can_be_patched() -> None:
+    clock = saga_clock(Coordinator("memory:", cluster="shop"))
+    with patch.object(clock, "source") as replacement:
+        assert clock.source is replacement
+    assert clock.source is None
 
 
 def test_saga_lock_keeps_the_module_that_journals_record() -> None:
