@@ -238,7 +238,7 @@ class Consumer:
                 self._consume_assignments(consumer, handle, listener.has_assigned),
             )
         finally:
-            self._on_revoked()
+            self.revoked()  # type: ignore[attr-defined]
             await aiokafka_compat.stop_consumer(consumer)
 
     def _on_assigned(
@@ -299,7 +299,8 @@ class Consumer:
                 await self._fetch(consumer, cursor, cursor.position)
         except BaseException as error:
             if not _should_retry(error):
-                self._on_revoked()  # keeps other partitions from starting a handler
+                # Keep other partitions from starting a handler.
+                self.revoked()  # type: ignore[attr-defined]
                 raise
             if isinstance(error, OutcomeUnknown):
                 cursor.position = None  # the stable offset will reveal the outcome
@@ -462,7 +463,7 @@ class Consumer:
             reason=reason,
         )
 
-    if not TYPE_CHECKING:  # internal members that released programs may use
+    if not TYPE_CHECKING:  # called by these names, which released programs may override
         assigned = _on_assigned
         revoked = _on_revoked
 
@@ -618,8 +619,8 @@ class _RebalanceListener(ConsumerRebalanceListener):  # type: ignore[misc]
         self.has_assigned = asyncio.Event()
 
     async def on_partitions_revoked(self, revoked: Any) -> None:
-        self._consumer._on_revoked()
+        self._consumer.revoked()  # type: ignore[attr-defined]
 
     async def on_partitions_assigned(self, assigned: Any) -> None:
-        self._consumer._on_assigned(self._client, assigned)
+        self._consumer.assigned(self._client, assigned)  # type: ignore[attr-defined]
         self.has_assigned.set()
