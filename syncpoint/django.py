@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     PostgreSQLOrMySQL = TypeVar(
         "PostgreSQLOrMySQL", bound=PostgreSQL | MySQL, default=PostgreSQL | MySQL
     )
+else:
+    PostgreSQLOrMySQL = Any  # for `typing.get_type_hints`
 
 __all__ = ["atomic_requests", "participant"]
 

@@ -6,11 +6,13 @@
 from __future__ import annotations
 
 import inspect
+from typing import Any, get_type_hints
 from unittest.mock import patch
 
 import pytest
 
 from syncpoint import Coordinator, Sagas, TransactionAborted
+from syncpoint.django import participant
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import TrialTransaction, binding
@@ -64,3 +66,7 @@ async def test_assignment_to_released_attribute_affects_the_transaction() -> Non
                 assert transaction.belongs_to(coordinator.engine())
                 transaction.expired = True
                 assert transaction.is_doomed
+
+
+def test_annotations_of_django_participant_resolve_at_run_time() -> None:
+    assert get_type_hints(participant)["return"] is Any
