@@ -762,3 +762,6 @@ async def _had_no_effect(
         return reply.rows == ((str(state.snapshot_xmax),),) if reply.succeeded else None
 
     return await completer.query_until_known(token, xid, ask)
+
+
+BranchCompleter = PostgresBranchCompleter  # external benchmarks use this name
