@@ -40,7 +40,7 @@ from __future__ import annotations
 import logging
 import textwrap
 import traceback
-from functools import cache
+from functools import cache, partial
 from string import Formatter
 from typing import Any, Literal
 
@@ -112,7 +112,14 @@ def log_event(
             error = error if (masked := mask_passwords(trace)) == trace else MaskedTraceback(masked)
         text = _EscapedMessage(message) if arguments else escape_text(mask_passwords(message))
         extra = {"what": what} | {name: _mask(value) for name, value in fields.items()}
-        logger.log(level, text, *map(_mask, arguments), exc_info=error, extra=extra)
+        log = partial(logger.log, level, text, *map(_mask, arguments), exc_info=error)
+        try:
+            log(extra=extra)
+        except KeyError:  # `logging` rejects a field that the application's record factory has set
+            taken = vars(logger.makeRecord(logger.name, level, "", 0, "", (), None))
+            if extra.keys().isdisjoint(taken):
+                raise
+            log(extra={name: value for name, value in extra.items() if name not in taken})
 
 
 def emit(logger: logging.Logger, level: int, what: str, message: str, **fields: Any) -> None:

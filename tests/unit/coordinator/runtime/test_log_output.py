@@ -182,3 +182,22 @@ def test_default_log_level(
         assert logging.getLevelName(logger.level) == level
     finally:
         logger.setLevel(before)
+
+
+def test_field_yields_to_an_attribute_of_the_record_factory(caplog):
+    original = logging.getLogRecordFactory()
+
+    def create_record(*arguments, **options):
+        record = original(*arguments, **options)
+        record.version = "shop 7"
+        return record
+
+    logging.setLogRecordFactory(create_record)
+    try:
+        logger = logging.getLogger("syncpoint.test")
+        emit(logger, logging.WARNING, "old", "{server} runs {version}", server="db", version=12)
+    finally:
+        logging.setLogRecordFactory(original)
+    (record,) = caplog.records
+    assert record.getMessage() == "db runs 12"
+    assert (record.what, record.server, record.version) == ("old", "db", "shop 7")
