@@ -195,7 +195,8 @@ def test_field_yields_to_an_attribute_of_the_record_factory(caplog):
     logging.setLogRecordFactory(create_record)
     try:
         logger = logging.getLogger("syncpoint.test")
-        emit(logger, logging.WARNING, "old", "{server} runs {version}", server="db", version=12)
+        message = "{server} runs {version}"
+        log_setup.emit(logger, logging.WARNING, "old", message, server="db", version=12)
     finally:
         logging.setLogRecordFactory(original)
     (record,) = caplog.records
