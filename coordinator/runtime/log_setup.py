@@ -112,14 +112,14 @@ def log_event(
             error = error if (masked := mask_passwords(trace)) == trace else MaskedTraceback(masked)
         text = _EscapedMessage(message) if arguments else escape_text(mask_passwords(message))
         extra = {"what": what} | {name: _mask(value) for name, value in fields.items()}
-        log = partial(logger.log, level, text, *map(_mask, arguments), exc_info=error)
+        write = partial(logger.log, level, text, *map(_mask, arguments), exc_info=error)
         try:
-            log(extra=extra)
+            write(extra=extra)
         except KeyError:  # `logging` rejects a field that the application's record factory has set
             taken = vars(logger.makeRecord(logger.name, level, "", 0, "", (), None))
             if extra.keys().isdisjoint(taken):
                 raise
-            log(extra={name: value for name, value in extra.items() if name not in taken})
+            write(extra={name: value for name, value in extra.items() if name not in taken})
 
 
 def emit(logger: logging.Logger, level: int, what: str, message: str, **fields: Any) -> None:
