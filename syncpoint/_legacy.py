@@ -24,7 +24,7 @@ The names in `__all__`, but not their members, are public in `coordinator.log.sq
 decorated steps and sagas only the documented members are public, and of `coordinator.measures` the
 numbers.
 
-`docs/operations/upgrading.md#renamed-names` lists the renamed settings, classes and functions.
+`docs/operations/earlier-upgrades.md#renamed-names` lists the renamed settings and public names.
 """
 
 # `former.py` and `hatch_build.py` execute this file by its path, so it must not import Syncpoint.

@@ -7,7 +7,8 @@ has one resource, because `Log.register` erases that resource when another servi
 
 Each resource also has a *key*, under which the log stores its low watermark and its history. The
 first has the name itself, and later ones `db~2` and so on. A resource that replaces another, as
-after a migration, takes over its key.
+after a migration, takes over its key. It does so if only its own service used the other one or,
+without a service name, if the other is the name's only resource and no live member uses it.
 
 Releases up to 0.5.0 neither read nor write the directory, and use the name as the key.
 """

@@ -57,7 +57,8 @@ def check(
     measure a pooler, it takes as many connections as one process needs for a second.
 
     A finding is `ok` (✓), a `note` (!) or `must-change` (✗), which means that transactions are
-    unsafe or cannot run.
+    unsafe or cannot run. Notes do not change the exit code. The command cannot tell whether a Kafka
+    user may begin transactions; opening the participant tests that.
 
     `--rollback-to` reads the log for work that an earlier release cannot continue. It does not
     inspect your code, ended sagas, or settings other than single sign-on.

@@ -2,7 +2,8 @@
 
 A script may run on an unattended terminal, so only a command that was typed at a shell
 waits indefinitely. Any other proceeds after a countdown. That suits only commands which also act
-without a terminal.
+without a terminal. A command counts as typed if it is a shell job of its own, so it also waits in
+a script that is sourced, or that uses `set -m` or `exec`.
 """
 
 from __future__ import annotations

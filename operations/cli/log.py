@@ -207,7 +207,8 @@ def backup(
     """Write a consistent snapshot of the decision log to FILE. Services may keep running.
 
     FILE is created atomically, synced to disk and readable only by its owner. Use this command
-    for backups: a plain copy of its file misses decisions.
+    for backups: a plain copy of its file misses decisions. A service that starts during the backup
+    may have to retry.
     """
     path, _ = _locate_log_file(options)
     with _page_progress("copying the log") as progress:
@@ -242,7 +243,7 @@ def restore(
     the present: it lacks all later decisions, so no transaction from that period is presumed
     aborted. Branches that are still prepared are quarantined and shown by `syncpoint list`, for you
     to compare the databases and decide. Unfinished commits in the backup are completed again, which
-    is safe.
+    is safe. If the restore is interrupted, run it again.
     """
     path, members = _locate_log_file(options)
     _require_no_members(members, f"the decision log {path}")
@@ -422,6 +423,9 @@ def shorten_retention(options: ConfigOptions) -> int:
     Lowering a setting affects only new data. To free space sooner, deploy the lower settings to
     every process and then run this command. The processes then purge the older data, so its
     idempotency keys and saga ids can run again.
+
+    Without this command, even new sagas keep the higher setting for at least `retention`, and until
+    the sagas that started under it have ended.
     """
     asyncio.run(_shorten_retention(options.load_coordinator()))
     return ExitCode.OK

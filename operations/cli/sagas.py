@@ -136,7 +136,12 @@ def list_sagas(
     counts as parked, but `--state parked` finds those only among the first 200 candidates; the
     dashboard shows all.
 
-    `--containing` ignores case and accents, and does not search field names or masked values.
+    `--containing` ignores case and accents, and does not search field names or masked values. The
+    text must be part of one string or number, and has no wildcards. Dictionary keys, generated ids
+    and step results are not searched. On encrypted sagas, this filter, `--step` and `--error` need
+    the `payload_codec`.
+
+    etcd, ZooKeeper and Consul cannot filter on the server, so narrow a slow search with `--since`.
     """
     selection = select_sagas(
         function=function, service=service, state=parse_state(state, "--state"), prefix=prefix,

@@ -9,7 +9,7 @@ from syncpoint import Settings
 from tests.repository.docs.pages import DOCS, ROOT
 
 RENAME = re.compile(r"`(\w+)` → `(\w+)`")
-GUIDE = (DOCS / "operations/upgrading.md").read_text("utf-8")
+GUIDE = (DOCS / "operations/earlier-upgrades.md").read_text("utf-8")
 _, SETTINGS, *MODULES = GUIDE.partition("### Renamed names")[2].partition("\n#")[0].split("\n- ")
 CHANGELOG = (ROOT / "CHANGELOG.md").read_text("utf-8")
 MODULES += CHANGELOG.split("### Renamed in older module paths")[1].split("\n#")[0].split("\n- ")[1:]

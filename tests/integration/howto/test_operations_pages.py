@@ -18,7 +18,15 @@ from syncpoint.coordinator.cli import app
 from tests.integration.howto.page import BLOCK, DOCS, blocks
 from tests.support.coordinator.recording_shop import RecordingShop
 
-PAGES = ("dashboard", "deployment", "monitoring", "security", "stuck-sagas", "troubleshooting")
+PAGES = (
+    "dashboard",
+    "deployment",
+    "monitoring",
+    "security",
+    "stuck-sagas",
+    "troubleshooting",
+    "upgrading",
+)
 ROOT_COMMAND = typer.main.get_command(app)
 
 
