@@ -17,7 +17,7 @@ LIST_TARGETS := awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / {printf "  make %-14s %s\n
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup quick test test-all test-remainder test-long check docs demo bench cost clean
+.PHONY: help setup quick test test-all test-remainder test-long check reference docs demo bench cost clean
 
 help:  ## list the main targets; `make help-all` adds simulations, torture runs and others
 	@$(LIST_TARGETS) Makefile
@@ -82,7 +82,10 @@ check: setup  ## lint, format, types and layers
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
 
-# The build cache does not track the Python source that the reference is generated from.
+reference: setup  ## regenerate the manual's pages of settings, commands, metrics and log events
+	@$(BIN)/python -m docgen
+
+# The build cache does not track the Python source that the API reference is generated from.
 docs: setup  ## build the manual into site/; broken links and anchors fail
 	@$(BIN)/zensical build --strict --clean
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import html
+import re
 from collections.abc import Iterable, Sequence
 
 
@@ -20,4 +22,9 @@ def details(docstring: str) -> str:
 
 
 def _cell(text: str) -> str:
-    return " ".join(text.split())
+    # GitHub ends a cell at a pipe even in backticks, and the site would show a backslash there.
+    return re.sub(r"`([^`]+)`", _code_span, " ".join(text.split())).replace("|", "&#124;")
+
+
+def _code_span(match: re.Match[str]) -> str:
+    return f"<code>{html.escape(match[1])}</code>" if "|" in match[1] else match[0]

@@ -31,6 +31,7 @@ MAIN = (
     "repository/test_release_checks.py",
     "repository/test_tidy.py",
     "repository/docs/test_guarantees.py",
+    "repository/docs/test_pages.py",
     "repository/docs/test_readme.py",
     # A sample of each simulation
     "models/ballots/",

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+
+from syncpoint.coordinator.members.base import RELEASE
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
@@ -23,6 +26,7 @@ RELEASED_PAGES = {
     "transactions.md": "guides/transactions.md",
 }
 """Paths that released messages, docstrings and alert rules name, and where they must lead."""
+UPGRADE_PAGES = ("operations/upgrading.md", "operations/earlier-upgrades.md")
 
 
 def pages() -> list[str]:
@@ -40,3 +44,12 @@ def listed_pages(entry: str | list | dict) -> Iterator[str]:
         return
     for child in entry.values() if isinstance(entry, dict) else entry:
         yield from listed_pages(child)
+
+
+def find_old_releases(text: str) -> list[str]:
+    """Return the lines that name an earlier release, or refer to those before the current one."""
+    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    releases = re.findall(r"^## (\d[\d.]+)", changelog, re.MULTILINE)
+    names = [f"before {name}" if name == RELEASE else name for name in releases]
+    pattern = re.compile(rf"(?<![\d.])({'|'.join(map(re.escape, names))})(?!\.?\d)")
+    return [line for line in text.splitlines() if pattern.search(line)]

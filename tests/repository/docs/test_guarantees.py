@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import pytest
 
+from docgen.pages import GENERATED_PAGES
 from tests.repository.docs.pages import DOCS, ROOT, pages
 from tests.repository.docs.promises import GENERATED, GUARANTEES, article_text, problems, recorded
 
 PAGES = {"README": ROOT / "README.md"} | {
-    page.removesuffix(".md").replace("/", "-"): DOCS / page for page in pages()
+    page.removesuffix(".md").replace("/", "-"): DOCS / page
+    for page in pages()
+    if page not in GENERATED_PAGES
 }
 
 

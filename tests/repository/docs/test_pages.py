@@ -1,4 +1,4 @@
-"""The manual stays short, and every page and reference to a page leads somewhere."""
+"""The manual is current, and every page and reference to a page leads somewhere."""
 
 from __future__ import annotations
 
@@ -6,7 +6,16 @@ import re
 
 import pytest
 
-from tests.repository.docs.pages import DOCS, RELEASED_PAGES, ROOT, listed_pages, navigation, pages
+from docgen.pages import GENERATED_PAGES, render_page
+from tests.repository.docs.pages import (
+    DOCS,
+    ROOT,
+    UPGRADE_PAGES,
+    find_old_releases,
+    listed_pages,
+    navigation,
+    pages,
+)
 
 SOURCES = ("syncpoint", "coordinator", "participants", "saga", "operations", "docker", "examples")
 TEXT_SUFFIXES = (".py", ".md", ".html", ".toml", ".yaml", ".yml", ".json", ".service")
@@ -18,13 +27,31 @@ def test_navigation_has_five_sections() -> None:
 
 
 def test_navigation_lists_every_page() -> None:
-    assert sorted([*listed_pages(navigation()), *RELEASED_PAGES]) == pages()
+    assert sorted(listed_pages(navigation())) == pages()
 
 
-@pytest.mark.parametrize(("page", "target"), RELEASED_PAGES.items())
-def test_released_path_links_to_present_page(page: str, target: str) -> None:
-    assert f"]({target})" in (DOCS / page).read_text("utf-8")
-    assert (DOCS / target).exists()
+@pytest.mark.parametrize("page", GENERATED_PAGES)
+def test_generated_page_is_current(page: str) -> None:
+    committed = (DOCS / page).read_text("utf-8")
+    assert committed.splitlines() == render_page(page).splitlines(), "run `make reference`"
+
+
+def test_table_rows_have_equal_numbers_of_cells() -> None:
+    """Unlike the site, GitHub also ends a cell at a pipe inside backticks."""
+    uneven = [
+        (page, table)
+        for page in pages()
+        for table in re.findall(r"(?m)(?:^\|.*\n)+", (DOCS / page).read_text("utf-8"))
+        if len({row.replace(r"\|", "").count("|") for row in table.splitlines()}) > 1
+    ]
+    assert uneven == []
+
+
+def test_old_releases_are_named_only_in_upgrade_pages() -> None:
+    paths = {page: DOCS / page for page in pages()} | {"README.md": ROOT / "README.md"}
+    found = {page: find_old_releases(path.read_text("utf-8")) for page, path in paths.items()}
+    assert all(found.pop(page) for page in UPGRADE_PAGES)
+    assert [(page, line) for page, lines in found.items() for line in lines] == []
 
 
 def anchors(page: str) -> set[str]:
@@ -45,7 +72,7 @@ def test_references_from_outside_the_manual_are_current() -> None:
         if path.suffix in TEXT_SUFFIXES
         for page, anchor in re.findall(r"\bdocs/([\w/.-]+\.md)#?([\w-]*)", path.read_text("utf-8"))
     }
-    present = set(pages()) - RELEASED_PAGES.keys()
+    present = set(pages())
     broken = [
         (source, page, anchor)
         for source, page, anchor in sorted(references)
