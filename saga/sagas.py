@@ -224,7 +224,8 @@ class Sagas(SagaExtension):
                 parked step waits until an operator resumes it with new attempts, or until its saga
                 is cancelled or times out. It has no effect on a step that is retried indefinitely.
             backoff: Delay in seconds before the first retry. It doubles each time, up to 30.
-                A longer delay, of at most a day, applies to every retry. Default: 0.5.
+                A longer delay, of at most a day, applies to every retry. Each delay is shortened at
+                random by up to half, so that sagas do not retry together. Default: 0.5.
             timeout: Seconds allowed for each attempt, also of the compensation. A plain step has no
                 default, since some take hours. Transactional and barrier steps default to the
                 `timeout` setting.

@@ -1,5 +1,5 @@
 -- Creates the shop's four databases on one server, with sample data. Run it with psql, as a
--- superuser. Each role can connect only to its own database. See docs/guides/separate-services.md.
+-- superuser. Each role can connect only to its own database. See README.md.
 \set ON_ERROR_STOP on
 
 CREATE ROLE shop_log LOGIN PASSWORD 'log-password';

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import secrets
 import shlex
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.howto.page import DOCS, blocks
 from tests.support.waiting import PATIENCE
+
+
+def export_new_log(server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Point `SYNCPOINT_LOG`, which the examples read, at an empty database."""
+    monkeypatch.setenv("SYNCPOINT_LOG", server.create_database(f"log{secrets.token_hex(6)}"))
 
 
 def read_example(page: str, language: str, containing: str) -> str:

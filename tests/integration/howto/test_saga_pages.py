@@ -23,7 +23,12 @@ from syncpoint.coordinator.config import load_serve
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.testing import assert_replays, mock_step
-from tests.integration.howto.saga_examples import read_example, run_command, run_example
+from tests.integration.howto.saga_examples import (
+    export_new_log,
+    read_example,
+    run_command,
+    run_example,
+)
 from tests.support.operations.lra.harness import MockParticipants, lra_coordinator
 from tests.support.participants.http.services import serving
 from tests.support.servers.postgres import query
@@ -61,9 +66,9 @@ def write_config(directory: Path, tables: str = "") -> str:
 
 
 @pytest.fixture
-def shop_example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+def shop_example(postgres_server, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """The names of the guide's first example, on which later ones build."""
-    monkeypatch.chdir(tmp_path)
+    export_new_log(postgres_server, monkeypatch)
     names: dict[str, Any] = {}
     run_example("guides/sagas.md", "def place_order", names)
     return names

@@ -18,7 +18,7 @@ from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.schedules import Schedule
 from syncpoint.testing import saga_clock
 from tests.integration.howto.page import guide
-from tests.integration.howto.saga_examples import read_example, run_example
+from tests.integration.howto.saga_examples import export_new_log, read_example, run_example
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until_blocking
 
@@ -33,7 +33,8 @@ async def send_invoices(day: date) -> None:
 
 
 @pytest.fixture(autouse=True)
-def empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def empty_project(tmp_path: Path, postgres_server, monkeypatch: pytest.MonkeyPatch) -> None:
+    export_new_log(postgres_server, monkeypatch)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
 
@@ -128,7 +129,7 @@ async def test_transaction_example_starts_saga_only_with_its_row(database: str) 
 
 
 def test_capacity_example_sets_concurrency() -> None:
-    names: dict[str, Any] = {}
+    names: dict[str, Any] = {"os": os}
     run_example(PAGE, "saga_concurrency=", names)
     assert names["coordinator"].settings.saga_concurrency == 50
 

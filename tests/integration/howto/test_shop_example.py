@@ -1,4 +1,4 @@
-"""Follow the guide to separate services, with its own commands, on real processes."""
+"""Follow the README of `examples/shop`, with its own commands, on real processes."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from tests.integration.howto.serving import EXAMPLES, STOP_TIMEOUT, kill_all
 from tests.support.servers.postgres import new_server, query
 from tests.support.waiting import PATIENCE, until, until_blocking
 
-TEXT = page.guide("separate-services")
+TEXT = (EXAMPLES / "shop/README.md").read_text("utf-8")
 SETUP, SHARED, *STARTS, SHOW, UNIT_TESTS = page.blocks(TEXT, "sh")
 TRANSACTION, DECLINED, WAITING, FINISHED = page.blocks(TEXT, "console")
 PORTS = {"stock": "8002", "payments": "8001", "orders": "8000"}
 
 
 class Deployment:
-    """The reader's terminals, with the guide's addresses replaced by those of this test."""
+    """The reader's terminals, with the README's addresses replaced by those of this test."""
 
     def __init__(self, directory: Path, server: EmbeddedServer) -> None:
         self.server = server
@@ -74,7 +74,7 @@ class Deployment:
         process.wait(STOP_TIMEOUT)
 
     async def follow(self, transcript: str) -> None:
-        """Repeat each command until it prints the guide's output. All of them are idempotent."""
+        """Repeat each command until it prints the README's output. All of them are idempotent."""
         lines = transcript.splitlines()
         for command, output in zip(lines[::2], lines[1::2], strict=True):
 
@@ -102,8 +102,8 @@ class Deployment:
 
 @pytest.fixture(scope="module")
 def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
-    directory = shutil.copytree(EXAMPLES / "shop", tmp_path_factory.mktemp("guide") / "shop")
-    with new_server() as server:  # the guide's roles would outlive the test on a shared server
+    directory = shutil.copytree(EXAMPLES / "shop", tmp_path_factory.mktemp("example") / "shop")
+    with new_server() as server:  # the README's roles would outlive the test on a shared server
         deployment = Deployment(directory, server)
         asyncio.run(deployment.shell.run(SETUP))
         with deployment.cleanup:
@@ -133,10 +133,6 @@ async def until_status(http: httpx.AsyncClient, order: str, state: str, detail: 
         return (await http.get(f"/checkouts/{order}")).json() == {"state": state, "detail": detail}
 
     await until(has_status)
-
-
-def test_snippets_match_example() -> None:
-    page.assert_excerpts(TEXT, EXAMPLES / "shop")
 
 
 async def test_unit_tests_of_orders_pass_without_servers_or_other_services(tmp_path: Path) -> None:

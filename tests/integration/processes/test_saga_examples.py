@@ -1,4 +1,4 @@
-"""The examples in the saga pages that need no server run and behave as described."""
+"""The examples in the saga pages that need no participant run and behave as described."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ import pytest
 from syncpoint import Coordinator, SagaCompensated, Sagas, StepFailed, Unknown
 from syncpoint.saga.core.events import FunctionReturned
 from tests.integration.howto.page import DOCS, blocks
-from tests.integration.howto.saga_examples import read_example
+from tests.integration.howto.saga_examples import export_new_log, read_example
 from tests.support.saga.manual_run import ManualRun, new_sagas
 
 GUIDE = (DOCS / "guides/sagas.md").read_text("utf-8")
 FIRST = read_example("guides/sagas.md", "python", "def place_order")
 LATER = read_example("guides/sagas.md", "python", "def start_order")
-DEFAULTS = read_example("guides/sagas.md", "python", "compensation_attempts=")
+DEFAULTS = read_example("guides/sagas.md", "python", "backoff=")
 UNKNOWN = read_example("guides/sagas.md", "python", "def cancel_booking")
 PARALLEL = read_example("guides/sagas.md", "python", "def quote")
 EVENTS = read_example("guides/sagas.md", "python", "def webhook")
@@ -55,12 +55,19 @@ def examples() -> dict[str, Any]:
     return names
 
 
+@pytest.fixture
+def empty_log(postgres_server, monkeypatch: pytest.MonkeyPatch) -> None:
+    export_new_log(postgres_server, monkeypatch)
+
+
+@pytest.mark.usefixtures("empty_log")
 def test_first_example_prints_documented_output_and_runs_once(tmp_path: Path) -> None:
     assert run_program(FIRST, tmp_path) == PRINTED
     results = [line for line in PRINTED.splitlines() if line.startswith(("paid", "saga"))]
     assert run_program(FIRST, tmp_path).splitlines() == results
 
 
+@pytest.mark.usefixtures("empty_log")
 def test_example_starts_saga_and_queries_it_later(tmp_path: Path) -> None:
     definitions, _, _ = FIRST.partition("if __name__")
     program = f"{definitions}{LATER}\n\nasyncio.run(start_order())\n"
