@@ -584,7 +584,7 @@ class Coordinator:
             lock: A function that takes the call's arguments and returns one or more lock names. The
                 call runs under those locks, and its PostgreSQL databases check the fencing token.
                 See `lock()`.
-            name: The name that operators see. Default: the function's name.
+            name: The name that operators see, up to 100 characters. Default: the function's name.
             labels: Up to 10 names and values by which operators can recognize and find the
                 transaction, or a function that takes the call's arguments and returns them.
 
@@ -611,6 +611,9 @@ class Coordinator:
 
     def set_label(self, name: str, value: object) -> None:
         """Add or replace a label of the transaction that the caller runs in.
+
+        Secrets in labels are masked. With a payload codec, labels are visible only to operators,
+        and omitted from log records. They can be missing if the process died before the decision.
 
         Args:
             name: Up to 64 letters, digits and any of `_ . -`.
@@ -671,6 +674,24 @@ class Coordinator:
 
         A transaction, a saga or another snapshot cannot start in the block. In a test's
         `rolled_back`, the block has no effect and reads the test's own writes.
+
+        A snapshot does not make transactions serializable. Reads outside it can still see part of a
+        commit, and commits that each wrote one database are not ordered across databases. A
+        snapshot can fall between two steps of a saga. It does not cover Kafka, standbys,
+        `TRUNCATE`, table rewrites, non-transactional tables or heuristic outcomes. It delays vacuum
+        like any long query.
+
+        Your own SQLAlchemy sessions read the snapshot only with `auto_enlist`, not through
+        `enlist()`. Commit or close them before the block. Threads that do not copy the context, and
+        tasks that outlive the block, read outside the snapshot. Django's ORM uses a new connection,
+        so repeat any `SET` inside the block.
+
+        A generator can `yield` inside `coordinator.blocking.snapshot()`. Its SQLAlchemy sessions
+        keep reading the snapshot, even in a streamed response. A snapshot in a synchronous FastAPI
+        dependency does not extend to the endpoint.
+
+        On PostgreSQL, snapshots use a separate pool of `pool_size` connections. The participant's
+        timeouts do not apply, but the server's `idle_in_transaction_session_timeout` does.
 
         Args:
             *participants: The PostgreSQL, MySQL or `Memory` participants to read.

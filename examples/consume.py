@@ -17,9 +17,9 @@ from syncpoint.kafka import Consumer, Kafka
 from syncpoint.postgres import PostgreSQL
 
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
-events = Kafka("events", os.environ["KAFKA_SERVERS"])
+events = Kafka("events", os.environ["KAFKA_SERVERS"], mode="prepared")
 coordinator = Coordinator(
-    os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),
+    os.environ["SYNCPOINT_LOG"],
     cluster="shop",
     participants=[ledger, events],
 )

@@ -4,6 +4,17 @@ An adapter implements `Participant`, and any of the optional protocols. The meth
 to applications join the current transaction with `require_transaction`. An entry point in the group
 `syncpoint.participants` makes it available in `syncpoint.toml`. Test it with
 `syncpoint.testing.conformance`.
+
+An adapter may also need these:
+
+- Before it takes a pooled connection, it calls `await transaction.admit()`, and it waits no longer
+  than `transaction.waits_end`.
+- A synchronous method calls `require_transaction(method, blocking=True)`, and then
+  `transaction.run(coroutine)`.
+- `transaction.before_commit` and `transaction.after_end` register a flush or a cleanup.
+- `transaction.doom` aborts although the application caught an error.
+- `require_await` and `create_handle` detect a missing `await`.
+- `read_url`, `mask_passwords` and `redacted_repr` accept a URL and hide its password.
 """
 
 from __future__ import annotations

@@ -84,6 +84,24 @@ class Lock:
     or after one request timeout if the ttl has expired. The release is retried in the background
     until it succeeds, the ttl expires or the coordinator closes.
 
+    Within a process, waiters are served in order of arrival, except that one whose `wait` has run
+    out makes a last attempt. There is no order between processes, but a busy one regularly leaves
+    the lock free for the others.
+
+    A holder that exceeds its `ttl` can still commit until another process takes the lock. No
+    transaction under a lock commits while the decision log is unavailable.
+
+    On PostgreSQL, transactions under one lock take turns on a row of `syncpoint_fence`. Under
+    `REPEATABLE READ` or `SERIALIZABLE`, a new holder may get a retryable `TransactionAborted`. Set
+    that level in the URL or in `configure=`, because the token check is the transaction's first
+    statement. All roles that use a lock must share one `syncpoint_fence` table.
+
+    A new holder normally terminates the session of a stalled predecessor. If a role that writes the
+    table lacks that privilege, Syncpoint has the server end any transaction that has checked a
+    token and is then idle for longer than the `ttl`. `renew()` does not extend that limit. For a
+    saga's lock, the next holder then waits until the previous step's transaction ends after its
+    deadline.
+
     Args:
         coordinator: The coordinator whose decision log stores the lock.
         names: The names to lock together.

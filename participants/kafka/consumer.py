@@ -80,6 +80,14 @@ class Consumer:
     With `connections.max.reauth.ms` on the brokers, the consumer reconnects and continues, but
     aiokafka logs an error each time.
 
+    To tell a new group from one that has lost its offsets, Syncpoint keeps a small entry per group
+    and topic in the decision log. A `memory:` log loses those entries when the process exits.
+
+    A broker that stops responding can delay a `Consumer` by 30 seconds or more. aiokafka waits for
+    `request_timeout_ms`, and may wait as long again for a new connection to that broker. `Consumer`
+    sets that option to the session timeout plus `request_timeout`, 15 seconds by default, so a
+    longer timeout also lengthens this delay.
+
     Args:
         coordinator: The coordinator that runs the transactions.
         events: A Kafka participant of `coordinator`, in mode `prepared` or `last_resource`. Records

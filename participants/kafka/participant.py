@@ -242,6 +242,10 @@ class Kafka:
 
         Completes when the brokers have acknowledged the offsets.
 
+        If you call this instead of using `Consumer`, do not start reading a partition while a
+        transaction on its offset is in doubt. aiokafka does not wait for stable offsets (KIP-447),
+        so you would process records twice.
+
         Args:
             offsets: The next offset to consume, or an `OffsetAndMetadata`, for each
                 `TopicPartition`.

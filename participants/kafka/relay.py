@@ -79,6 +79,16 @@ class Relay:
     keys and values unless its first row is larger. A relay that is paused in a round blocks the
     others until PostgreSQL ends its session, at most 60 seconds after that deadline.
 
+    Let the table assign its ids. If you insert a lower id or lower the sequence with `setval`, a
+    running relay may publish those rows ten seconds late, and after rows with higher ids.
+
+    If the database has `max_prepared_transactions = 0`, the relay cannot publish and delete rows in
+    one transaction. It records each published batch under an idempotency key instead, and also
+    needs INSERT on the table. All relays must then share one decision log and one `key_retention`.
+    If a relay crashes during a batch, another one must finish that batch within 90% of this time. A
+    later relay cannot tell whether the batch was published, so it stops publishing. Its error names
+    the rows to look for in the topic, and the SQL statement that lets it continue.
+
     Args:
         coordinator: The coordinator, which must be open while the relay runs.
         events: A Kafka participant of `coordinator`, in mode `outbox`.

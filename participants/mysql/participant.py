@@ -100,6 +100,32 @@ class MySQL:
     deadline. Without one, the server ends pooled sessions after they have been idle for the
     transaction's timeout plus 60 seconds.
 
+    A snapshot rejects locking reads, `CALL`, `DO` and `SET` with a subquery or a function call,
+    because they can see newer rows. It cannot detect a locking read inside a view or function, or
+    on SQLAlchemy's raw cursor. DDL on Syncpoint's tables, or on a table that the snapshot has read,
+    waits until the snapshot ends. If the snapshot deadlocks with DDL, its later queries fail.
+
+    For a participant that was given a URL:
+
+    - On `connection()`, `rowcount` counts changed rows, which is the driver's default. On
+      `session()`, it counts matched rows, as usual in SQLAlchemy, except for `CALL`.
+    - If a transaction may have changed session state, for example with `SET`, Syncpoint closes the
+      connection afterwards. Otherwise it resets the connection and reuses it.
+    - Syncpoint skips that reset if the server has `init_connect`, or the MariaDB account has
+      `MAX_STATEMENT_TIME`, because a reset would discard their effects. A user variable that a
+      trigger or stored function assigns can then reach the next transaction.
+
+    For a participant that was given an engine:
+
+    - Connections come from a copy of the engine's pool, and count rows as the engine does.
+      Syncpoint closes one after a transaction that may have changed session state, but can miss a
+      user variable that a trigger or stored function assigns.
+    - With `auto_enlist`, connections come from the engine's own pool, and are not reset.
+    - If the engine is synchronous and the function asynchronous, or the reverse, Syncpoint connects
+      with the engine's URL and isolation level. It runs the engine's listeners as on PostgreSQL.
+    - On asyncmy, `connection()` also accepts aiomysql's `Cursor`, `DictCursor`, `SSCursor` and
+      `SSDictCursor`. You can catch its errors with the exception classes of either driver.
+
     Args:
         name: The participant's name in log records and messages.
         url: A `mysql://` or `mariadb://` URL with or without a `+driver`, a `sqlalchemy.URL`, a
@@ -217,6 +243,15 @@ class MySQL:
 
         It becomes the transaction's only connection to this database. When the transaction ends,
         it is idle again, or closed if the branch could not be finished on it.
+
+        Do not let it reconnect, as `ping(reconnect=True)` does, because later statements would run
+        outside the transaction. Without `auto_enlist` or `flush_on_commit`, a session's
+        `rollback()` or `close()` aborts the transaction, so close it after the function has
+        returned.
+
+        After a switchover, a driver's connection to the read-only server reports error 1290. The
+        next `enlist()` closes it, and you must open a new one. If the server is unreachable at the
+        deadline, a synchronous connection waits for its own `read_timeout`.
 
         Args:
             connection: A connection of aiomysql or asyncmy, or a SQLAlchemy `AsyncSession` or

@@ -1,6 +1,40 @@
 """The session behaviour of `auto_enlist=True`, as a layer over that of `"strict"`.
 
 Released programs rely on it, so it is frozen: new behaviour belongs in `auto_session`.
+
+For an application, this mode differs from `"strict"` as follows:
+
+- Returning commits uncommitted changes, flushed or not. Rolling back or closing with unflushed
+  changes aborts the transaction.
+- An object has its values after `commit()` and `close()`, as does a `lazy="raise"` relationship
+  after `commit()`.
+- Another session's `add()` expires the columns of such a detached object. With an `AsyncSession`,
+  SQLModel or a version counter, it keeps its earlier values until a query returns it. `merge()`
+  writes its earlier values.
+- Objects of an `AsyncSession` or of SQLModel stay loaded after `commit()`. Their columns are
+  reloaded if the session wrote in SQL, and they expire if another session of the transaction wrote.
+  `get()` or a query that is not streamed refreshes them.
+- Calling `begin()` twice, omitting it with `autobegin=False`, and continuing a block after
+  `commit()` all work.
+- The result of `session.connection()` and its options last until the function ends.
+
+Rolling back a session or connection that has joined aborts the global transaction if that has any
+work. So does an exception that leaves a `begin()` block, even if you catch it. Work is:
+
+- a write to a table in any participant, through any driver or ORM, or a session's unflushed change
+- a Kafka record or offset, or a record in the outbox
+- a saga or an event that the commit would start or send
+- a call to another service, so in a called service every such rollback aborts
+- any use of a third party's participant
+
+After only reads, including `SELECT FOR UPDATE`, the transaction continues. To end a reading session
+later, call `close()` or `commit()`. To undo a part of the work, use `begin_nested()`.
+
+The rollback sends up to one query to each of the transaction's databases. If it gets no answer, or
+cannot ask because a MySQL result is still streaming, the transaction aborts. On PostgreSQL, a plain
+`LOCK TABLE` counts as a write. On MySQL, so does a write that was rolled back to a savepoint. DDL
+that keeps no table lock, such as `CREATE SCHEMA` or `GRANT`, counts only if SQLAlchemy ran it under
+`auto_enlist`. There, any `CALL` or `DO` counts too.
 """
 
 from __future__ import annotations

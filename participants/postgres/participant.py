@@ -101,6 +101,13 @@ class PostgreSQL(OutageProbe):
 
     No connection is made until a coordinator opens the participant.
 
+    With an engine and without `auto_enlist`, transactions use a second pool, which is as large as
+    the engine's unless `pool_size` is larger. Both share the engine's limit of `pool_size +
+    max_overflow`: at that limit, one closes an idle connection of the other before it connects.
+    With `max_overflow=-1` the limit is the engine's `pool_size`, and with `pool_size=0` there is
+    none. Connections that predate a fork or the first participant may stay open. Closing the
+    coordinator or calling `engine.dispose()` closes the second pool's connections.
+
     Args:
         name: The participant's name in log records and messages.
         url: A URL with or without a `+driver`, a libpq connection string, a `sqlalchemy.URL`, a
@@ -196,6 +203,10 @@ class PostgreSQL(OutageProbe):
         on psycopg. Otherwise BEGIN is sent with its first statement. In a `Coordinator.snapshot`
         block, it is a read-only connection to the snapshot.
 
+        SQL that contains a `COMMIT`, `END` or `PREPARE TRANSACTION` statement, or follows a
+        `ROLLBACK`, is not sent and raises `TransactionAborted`. A commit directly through `pgconn`
+        aborts the rest of the transaction.
+
         Args:
             lock: A lock whose fencing token the database checks first, in this transaction. A new
                 holder waits for branches that the previous holder has prepared.
@@ -257,6 +268,17 @@ class PostgreSQL(OutageProbe):
         this call applies to this transaction only. With `expire_on_commit`, objects keep their
         values after the commit and are reloaded when the session is next used. If the call rejects
         a session's open transaction, that transaction stays open.
+
+        On asyncpg and psycopg2, `COMMIT` on an enlisted connection fails with `COMMIT in a global
+        transaction is not possible`. To enforce this, Syncpoint keeps a cursor open that fails at a
+        commit. The cursor delays vacuum like a long query. With SQLAlchemy, that cursor opens at
+        the first statement other than `SET`, `SHOW` or `LOCK`. Until then you can set the isolation
+        level, and a commit on the underlying driver connection succeeds and aborts the global
+        transaction. SQLAlchemy on asyncpg normally needs the cursor only behind a pooler.
+
+        If you enlist a connection of those drivers directly, choose its isolation level before
+        `enlist()`. Behind a pooler in transaction mode, statements that follow a raw `ROLLBACK` or
+        a failed `COMMIT` can commit independently.
 
         Args:
             made_elsewhere: An asynchronous connection of psycopg or asyncpg with no open

@@ -22,30 +22,28 @@ from tests.support.servers.kafka_secured import (
     allow,
     secured_broker,
 )
-from tests.support.servers.postgres import query
+from tests.support.servers.postgres import new_log, query
 from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
-SHOP, LAST_RESOURCE, SASL, PARTITIONER, CONSUMER, SLOW, RESET, OUTBOX, RELAY, ORDERED, TIMEOUT = (
-    page.blocks(TEXT, "python")
-)
-ACLS, CHECK, OUTBOX_COMMANDS, STATUS, RECOVERY = page.blocks(TEXT, "sh")
-PREPARED = 'events = Kafka("events", servers)\n'
+SHOP, RELAY, ORDERED, PREPARED, SASL, PARTITIONER, CONSUMER = page.blocks(TEXT, "python")
+OUTBOX_COMMANDS, ACLS, CHECK, RECOVERY = page.blocks(TEXT, "sh")
+OUTBOX = 'events = Kafka("events", servers, mode="outbox", outbox=ledger)\n'
 ENTRIES = "SELECT account, amount FROM entry"
 BACKLOG = "SELECT 1 FROM syncpoint_outbox"
 
 
 @pytest.fixture
-def load_shop(second_database, tmp_path, monkeypatch):
+def load_shop(second_database, postgres_server, tmp_path, monkeypatch):
     """Return a function that writes and runs `shop.py`, with the given definition of `events`."""
     query(second_database, "ALTER TABLE entry ADD account text, ADD amount int")
     monkeypatch.setenv("LEDGER_URL", second_database)
-    monkeypatch.setenv("LOG_URL", f"sqlite:///{tmp_path}/log.db")
+    monkeypatch.setenv("SYNCPOINT_LOG", new_log(postgres_server))
 
     def load(servers, topic, events, addition=""):
         monkeypatch.setenv("KAFKA_SERVERS", servers)
-        assert PREPARED in SHOP
-        code = SHOP.replace(PREPARED, events) + addition
+        assert OUTBOX in SHOP
+        code = SHOP.replace(OUTBOX, events) + addition
         # Other tests share the broker, so the topic and the group get unique names.
         code = code.replace('"orders"', repr(topic)).replace('"booking"', repr(topic))
         (tmp_path / "shop.py").write_text(code)
@@ -69,33 +67,22 @@ async def read_values(servers, topic):
     return [record.value for record in await read_committed(servers, topic)]
 
 
-@pytest.mark.parametrize(
-    ("events", "consumer"),
-    [
-        (PREPARED, CONSUMER),
-        (LAST_RESOURCE, CONSUMER),
-        (PARTITIONER, CONSUMER + RESET),
-        (TIMEOUT, CONSUMER + SLOW),
-    ],
-    ids=["prepared", "last_resource", "partitioner_and_reset", "timeouts"],
-)
-async def test_order_is_sent_and_consumed(
-    load_shop, second_database, broker, topic, events, consumer
-):
-    shop = load_shop(broker.bootstrap_servers, topic, events, consumer)
+@pytest.mark.parametrize("mode", ["prepared", "last_resource"])
+async def test_order_is_sent_and_consumed(load_shop, second_database, broker, topic, mode):
+    shop = load_shop(broker.bootstrap_servers, topic, PREPARED.replace("prepared", mode), CONSUMER)
     async with shop["coordinator"]:
         await shop["place"]("42")
         await run_until(shop["consume"](), lambda: query(second_database, ENTRIES) == [("42", 1)])
     assert await read_values(broker.bootstrap_servers, topic) == [b"42"]
 
 
+@pytest.mark.parametrize("events", [OUTBOX, PARTITIONER], ids=["default", "partitioner"])
 async def test_relay_task_and_command_publish_the_outbox(
-    load_shop, second_database, broker, topic, tmp_path
+    load_shop, second_database, broker, topic, tmp_path, events
 ):
     run = partial(run_command, tmp_path)
     create, status, relay = OUTBOX_COMMANDS.splitlines()
-    assert STATUS.strip() == status
-    shop = load_shop(broker.bootstrap_servers, topic, OUTBOX, RELAY + ORDERED)
+    shop = load_shop(broker.bootstrap_servers, topic, events, RELAY + ORDERED)
     run(create)
     async with shop["coordinator"]:
         await shop["place"]("42")
@@ -121,7 +108,7 @@ async def test_commands_check_and_recover(load_shop, new_brokers, tmp_path):
 
 
 @pytest.mark.long
-async def test_order_is_sent_with_sasl_over_tls(load_shop, tmp_path, monkeypatch):
+async def test_order_is_sent_with_sasl_over_tls(load_shop, second_database, tmp_path, monkeypatch):
     with secured_broker(tmp_path, "SASL_SSL") as secured:
         async with connected(secured.plain) as cluster:
             await allow(cluster, TRANSACTIONAL_ID, "sp:", WRITE, DESCRIBE)
@@ -132,7 +119,9 @@ async def test_order_is_sent_with_sasl_over_tls(load_shop, tmp_path, monkeypatch
         topic = secured.brokers.create_topic("orders")
         monkeypatch.setenv("KAFKA_PASSWORD", PASSWORD)
         monkeypatch.setenv("KAFKA_CA_FILE", str(secured.certificate))
-        shop = load_shop(secured.sasl, topic, SASL)
+        shop = load_shop(secured.sasl, topic, SASL, RELAY)
+        run_command(tmp_path, OUTBOX_COMMANDS.splitlines()[0])
         async with shop["coordinator"]:
             await shop["place"]("42")
+            await run_until(shop["publish"](), lambda: not query(second_database, BACKLOG))
         assert await read_values(secured.plain, topic) == [b"42"]

@@ -19,14 +19,14 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from syncpoint import AlreadyDecided, Coordinator, LockLost, TransactionError
 from syncpoint.coordinator.description import decode_description
+from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import unreachable, vote_no
 from tests.integration.howto import page
 from tests.integration.howto.serving import database_url
 from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.participants.postgres.private_server import PrivateServer
-from tests.support.servers.postgres import query
-from tests.support.waiting import PATIENCE
+from tests.support.servers.postgres import new_log, query
 
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 ENTRIES = "SELECT account, amount FROM entry ORDER BY id"
@@ -58,14 +58,17 @@ def execute_snippets(snippets: list[str], names: dict[str, Any]) -> dict[str, An
 
 @pytest.fixture
 def names(
-    database: str, second_database: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    database: str,
+    second_database: str,
+    postgres_server: EmbeddedServer,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> dict[str, Any]:
     """The names that the transactions guide defines, on which the other guides build."""
     with psycopg.connect(second_database) as conn:
         conn.execute("ALTER TABLE entry ADD account text, ADD amount int")
     monkeypatch.setenv("ACCOUNTS_URL", database)
     monkeypatch.setenv("LEDGER_URL", second_database)
-    monkeypatch.setenv("LOG_URL", f"sqlite:///{tmp_path}/log.db")
+    monkeypatch.setenv("SYNCPOINT_LOG", new_log(postgres_server))
     return execute_snippets(guide_snippets("transactions"), {})
 
 
@@ -171,25 +174,25 @@ async def test_own_sessions_and_connections_join(
     async with names["coordinator"], asyncpg.create_pool(second_database, min_size=1) as pool:
         await names["add_credit"](pool, "alice")
 
-    define("create_async_engine")
-    engine = names["engine"]
+    engine = create_async_engine(second_database.replace("://", "+psycopg://", 1))
+    names.update(engine=engine, ledger=PostgreSQL("ledger", engine))
     names["coordinator"] = Coordinator("memory:", cluster="shop", participants=[names["ledger"]])
     for function in ("refund_fee", "add_fee"):
         define(function)
-        async with names["coordinator"] as coordinator, AsyncSession(engine) as session:
+        async with names["coordinator"] as coordinator, AsyncSession(names["engine"]) as session:
             await names[function](session, "alice")
             with pytest.raises(LookupError):
                 async with coordinator.transaction():
                     await names[function](session, "bob")
                     raise LookupError
-    await engine.dispose()
+        await names["engine"].dispose()
     assert query(second_database, ENTRIES) == [("alice", 5), ("alice", 1), ("alice", -1)]
 
 
 async def test_error_handling_examples_keep_their_writes(
     names: dict[str, Any], define: Define, second_database: str
 ) -> None:
-    for text in ("create_async_engine", "add_fee", "save_entry", "pay_out"):
+    for text in ("add_fee", "save_entry", "pay_out"):
         define(text)
     async with names["coordinator"]:
         for expected in ("saved", "duplicate"):
@@ -272,19 +275,6 @@ async def test_synchronous_function_cannot_join_through_thread(names: dict[str, 
     async with names["coordinator"] as coordinator, coordinator.transaction():
         with pytest.raises(TransactionError, match="is synchronous"):
             await asyncio.to_thread(names["deposit"], "alice", 5)
-
-
-async def test_notification_follows_commit(
-    names: dict[str, Any], define: Define, second_database: str
-) -> None:
-    define("pg_notify")
-    with psycopg.connect(second_database, autocommit=True) as listener:
-        listener.execute("LISTEN entries")
-        async with names["coordinator"]:
-            await names["withdraw_and_notify"]("alice", 3)
-        [notification] = listener.notifies(timeout=PATIENCE, stop_after=1)
-    assert notification.payload == "alice"
-    assert query(second_database, ENTRIES) == [("alice", -3)]
 
 
 async def test_fencing_example_rejects_older_token(names: dict[str, Any], database: str) -> None:

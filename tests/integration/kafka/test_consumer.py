@@ -28,6 +28,7 @@ from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.client.failures import GroupMembershipLost
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.positions import fetch_positions
+from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.kafka.billing import (
     Billing,
@@ -38,6 +39,7 @@ from tests.support.participants.kafka.billing import (
     until_entered,
 )
 from tests.support.servers.kafka import new_topic, read_committed
+from tests.support.servers.postgres import new_log
 from tests.support.waiting import PATIENCE, until
 
 
@@ -279,7 +281,7 @@ async def test_consumer_run_rejects_invalid_use(
 
 
 async def test_consume_example_stores_orders_and_forwards_invalid_ones(
-    broker: Brokers, database: str, tmp_path: Path
+    broker: Brokers, database: str, postgres_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     servers = broker.bootstrap_servers
     for name in ("orders", "booked", "orders.broken"):
@@ -291,6 +293,7 @@ async def test_consume_example_stores_orders_and_forwards_invalid_ones(
     order = json.dumps({"request": "r1", "account": "bob", "amount": 3})
     await publish(servers, "orders", [order, "no order", order.replace("r1", "r2")])
     environment = {**os.environ, "LEDGER_URL": database, "KAFKA_SERVERS": servers}
+    environment["SYNCPOINT_LOG"] = new_log(postgres_server)
     example = Path(__file__).parents[3] / "examples" / "consume.py"
     process = await asyncio.create_subprocess_exec(
         sys.executable, example, cwd=tmp_path, env=environment, stderr=asyncio.subprocess.PIPE,

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 from syncpoint import Coordinator
+from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.howto.page import blocks, guide
 from tests.support.coordinator.mysql_config import shop
 from tests.support.servers.mysql import FLAVOR, MySQLDatabase
-from tests.support.servers.postgres import query
+from tests.support.servers.postgres import new_log, query
 
 __all__ = ["shop"]
 
@@ -33,32 +33,28 @@ class Item(Base):
 CALLS = """
 async def main():
     async with coordinator:
-        await add_item("lamp")
         await sell("lamp")
         await receive("lamp")
         await receive("vase")
-        await receive("bowl")
 
 asyncio.run(main())
-with Session(engine) as session:
-    restock(session, "lamp")
-with engine.connect() as own:
-    discontinue(own.connection.driver_connection, "bowl")
 """
 
 
 def test_mysql_page_snippets_run(
-    mysql_database: MySQLDatabase, database: str, tmp_path: Path
+    mysql_database: MySQLDatabase, database: str, postgres_server: EmbeddedServer
 ) -> None:
     mysql_database.query("CREATE TABLE item (sku varchar(20) PRIMARY KEY, quantity int)")
-    snippets = blocks(guide("mysql"), "python")
+    mysql_database.query("INSERT INTO item VALUES ('lamp', 10)")
+    *snippets, own_session = blocks(guide("mysql"), "python")
     urls = {
         "STOCK_URL": mysql_database.url,
         "LEDGER_URL": database,
-        "LOG_URL": f"sqlite:///{tmp_path}/log",
+        "SYNCPOINT_LOG": new_log(postgres_server),
     }
+    program = "\n".join([MODELS, *snippets, CALLS, own_session, 'restock("lamp")'])
     done = subprocess.run(
-        [sys.executable, "-c", "\n".join([MODELS, *snippets, CALLS])],
+        [sys.executable, "-c", program],
         env=os.environ | urls, capture_output=True, text=True, timeout=120, check=False,
     )  # fmt: skip
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
