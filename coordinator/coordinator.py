@@ -244,6 +244,12 @@ class Coordinator:
 
         On failure, everything is closed again.
 
+        Opening waits for a silent server until its connection timeout, or with
+        `tolerate_unreachable` only for `scan_timeout`. Using a participant that is not open raises
+        a retryable `TransactionAborted`, which is also a `ConfigurationError`. A function that
+        catches it can commit its other work only with `tolerate_unreachable`. With that option, an
+        `auto_enlist` engine that cannot connect raises its usual error instead.
+
         Args:
             sweep: If False, leave recovery to `recover` or to other processes.
             tolerate_unreachable: Skip participants that cannot be opened, and list them in every
