@@ -255,7 +255,7 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         After `saga_retention` the result is purged, and a repeat still runs nothing. It returns if
         the saga returned None, raises `SagaCompensated` if the saga was undone, and otherwise
         raises `SagaPurged`. Until then, a pydantic argument must also have the same
-        `model_fields_set`, unless 0.2.0 or earlier started the saga.
+        `model_fields_set`.
 
         Args:
             saga_id: The saga's id.
