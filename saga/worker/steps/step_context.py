@@ -436,7 +436,7 @@ def barrier(connection: Any) -> BarrierBlock:
     Leaving the block commits. On a driver's connection, `commit()` inside the block fails and
     commits nothing. On SQLAlchemy it commits the work so far, and the barrier then raises an error.
     A coroutine step should use `async with`, because a plain `with` cannot wait for the journal
-    entry that keeps 0.2.0 processes from misreading its result.
+    entry that keeps processes of older releases from misreading its result.
 
     Args:
         connection: The step's own connection to the barrier's database, with no open transaction.
