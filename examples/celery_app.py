@@ -12,7 +12,7 @@ from syncpoint.postgres import PostgreSQL
 accounts = PostgreSQL("accounts", os.environ["ACCOUNTS_URL"])
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(
-    os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),
+    os.environ["SYNCPOINT_LOG"],
     cluster="shop",
     participants=[accounts, ledger],
 )

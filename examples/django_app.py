@@ -57,7 +57,7 @@ django.setup()
 accounts = participant("default", name="accounts")  # an alias in DATABASES
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(
-    os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),
+    os.environ["SYNCPOINT_LOG"],
     cluster="shop",
     participants=[accounts, ledger],
 )

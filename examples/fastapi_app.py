@@ -29,7 +29,7 @@ engine = create_async_engine(os.environ["ACCOUNTS_URL"].replace("://", "+psycopg
 accounts = PostgreSQL("accounts", engine, auto_enlist="strict")
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(
-    os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),
+    os.environ["SYNCPOINT_LOG"],
     cluster="shop",
     participants=[accounts, ledger],
 )

@@ -44,7 +44,7 @@ def create_app() -> Flask:
         accounts = PostgreSQL("accounts", db.engine, auto_enlist="strict")
         ledger = PostgreSQL("ledger", db.engines["ledger"], auto_enlist="strict")
     app.extensions["syncpoint"] = Coordinator(
-        os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),
+        os.environ["SYNCPOINT_LOG"],
         cluster="shop",
         participants=[accounts, ledger],
     )

@@ -1,8 +1,8 @@
 """The README's example. Run `python examples/transfer.py [ACCOUNTS_URL LEDGER_URL]`.
 
 Without URLs it starts two PostgreSQL servers of its own, which need no root and no Docker
-(`pip install '.[demo]'`), and stops them at the end. The log `syncpoint.db` is written to
-the working directory. `test_transfer.py` tests this service.
+(`pip install '.[demo]'`), and stops them at the end. The decision log is kept in the
+accounts database. `test_transfer.py` tests this service.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ async def tables(bank: Bank) -> tuple[list[tuple[object, ...]], list[tuple[objec
 
 
 async def run(accounts_url: str, ledger_url: str) -> None:
-    bank = make_bank("sqlite:///syncpoint.db", accounts_url, ledger_url)
+    bank = make_bank(accounts_url, accounts_url, ledger_url)
     async with bank.coordinator:  # opens the log, checks the databases, starts the sweep
         await create_tables(bank)
         await bank.transfer("alice", "bob", 30)

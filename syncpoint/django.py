@@ -75,7 +75,17 @@ def atomic_requests(
 
     Assign it to a name in a module, and list that name last in `MIDDLEWARE`. An exception from the
     view rolls back. So does `set_rollback(True)`, after which the view's response is returned.
-    Django's `non_atomic_requests` exempts a view.
+    Otherwise the transaction commits when the view returns, before a template response is rendered
+    or a stream is read. If the commit fails, the client gets status 500.
+
+    A view that catches the exception of a transactional function must call `set_rollback(True)`,
+    or the commit fails. If it catches a database error without an inner `atomic()` block, so that
+    Django marks the alias for rollback, all participants roll back. If that view has used another
+    participant and returns a status below 400, the client gets status 500 instead.
+
+    Django's `non_atomic_requests` for a participant's alias exempts a view, and the participants'
+    other aliases then get a plain `atomic()` block. An asynchronous view needs it for the alias of
+    every participant.
 
     Loading the middleware raises `ConfigurationError` if it is not the last one, or if the alias
     of a participant has `ATOMIC_REQUESTS`.

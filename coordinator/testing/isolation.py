@@ -59,7 +59,8 @@ def clean_log(
             Use the same role for the participant in that database. The schema is used only if
             there is a PostgreSQL participant; a log in memory survives closing and `crash_at`.
         offline: Use a log in memory, and open only `Memory` participants, so that no server is
-            needed. Replace the steps that use other participants with `mock_step`.
+            needed. Replace the steps that use other participants with `mock_step`. Your own
+            engines and clients are not blocked.
 
     Returns:
         The context manager.

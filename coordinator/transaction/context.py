@@ -43,7 +43,10 @@ begin_listeners: list[Callable[[GlobalTransaction], None]] = []
 
 
 def current() -> GlobalTransaction | None:
-    """Return the transaction that the calling task or thread runs in, or None."""
+    """Return the transaction that the calling task or thread runs in, or None.
+
+    An asyncio task that outlives the transactional function still gets the finished transaction.
+    """
     return _current.get()
 
 

@@ -1,7 +1,7 @@
 """Fixtures for docs/guides/testing.md. Run `pytest` in this directory.
 
 The tests need two databases of their own, in ACCOUNTS_URL and LEDGER_URL: they drop and recreate
-the tables `account` and `entry`.
+the tables `account` and `entry`. Set SYNCPOINT_LOG to the same URL as ACCOUNTS_URL.
 """
 
 from __future__ import annotations

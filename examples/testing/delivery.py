@@ -6,7 +6,7 @@ import shop
 
 from syncpoint import Sagas, Unknown
 
-sagas = Sagas(shop.coordinator, service="shop")
+sagas = Sagas(shop.coordinator, service="shop", exhausted="park")
 
 
 class Warehouse:

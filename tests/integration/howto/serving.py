@@ -44,6 +44,7 @@ COMMANDS = {
 }
 """The commands on the page. A test runs each of them."""
 ACCOUNTS = f"""
+DROP SCHEMA IF EXISTS syncpoint CASCADE;
 DROP TABLE IF EXISTS account;
 CREATE TABLE account (id text PRIMARY KEY, balance integer NOT NULL CHECK (balance >= 0));
 INSERT INTO account SELECT 'a' || number, {BALANCE} FROM generate_series(0, 9) AS number;
@@ -55,7 +56,7 @@ CREATE TABLE entry (request text, account text, amount integer);
 
 
 class ExampleDatabases:
-    """Two databases with the example tables, and a decision log."""
+    """Two databases with the example tables. The first holds the decision log."""
 
     def __init__(self, accounts_url: str, ledger_url: str, folder: Path) -> None:
         self.urls = (accounts_url, ledger_url)
@@ -63,7 +64,7 @@ class ExampleDatabases:
         self.environment = {
             "ACCOUNTS_URL": accounts_url,
             "LEDGER_URL": ledger_url,
-            "SYNCPOINT_LOG": f"sqlite:///{folder / 'syncpoint.db'}",
+            "SYNCPOINT_LOG": accounts_url,
         }
         reset_database(accounts_url, ACCOUNTS)
         reset_database(ledger_url, LEDGER)

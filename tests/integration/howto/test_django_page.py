@@ -96,6 +96,7 @@ class Project:
         self.environment = os.environ | {
             "ACCOUNTS_URL": accounts,
             "LEDGER_URL": ledger,
+            "SYNCPOINT_LOG": accounts,
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.defpath]),
         }
         self.environment.pop("DJANGO_SETTINGS_MODULE", None)
@@ -117,9 +118,6 @@ class Project:
         assert old in path.read_text()
         path.write_text(path.read_text().replace(old, new))
 
-    def keep_log_in_default_database(self) -> None:
-        self.edit_coordinator('"sqlite:///syncpoint.db"', 'os.environ["ACCOUNTS_URL"]')
-
     def run(self, *command: str, code: int = 0) -> str:
         done = subprocess.run(
             command,
@@ -136,9 +134,8 @@ class Project:
         return self.run(sys.executable, "manage.py", *arguments)
 
 
-def test_django_guide_works_in_new_project(
-    database: str, second_database: str, tmp_path: Path
-) -> None:
+def test_django_guide_works_in_new_project(postgres_server, second_database, tmp_path):
+    database = new_database(postgres_server)
     project = Project(tmp_path, database, second_database)
     check, _ = blocks(guide("django"), "sh")
     project.run("sh", "-ec", check)
@@ -166,7 +163,6 @@ def test_command_without_settings_module_names_the_variable(tmp_path):
 
 def test_clean_log_follows_alias_to_its_test_database(stock_server, second_database, tmp_path):
     project = Project(tmp_path, new_database(stock_server), second_database)
-    project.keep_log_in_default_database()
     assert "Ran 2 tests" in project.manage("test", "--no-input")
 
 
@@ -186,7 +182,6 @@ def test_clean_log_follows_alias_that_is_already_renamed(postgres_server, tmp_pa
 @pytest.mark.long
 def test_clean_log_follows_alias_in_spawned_test_workers(stock_server, second_database, tmp_path):
     project = Project(tmp_path, new_database(stock_server), second_database)
-    project.keep_log_in_default_database()
     project.append("shop/settings.py", SPAWN)
     project.append("shop/tests.py", SECOND_TEST_CLASS)
     assert "Ran 3 tests" in project.manage("test", "--no-input", "--parallel", "2")
@@ -215,7 +210,6 @@ def test_migration_gives_each_alias_its_own_tables(postgres_server, tmp_path):
     accounts = new_database(postgres_server)
     ledger = new_database(postgres_server)
     project = Project(tmp_path, accounts, ledger)
-    project.keep_log_in_default_database()
     project.edit_coordinator(
         'PostgreSQL("ledger", os.environ["LEDGER_URL"])', 'participant("ledger")'
     )

@@ -19,13 +19,32 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.integration.howto.page import blocks
 from tests.support.marks import long_except
 from tests.support.servers.clusters import STORES, shared_log
 from tests.support.servers.postgres import gids, query
 from tests.support.virtual_time import virtual_clock
 
 ROOT = Path(__file__).parents[3]
-SNIPPET = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+README_EXAMPLES = blocks((ROOT / "README.md").read_text(), "python")
+SHIPPING = """
+import os
+from syncpoint import Coordinator, Sagas
+
+coordinator = Coordinator(os.environ["ACCOUNTS_URL"], cluster="shop")
+sagas = Sagas(coordinator, service="shipping")
+
+@sagas.saga
+async def ship(item: str) -> str:
+    return f"parcel-{item}"
+"""
+SEND_SAMPLE = """
+async def main() -> None:
+    async with coordinator:
+        print(await send_sample("lamp"))
+
+asyncio.run(main())
+"""
 
 
 @pytest.fixture
@@ -43,7 +62,9 @@ CREATE TABLE entry (account text, amount int);
 """
 
 
-@pytest.mark.parametrize("store", long_except(["a file", *STORES], "a file", "postgresql"))
+@pytest.mark.parametrize(
+    "store", long_except(["as written", "a file", *STORES], "as written", "a file", "postgresql")
+)
 def test_readme_example_runs_on_every_log(
     store: str,
     request: pytest.FixtureRequest,
@@ -52,14 +73,12 @@ def test_readme_example_runs_on_every_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    file = "sqlite:///syncpoint.db"
-    log = file if store == "a file" else shared_log(store, request)
-    text = next(
-        text for _, text in SNIPPET.findall((ROOT / "README.md").read_text()) if file in text
-    )
     accounts, ledger = environment.values()
+    local_logs = {"as written": accounts, "a file": "sqlite:///syncpoint.db"}
+    log = local_logs.get(store) or shared_log(store, request)
+    text, _, _ = README_EXAMPLES
     for named, real in (
-        (file, log),
+        ('log = "postgresql://app@db1/accounts"', f"log = {log!r}"),
         ("postgresql://app@db1/accounts", accounts),
         ("postgresql://app@db2/ledger", ledger),
     ):
@@ -83,6 +102,22 @@ async def decisions_in(url: str) -> list[Verdict]:
         await log.close()
 
 
+def test_readme_saga_calls_another_service(environment: dict[str, str], tmp_path: Path) -> None:
+    _, saga, call = README_EXAMPLES
+    saga = saga.replace("sqlite:///sagas.db", environment["ACCOUNTS_URL"])
+    (tmp_path / "order.py").write_text(saga.replace("asyncio.run(main())", call + SEND_SAMPLE))
+    (tmp_path / "shipping.py").write_text(SHIPPING)
+    command = [sys.executable, "-m", "syncpoint", "worker", "--app", "shipping:coordinator"]
+    with subprocess.Popen(command, cwd=tmp_path, env=os.environ | environment) as worker:
+        try:
+            output = subprocess.check_output(
+                [sys.executable, "order.py"], cwd=tmp_path, text=True, timeout=100
+            )
+        finally:
+            worker.terminate()
+    assert output == "reserving lamp\nparcel-lamp\n"
+
+
 def run_pytest(where: Path, environment: Mapping[str, str], *arguments: str) -> str:
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments],
@@ -99,7 +134,7 @@ def run_pytest(where: Path, environment: Mapping[str, str], *arguments: str) -> 
 
 def test_testing_example_passes(tmp_path: Path, environment: dict[str, str]) -> None:
     shutil.copytree(ROOT / "examples" / "testing", tmp_path, dirs_exist_ok=True)
-    output = run_pytest(tmp_path, environment)
+    output = run_pytest(tmp_path, environment | {"SYNCPOINT_LOG": environment["ACCOUNTS_URL"]})
     passed = re.search(r"(\d+) passed", output)
     assert passed, output
     defined = sum(path.read_text().count("def test_") for path in tmp_path.glob("test_*.py"))

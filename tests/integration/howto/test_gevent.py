@@ -39,6 +39,8 @@ def test_gevent_synchronous_api(
     if log == "postgresql":
         postgres_servers[1].create_database(f"gevent_{patched}")
         shop.environment["SYNCPOINT_LOG"] = postgres_servers[1].url(f"gevent_{patched}")
+    else:
+        shop.environment["SYNCPOINT_LOG"] = f"sqlite:///{shop.folder / 'syncpoint.db'}"
     result = subprocess.run(
         [sys.executable, CASES, patched],
         env=example_environment(shop), capture_output=True, text=True, check=False,

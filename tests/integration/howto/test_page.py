@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.integration.howto import page
-from tests.integration.howto.serving import ACCOUNTS, COMMANDS, EXAMPLES, LEDGER
+from tests.integration.howto.serving import ACCOUNTS, COMMANDS, EXAMPLES, LEDGER, ROOT
 
 FRAMEWORKS = ("fastapi", "django", "flask", "celery")
 CONFIGURATION = "gunicorn.conf.py"  # run by test_flask
 DJANGO_PROJECT = "shop/"  # run by test_django_page
+CONTAINERS = "test_containers.py"
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
@@ -29,4 +30,12 @@ def test_framework_commands_and_tables_match_tests() -> None:
     ("name", "directory"), [("testing", "testing"), ("writing-a-participant", "spool")]
 )
 def test_guide_snippets_match_example_directory(name: str, directory: str) -> None:
-    page.assert_excerpts(page.guide(name), EXAMPLES / directory)
+    page.assert_excerpts(page.guide(name), EXAMPLES / directory, ignore=CONTAINERS)
+
+
+def test_testcontainers_fixture_matches_docker_test() -> None:
+    snippet = dict(page.snippets(page.guide("testing")))[CONTAINERS]
+    source = (ROOT / "tests/integration/docker" / CONTAINERS).read_text("utf-8")
+    imports, fixture = snippet.split("\n\n\n")
+    assert f"\n{imports}\n" in source
+    assert f"\n\n{fixture}\n\n" in source

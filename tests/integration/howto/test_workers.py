@@ -1,4 +1,4 @@
-"""Several workers share one SQLite log while one of them is repeatedly killed under load.
+"""Several workers share one log while one of them is repeatedly killed under load.
 
 Each kill follows a seeded choice of the victim's responses, so that the victim is busy. The last
 victim dies with prepared branches. Two clients send each key concurrently. A disconnected client
@@ -124,9 +124,12 @@ def choose_victim(load: Load, killed: set[int], choice: random.Random) -> int:
         long(GEVENT, "--bind=fd://{}", 3, id="gevent"),
     ],
 )
+@pytest.mark.parametrize("log", ["postgresql", "sqlite"])
 def test_killed_worker_leaves_nothing_in_doubt(
-    shop: ExampleDatabases, words: Sequence[str], socket_option: str, random_kills: int
+    shop: ExampleDatabases, words: Sequence[str], socket_option: str, random_kills: int, log: str
 ) -> None:
+    if log == "sqlite":
+        shop.environment["SYNCPOINT_LOG"] = f"sqlite:///{shop.folder / 'syncpoint.db'}"
     choice = random.Random(words[0])
     with serving(shop, words, socket_option=socket_option) as server:
         load = Load(server)
