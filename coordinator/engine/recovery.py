@@ -40,6 +40,7 @@ from ..log.base import (
 )
 from ..log.polls import polling
 from ..members.base import Heartbeat, drop_disconnected
+from ..members.duties import can_sweep
 from ..members.jobs import ElectedJob, Pause, RoundResult
 from ..model import Branch, MemberId, Outcome, Phase, TransactionId, id_floor
 from ..participant import Participant
@@ -56,7 +57,6 @@ from .recovery_rules import (
     RecoveryAssignment,
     RecoveryCase,
     can_advance,
-    can_sweep,
     find_completing,
     find_duplicated,
     find_owned,

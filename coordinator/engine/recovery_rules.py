@@ -212,14 +212,6 @@ def list_rollbacks(
     ]
 
 
-def can_sweep(heartbeat: Heartbeat, participant: str) -> bool:
-    """Return whether a member runs recovery for a participant of this name, elected or not."""
-    return participant in heartbeat.sweeps or any(
-        duty.startswith("sweep") and duty.partition("/")[2].startswith(f"{participant}/")
-        for duty in heartbeat.offers
-    )
-
-
 def can_advance(case: RecoveryCase, is_local: Callable[[Branch], bool]) -> bool:
     """Return whether a process can do anything for a case with only its own participants."""
     if case.branches and not (case.record and case.record.unresolved):

@@ -78,6 +78,14 @@ def elect(candidates: Mapping[MemberId, Heartbeat]) -> Election:
     return {duty: members[:HOLDERS] for duty, members in (drained | active).items()}
 
 
+def can_sweep(heartbeat: Heartbeat, participant: str) -> bool:
+    """Return whether a member runs recovery for a participant of this name, elected or not."""
+    return participant in heartbeat.sweeps or any(
+        duty.startswith("sweep") and duty.partition("/")[2].startswith(f"{participant}/")
+        for duty in heartbeat.offers
+    )
+
+
 def find_unmonitored(alive: Mapping[MemberId, Heartbeat]) -> set[str]:
     """Return the duties for which no holder would report a failure."""
     silent = {

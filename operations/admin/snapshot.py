@@ -25,7 +25,6 @@ from syncpoint.coordinator.description import (
 )
 from syncpoint.coordinator.engine.engine import PUBLISH_AFTER_SECONDS
 from syncpoint.coordinator.engine.names import TransactionNames
-from syncpoint.coordinator.engine.recovery_rules import can_sweep
 from syncpoint.coordinator.log.base import (
     PAGE_SIZE,
     DecisionRecord,
@@ -36,6 +35,7 @@ from syncpoint.coordinator.log.base import (
     scan_all_records,
 )
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
+from syncpoint.coordinator.members.duties import can_sweep
 from syncpoint.coordinator.model import (
     Branch,
     MemberId,
