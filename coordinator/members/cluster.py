@@ -15,7 +15,7 @@ from ..runtime.log_setup import emit, retry_level
 from ..runtime.scheduling import now_ms
 from .base import RELEASE, Heartbeat, Membership, drop_disconnected
 from .drain import DrainState
-from .duties import Duties, find_unmonitored
+from .duties import Duties, can_sweep, find_unmonitored
 from .releases import Feature, supports
 
 logger = logging.getLogger("syncpoint.engine")
@@ -113,9 +113,9 @@ class ClusterView:
         return self.known_members.keys()
 
     async def can_recover_delegation(self, participant: str) -> bool:
-        """Return False if a member that sweeps the participant cannot ask it as a last resource."""
+        """Return whether each member that may sweep a participant can ask it as a last resource."""
         return not any(
-            participant in heartbeat.sweeps and not supports(heartbeat, Feature.DELEGATION)
+            can_sweep(heartbeat, participant) and not supports(heartbeat, Feature.DELEGATION)
             for heartbeat in (await self.read_members(promptly=True)).values()
         )
 

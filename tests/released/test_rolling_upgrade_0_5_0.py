@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 
 import pytest
 
 from syncpoint import Coordinator
+from syncpoint.coordinator.members.duties import HOLDERS, can_sweep
 from syncpoint.coordinator.members.keys import KEEPALIVE_SECONDS
 from syncpoint.postgres import PostgreSQL
 from tests.released.processes import Process
@@ -65,7 +67,12 @@ async def test_members_see_each_other_in_quiet_mode(log_url, v0_5_0, tmp_path):
         await until(is_alone)
 
 
-async def test_slow_commit_is_not_delegated_beside_older_sweeper(database, v0_5_0, tmp_path):
+@pytest.mark.parametrize(
+    ("log_url", "is_elected"), [("sqlite", True), ("postgresql", False)], indirect=["log_url"]
+)
+async def test_slow_commit_is_not_delegated_beside_older_sweeper(
+    log_url, is_elected, database, v0_5_0, tmp_path
+):
     async def is_delegated() -> bool:
         with slow_transactions():
             async with coordinator.transaction() as transaction:
@@ -77,11 +84,14 @@ async def test_slow_commit_is_not_delegated_beside_older_sweeper(database, v0_5_
 
     async def has_older_sweeper() -> bool:
         beats = (await engine.cluster.read_members()).values()
-        return any(beat.sweeps and beat.release == "0.5.0" for beat in beats)
+        older = [beat for beat in beats if beat.release == "0.5.0" and can_sweep(beat, "accounts")]
+        return any(bool(beat.sweeps) == is_elected for beat in older)
 
-    log_url = f"sqlite:///{tmp_path}/log.db"
-    accounts = PostgreSQL("accounts", database)
-    async with Coordinator(log_url, cluster="shop", participants=[accounts]) as coordinator:
+    async with AsyncExitStack() as running:
+        for _ in range(1 if is_elected else HOLDERS):  # the oldest members are elected
+            accounts = PostgreSQL("accounts", database)
+            coordinator = Coordinator(log_url, cluster="shop", participants=[accounts])
+            await running.enter_async_context(coordinator)
         engine = coordinator.engine()
         assert await is_delegated()
         with Process(v0_5_0, "-c", MEMBER, log_url, database, cwd=tmp_path, variables={}):
