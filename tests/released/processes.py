@@ -58,6 +58,10 @@ class Process:
     def is_running(self) -> bool:
         return self._process.poll() is None
 
+    def wait(self) -> int:
+        """Wait until the process exits, and return its exit code."""
+        return self._process.wait(TIMEOUT)
+
     def kill(self) -> None:
         """Send SIGKILL and wait for the exit, unless that was done before."""
         if not self._process.stdout.closed:
