@@ -20,7 +20,14 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import TransactionDescription, decode_description
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import KEY_SPACE, RecordUnreadable
-from syncpoint.coordinator.log.journal import Journal, RunSearch, SagaRun, get_run, id_to_number
+from syncpoint.coordinator.log.journal import (
+    ID_LIMIT,
+    Journal,
+    RunSearch,
+    SagaRun,
+    get_run,
+    id_to_number,
+)
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     LOCKS,
@@ -281,7 +288,8 @@ class _Search:
         prefix = f"{self._terms.text}@" if has_exact else self._terms.prefix
         searches = [RunSearch(prefix=prefix, newest_first=True)]
         if digits := self._terms.id_digits:
-            low, high = (id_to_number(digits.ljust(32, digit)) for digit in "0f")
+            low, last = (id_to_number(digits.ljust(32, digit)) for digit in "0f")
+            high = min(last + 1, ID_LIMIT)
             searches.append(RunSearch(low=low, high=high, newest_first=True))
         for search in searches:
             for run in await log.search_sagas(search, MAX_MATCHES + 1):

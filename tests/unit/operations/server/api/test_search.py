@@ -12,6 +12,7 @@ from syncpoint._operations.lra.journal import LRAStore
 from syncpoint._operations.lra.model import LRAStarted
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint.coordinator.errors import LogUnavailable
+from syncpoint.coordinator.model import SagaStart
 from syncpoint.coordinator.runtime.payloads import Payloads
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.participants.memory import Memory
@@ -79,6 +80,17 @@ async def test_search_finds_every_kind_of_id(server):
     assert (await client.get("/api/v1/search", params={"q": "x" * 2001})).status_code == 400
     actions = (await client.get("/api/v1/sagas?function=LRA")).json()["sagas"]
     assert [saga["saga"] for saga in actions] == [action]
+
+
+@pytest.mark.parametrize("ending", ["00", "7a", "ff"])
+async def test_search_finds_run_by_prefix_whatever_its_last_digits(server, ending):
+    start = server.coordinator.engine().generate_id()[:-3]
+    run = f"{start}5{ending}"
+    for saga, id in {"before": f"{start}4ff", "wanted": run, "after": f"{start}600"}.items():
+        await server.log.start_saga(SagaStart(saga, id, "place"))
+    client = server.visitor(server.token(Role.READER))
+    result = (await client.get("/api/v1/search", params={"q": run[:-2]})).json()
+    assert [match["id"] for match in result["matches"]] == ["wanted"]
 
 
 async def test_search_page_redirects_lists_or_explains(server):
