@@ -24,6 +24,9 @@ async def assert_atomic(coordinator: Coordinator, *, within: float = 10.0) -> No
     queries can verify that the data is right, or that a faulty participant wrote nothing elsewhere.
     If services use one participant name for different resources, check each one's coordinator.
 
+    Only the participants of this coordinator are checked. For a transaction across services, pass
+    a coordinator that has the databases of all of them.
+
     Args:
         coordinator: The coordinator to check.
         within: Maximum number of seconds to wait for recovery.

@@ -267,6 +267,8 @@ def idempotency_key() -> str:
     """Get the idempotency key of the running step or compensation.
 
     Pass it to the services that the step calls, so that they can recognize a repeated request.
+    The key can change if the log is restored from a backup, so derive the keys of payments from
+    your own ids instead.
 
     Returns:
         A key that is the same for every attempt and is used nowhere else.
