@@ -143,7 +143,8 @@ def _check_selection(clients: Sequence[int], only: Collection[str]) -> None:
 
 def _start_databases(stack: ExitStack, clients: int) -> BenchDatabases:
     slots = 2 * clients + 16
-    settings = {"max_connections": str(slots + 16)}
+    # A saga's three databases and its log share one server.
+    settings = {"max_connections": str(3 * clients + 32)}
     servers = stack.enter_context(run_two_servers(slots, settings))
     processes = [server.process_id for server in servers]
     return BenchDatabases(
