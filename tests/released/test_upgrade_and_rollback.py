@@ -15,9 +15,10 @@ import pytest
 from tests.released.processes import Process
 from tests.released.service import Service
 from tests.released.versions import RELEASE_0_5_0
-from tests.support.marks import long
 from tests.support.servers.postgres import gids, new_database, query
 from tests.support.waiting import PATIENCE, until_blocking
+
+pytestmark = pytest.mark.long
 
 ROLES = {"worker 1": "commit:after", "worker 2": "decide:before", "web": "decide:after"}
 """The processes in the order of their replacement, with the failpoint at which each is stopped."""
@@ -101,10 +102,10 @@ def warehouse(log_url, pause, postgres_server, tmp_path) -> Iterator[Warehouse]:
     ("log_url", "signal", "rollback", "pause"),
     [
         ("postgresql", SIGKILL, "at once", SHORT_PAUSE),
-        long("postgresql", SIGTERM, "at once", LONG_PAUSE),
-        long("postgresql", SIGTERM, "rolling", SHORT_PAUSE),
-        long("sqlite", SIGKILL, "at once", SHORT_PAUSE),
-        long("etcd", SIGKILL, "rolling", SHORT_PAUSE),
+        ("postgresql", SIGTERM, "at once", LONG_PAUSE),
+        ("postgresql", SIGTERM, "rolling", SHORT_PAUSE),
+        ("sqlite", SIGKILL, "at once", SHORT_PAUSE),
+        ("etcd", SIGKILL, "rolling", SHORT_PAUSE),
     ],
     indirect=["log_url"],
     ids=lambda value: getattr(value, "name", None),
