@@ -15,12 +15,13 @@ from typing import Any
 from syncpoint.coordinator.runtime import failpoint
 
 WORKER = "X-Worker"
+BEFORE_DECISION = ("decide:before", "carry:before")  # the second if a participant holds the log
 logging.basicConfig(level=logging.INFO)
 
 
 def _die_if_asked(point: str) -> None:
     """Kill this worker with prepared branches if its home directory has the file `die-PID`."""
-    if point == "decide:before" and (Path.home() / f"die-{os.getpid()}").exists():
+    if point in BEFORE_DECISION and (Path.home() / f"die-{os.getpid()}").exists():
         os.kill(os.getpid(), signal.SIGKILL)
 
 
