@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -28,7 +29,7 @@ from syncpoint.coordinator.log.journal import SagaRun, get_run
 from syncpoint.coordinator.model import RunId
 from syncpoint.saga.core.interventions import InterventionResult
 from syncpoint.saga.core.model import SagaState
-from syncpoint.saga.journal.listing import SagaSelection
+from syncpoint.saga.journal.listing import SagaSelection, get_service_label
 from syncpoint.saga.journal.text_search import SearchCoverage
 
 from .interventions import Intervention, apply_intervention
@@ -65,7 +66,8 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     `matching` is the sum of `done`, `needless` (nothing to do) and `refused`, which includes the
     targets that have changed since the dry run and may still need the action. `planned` has the
     first results, and `skipped` lists every target that is not done, by reason. In a dry run,
-    `incomplete` says why the filter may have missed targets.
+    `incomplete` says why the filter may have missed targets. `services` counts the sagas in
+    `done` by service.
     """
 
     dry_run: bool
@@ -77,6 +79,12 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     planned: Sequence[BulkItemResult]
     skipped: Mapping[str, Sequence[str]] = {}
     incomplete: Sequence[str] = ()
+    services: Mapping[str, int] = {}
+
+    def describe_services(self) -> str:
+        """Return a sentence such as `By service: 2 in east, 1 in west.`"""
+        counts = (f"{count:,} in {name}" for name, count in sorted(self.services.items()))
+        return f"By service: {', '.join(counts)}."
 
     @property
     def audit_text(self) -> str:
@@ -94,6 +102,7 @@ class BulkTarget(msgspec.Struct, frozen=True):
     name: str
     id: str
     act: Callable[[bytes | None], Awaitable[tuple[BulkItemResult, bytes]]]
+    service: str = ""
 
 
 class SearchGap(msgspec.Struct, frozen=True):
@@ -201,11 +210,14 @@ class BulkAction:
     def _summarize(self, outcomes: list[tuple[BulkItemResult, bytes]], dry_run: bool) -> BulkResult:
         items = [item for item, _ in outcomes]
         skipped: dict[str, list[str]] = {}
+        services: Counter[str] = Counter()
         for target, item in zip(self.targets, items, strict=True):
             if item.refused or item.needless:
                 reason = item.said.removeprefix(f"saga {item.target} ")
                 reason = reason.removeprefix("transaction ").removeprefix(f"{item.target} ")
                 skipped.setdefault(reason.replace(target.id, "…"), []).append(item.target)
+            elif target.service:
+                services[target.service] += 1
         pairs = zip(self.targets, outcomes, strict=True)
         body = b"".join(UUID(target.id).bytes + digest for target, (_, digest) in pairs)
         version = urlsafe_b64encode(compute_digest(self._scope, body) + body).decode().rstrip("=")
@@ -221,6 +233,7 @@ class BulkAction:
             planned=items[:MAX_REPORTED_RESULTS],
             skipped=skipped,
             incomplete=self._gaps,
+            services=dict(services),
         )
 
 
@@ -235,7 +248,8 @@ async def iter_saga_targets(
     unfinished = replace(selection, include_ended=False)
     async for run, view in iter_selected_sagas(reader, unfinished, coverage):
         if request.verb != "retry" or view.failures:
-            yield BulkTarget(view.saga, view.run, partial(_intervene, reader, request, run, view))
+            act = partial(_intervene, reader, request, run, view)
+            yield BulkTarget(view.saga, view.run, act, view.service)
     for message in coverage.describe_gaps():
         yield SearchGap(message)
 
@@ -249,7 +263,8 @@ async def iter_run_targets(
         found = await asyncio.gather(*(get_run(reader.journal, RunId(item)) for item in ids))
         for run_id, run in zip(ids, found, strict=True):
             act = partial(_intervene, reader, request, run or run_id, None)
-            yield BulkTarget(run.start.saga if run else run_id, run_id, act)
+            service = get_service_label(run) if run else ""
+            yield BulkTarget(run.start.saga if run else run_id, run_id, act, service)
 
 
 class _Changed(Exception):

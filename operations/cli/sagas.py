@@ -482,6 +482,8 @@ def _intervene_in_bulk(
         notify(gap)
     if not dry_run:
         count = f"{result.done:,} of {result.matching:,} matching sagas"
+        if asks and result.services:
+            notify(result.describe_services())
         if asks and result.done and not confirm(f"{request.verb.capitalize()} {count}?"):
             set_outcome("refused: not confirmed")
             notify("not confirmed, so nothing was changed")
@@ -508,6 +510,8 @@ def _intervene_in_bulk(
         labels = {item.target: f'"{item.label}"' for item in result.planned if item.label}
         processed = join_names([labels.get(saga, saga) for saga in done])
         print_line(f"{text} processed{': ' if done else ''}{processed}.")
+        if dry_run and result.services:
+            print_line(result.describe_services())
         for reason, names in result.skipped.items():
             print_line(f"Skipped {len(names):,} ({reason}): {join_names(names)}.")
     return code
