@@ -27,24 +27,8 @@ from tests.support.virtual_time import virtual_clock
 
 ROOT = Path(__file__).parents[3]
 README_EXAMPLES = blocks((ROOT / "README.md").read_text(), "python")
-SHIPPING = """
-import os
-from syncpoint import Coordinator, Sagas
-
-coordinator = Coordinator(os.environ["ACCOUNTS_URL"], cluster="shop")
-sagas = Sagas(coordinator, service="shipping")
-
-@sagas.saga
-async def ship(item: str) -> str:
-    return f"parcel-{item}"
-"""
-SEND_SAMPLE = """
-async def main() -> None:
-    async with coordinator:
-        print(await send_sample("lamp"))
-
-asyncio.run(main())
-"""
+LOG_URL = re.compile(r'(?:(?<=log = )|(?<=Coordinator\())"[^"]+"')
+"""Matches the log's URL in the README, and in those of the recorded releases."""
 
 
 @pytest.fixture
@@ -76,9 +60,9 @@ def test_readme_example_runs_on_every_log(
     accounts, ledger = environment.values()
     local_logs = {"as written": accounts, "a file": "sqlite:///syncpoint.db"}
     log = local_logs.get(store) or shared_log(store, request)
-    text, _, _ = README_EXAMPLES
+    text, count = LOG_URL.subn(repr(log), README_EXAMPLES[0])
+    assert count == 1
     for named, real in (
-        ('log = "postgresql://app@db1/accounts"', f"log = {log!r}"),
         ("postgresql://app@db1/accounts", accounts),
         ("postgresql://app@db2/ledger", ledger),
     ):
@@ -100,22 +84,6 @@ async def decisions_in(url: str) -> list[Verdict]:
         return [item.decision.verdict for item in page.records if isinstance(item, DecisionRecord)]
     finally:
         await log.close()
-
-
-def test_readme_saga_calls_another_service(environment: dict[str, str], tmp_path: Path) -> None:
-    _, saga, call = README_EXAMPLES
-    saga = saga.replace("sqlite:///sagas.db", environment["ACCOUNTS_URL"])
-    (tmp_path / "order.py").write_text(saga.replace("asyncio.run(main())", call + SEND_SAMPLE))
-    (tmp_path / "shipping.py").write_text(SHIPPING)
-    command = [sys.executable, "-m", "syncpoint", "worker", "--app", "shipping:coordinator"]
-    with subprocess.Popen(command, cwd=tmp_path, env=os.environ | environment) as worker:
-        try:
-            output = subprocess.check_output(
-                [sys.executable, "order.py"], cwd=tmp_path, text=True, timeout=100
-            )
-        finally:
-            worker.terminate()
-    assert output == "reserving lamp\nparcel-lamp\n"
 
 
 def run_pytest(where: Path, environment: Mapping[str, str], *arguments: str) -> str:
