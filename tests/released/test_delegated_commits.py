@@ -27,14 +27,15 @@ with shop.blocking:
 """
 
 
-async def test_release_0_5_0_finishes_ordinary_slow_commit(v0_5_0, database, tmp_path):
+@pytest.mark.parametrize("statement", [TAKE, f"{TAKE} RETURNING 'pg_notify() is only text here'"])
+async def test_release_0_5_0_finishes_ordinary_slow_commit(v0_5_0, database, tmp_path, statement):
     log = f"sqlite:///{tmp_path}/log.db"
     accounts = PostgreSQL("accounts", database)
     shop = Coordinator(log, cluster="shop", participants=[accounts])
     await shop.open()
     with slow_transactions():
         async with crash_at(shop, "decide:after"), shop.transaction() as transaction:
-            await (await accounts.connection()).execute(TAKE)
+            await (await accounts.connection()).execute(statement)
     arguments = "-c", ABORT, log, database, transaction.id_in_logs
     assert run(v0_5_0, *arguments, cwd=tmp_path) == "COMMITTED\n"
     assert query(database, BALANCE) == [(99,)]

@@ -123,6 +123,22 @@ CREATE TRIGGER on_job AFTER INSERT ON job EXECUTE FUNCTION on_job();
 CREATE CONSTRAINT TRIGGER on_mail AFTER INSERT ON mail INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION on_mail();
 CREATE TRIGGER audit AFTER INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit();
+CREATE TABLE note (n int); CREATE TABLE alarm (n int);
+CREATE FUNCTION on_note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    -- Don't notify anyone; wake() isn't needed.
+    /* Formerly:
+       NOTIFY jobs; PERFORM pg_notify('jobs', ''); */
+    RAISE DEBUG 'cannot notify users, or call wake()';
+    UPDATE public.audited SET notify =NULL;
+    RETURN NULL;
+END $$;
+CREATE FUNCTION on_alarm() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    -- The table's name is the channel.
+    RAISE DEBUG '--'; EXECUTE format('NOTIFY %I, %L', TG_TABLE_NAME, TG_OP);
+    RETURN NULL;
+END $$;
+CREATE TRIGGER on_note AFTER INSERT ON note EXECUTE FUNCTION on_note();
+CREATE TRIGGER on_alarm AFTER INSERT ON alarm EXECUTE FUNCTION on_alarm();
 CREATE TABLE cache (n int); CREATE TABLE event (n int) PARTITION BY LIST (n);
 CREATE TABLE other_event PARTITION OF event DEFAULT;
 CREATE TRIGGER on_clear AFTER TRUNCATE ON cache EXECUTE FUNCTION on_job();
@@ -144,6 +160,9 @@ PREPARABLE = [
     "TRUNCATE job",
     "INSERT INTO mail SELECT 1 WHERE false",
     "INSERT INTO audited (notify) VALUES ('; NOTIFY jobs')",
+    "INSERT INTO audited (notify) VALUES ('Try pg_notify(channel, text)')",
+    "SELECT 1 -- instead of pg_notify('jobs', '')",
+    "INSERT INTO note VALUES (1)",
     "CREATE TABLE draft (n int); DROP TABLE draft",
     "SET LOCAL ROLE clerk",
 ]
@@ -151,7 +170,10 @@ UNPREPARABLE = [
     "/* wake */ notify jobs",
     "SELECT pg_catalog.pg_notify('jobs', '')",
     "SELECT pg_export_snapshot()",
+    "DO $$ BEGIN PERFORM pg_notify('jobs', ''); END $$",
+    "INSERT INTO cache VALUES (1) RETURNING pg_notify('jobs', '')",
     "LISTEN jobs",
+    "INSERT INTO alarm VALUES (1)",
     "INSERT INTO job VALUES (1)",
     "INSERT INTO mail VALUES (1)",
     "INSERT INTO event VALUES (1)",
