@@ -41,17 +41,20 @@ import logging
 import textwrap
 import traceback
 from functools import cache, partial
+from itertools import groupby
 from string import Formatter
 from typing import Any, Literal
 
 from ..model import Branch, TransactionId, Xid
 from ..passwords import mask_passwords
 from ..sanitize import dump_safe_json, escape_text, get_error_message
+from .frames import get_package, is_syncpoint_frame, is_user_frame
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
 
 TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+_MAX_LIBRARY_FRAMES = 5
 
 
 class _EscapedMessage(str):
@@ -215,11 +218,24 @@ def describe_error_type(error: BaseException) -> str:
 
 
 def format_traceback_locations(error: BaseException) -> str:
-    """Format the source locations of an exception's traceback, without any exception text."""
-    return " > ".join(
-        f"{frame.f_code.co_filename}:{line} {frame.f_code.co_name}"
-        for frame, line in traceback.walk_tb(error.__traceback__)  # reads no source files
-    )
+    """Format the source locations of an exception's traceback, without any exception text.
+
+    Of many consecutive frames in one library, such as an ORM, only the first and last are listed.
+    """
+    locations: list[str] = []
+    entries = traceback.walk_tb(error.__traceback__)  # reads no source files
+    for _, group in groupby(entries, key=lambda entry: get_package(entry[0])):
+        frames = list(group)
+        places = [
+            f"{frame.f_code.co_filename}:{line} {frame.f_code.co_name}" for frame, line in frames
+        ]
+        first = frames[0][0]
+        if len(frames) > _MAX_LIBRARY_FRAMES and not (
+            is_user_frame(first) or is_syncpoint_frame(first)
+        ):
+            places[1:-1] = ["..."]
+        locations += places
+    return " > ".join(locations)
 
 
 _handler: logging.Handler | None = None

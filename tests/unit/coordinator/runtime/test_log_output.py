@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import sqlalchemy
 import typer
 from typer.core import TyperGroup
 
@@ -202,3 +203,17 @@ def test_field_yields_to_an_attribute_of_the_record_factory(caplog):
     (record,) = caplog.records
     assert record.getMessage() == "db runs 12"
     assert (record.what, record.server, record.version) == ("old", "db", "shop 7")
+
+
+def test_locations_keep_user_frames_and_shorten_those_of_a_library():
+    def reserve(depth):
+        if depth:
+            return reserve(depth - 1)
+        with sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool).connect() as conn:
+            return conn.execute(sqlalchemy.text("SELECT * FROM missing"))
+
+    with pytest.raises(sqlalchemy.exc.OperationalError) as raised:
+        reserve(7)
+    places = log_setup.format_traceback_locations(raised.value).split(" > ")
+    functions = [place.split()[-1] for place in places[1:]]
+    assert functions == ["reserve"] * 8 + ["execute", "...", "do_execute"]
