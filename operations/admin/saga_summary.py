@@ -9,6 +9,7 @@ import msgspec
 
 from syncpoint.coordinator.time_format import format_moment, format_span
 from syncpoint.saga.core.model import LOCK_STEP, SagaState
+from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
 from syncpoint.saga.core.status import UNOWNED_AFTER_MS
 from syncpoint.saga.core.timeline import (
     DeliveryState,
@@ -23,6 +24,11 @@ from syncpoint.saga.core.timeline import (
 from ..lra.rules import MAX_BACKOFF
 
 MAX_NAMES = 3
+PAST_PIVOT_NEXT_STEP = (
+    "Retry and resume do not repeat a failed step or a compensated child saga, so the same code "
+    "parks it again. Deploy a saga function that catches or avoids the exception, or terminate "
+    "the saga."
+)
 
 
 class SagaSummary(msgspec.Struct, frozen=True):
@@ -122,8 +128,10 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
             return SagaSummary(status, next_step, "error")
         if names:
             cause = f", because the compensation of {_join(names)} used up its attempts"
-        elif line.traceback and line.parked.startswith("past the pivot"):
-            cause = ", because its function raised an exception after the point of no return"
+        elif line.parked.startswith(RAISED_PAST_PIVOT):
+            if line.traceback:
+                cause = ", because its function raised an exception after the point of no return"
+            return SagaSummary(f"It stopped{since}{cause}.", PAST_PIVOT_NEXT_STEP, "error")
         elif line.parked.startswith("the saga function raised"):
             next_step = "It continues when a process with corrected code starts."
             status = f"It stopped{since}, because its function raised an undeclared exception."

@@ -163,6 +163,7 @@ from .state import CallWait, ChildStopSchedule, SagaJournalState, StepOperation,
 from .timers import TimerMismatch, TimerTracker, to_timeout_ms
 from .tracebacks import is_same_park
 
+RAISED_PAST_PIVOT = "past the pivot nothing is compensated, but the saga function raised"
 RAISED_BEFORE_TIMER = "the journal waits for a timer, but the changed saga function raised"
 
 MAX_EVENTS_PER_ENTRY = 12
@@ -1077,10 +1078,7 @@ class SagaStateMachine:
         if cause is None or self.journal_state.is_in_pivot:
             return  # a running pivot's outcome decides whether the saga can be compensated
         if self.journal_state.is_past_pivot:
-            self._park(
-                "past the pivot nothing is compensated, but the saga function raised "
-                f"{_format_cause(cause)}"
-            )
+            self._park(f"{RAISED_PAST_PIVOT} {_format_cause(cause)}")
         elif isinstance(outcome, FunctionRaised) and outcome.parks:
             self._park(f"the saga function raised {_format_cause(cause)}")
         elif isinstance(outcome, FunctionRaised) and self._timers.is_turn_recorded:

@@ -13,9 +13,11 @@ import msgspec
 
 from syncpoint.coordinator.log.incidents import acknowledge_command, incident_kind
 from syncpoint.coordinator.model import Xid, id_time_ms
+from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
 from syncpoint.saga.journal.monitor import StuckSaga
 
 from ...admin.find import get_saga_page
+from ...admin.saga_summary import PAST_PIVOT_NEXT_STEP
 from ...admin.sagas import classify_stuck, explain_stuck
 from ...admin.snapshot import ClusterSnapshot
 from ..monitor.poller import PollResult
@@ -127,13 +129,16 @@ def _saga_item(saga: StuckSaga, poll: PollResult) -> AttentionItem:
     root = poll.services.find_root(status)
     is_child = root.run != status.run
     since_ms = (status.due_ms if saga.is_unowned else None) or status.began_ms
+    next_step = _SAGA_NEXT_STEPS.get(kind, _PARKED_NEXT_STEP)
+    if status.parked.startswith(RAISED_PAST_PIVOT):
+        next_step = PAST_PIVOT_NEXT_STEP
     return AttentionItem(
         kind=kind,
         subject=status.saga,
         where=status.function,
         since_ms=min((operation.since_ms for operation in saga.failing), default=since_ms),
         evidence=explain_stuck(saga),
-        next=_SAGA_NEXT_STEPS.get(kind, _PARKED_NEXT_STEP),
+        next=next_step,
         page=get_saga_page(status.saga, status.run),
         failing=saga.failing,
         locks=poll.saga_locks.get(status.run, ()),

@@ -94,7 +94,7 @@ def explain_failing(survey: ServiceSurvey) -> Iterator[AlertDetail]:
         oldest = failing[0].status
         operation = failing[0].failing[0]
         error = "" if oldest.is_lra else operation.kind.error
-        summary = f"{operation.summary} with {error}" if error else operation.summary
+        summary = f"{operation.summary} (last error: {error})" if error else operation.summary
         if len(failing) == 1:
             root = survey.find_root(oldest)
             subject = "saga" if root.run == oldest.run else f"{oldest.function} for"
