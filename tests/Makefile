@@ -74,9 +74,9 @@ pythons: setup  ## PYTHONS=3.11,3.15 TESTS=tests/unit: run tests on all or the g
 demo-cluster: setup  ## watch coordinators, etcd's leader and a service being killed under load
 	@$(BIN)/syncpoint demo --cluster
 
-demo-services: setup  ## KILLS=12 KAFKA=1 ETCD=1: run a shop of three services under random kills
+demo-services: setup  ## KILLS=12 KAFKA=1|outbox ETCD=1: run a shop of three services under random kills
 	@$(BIN)/python -m tests.faults.shop --kills $(or $(KILLS),12) $(if $(SEED),--seed $(SEED)) \
-	    $(if $(KAFKA),--kafka) $(if $(ETCD),--etcd)
+	    $(if $(KAFKA),--kafka) $(if $(filter outbox,$(KAFKA)),--outbox) $(if $(ETCD),--etcd)
 
 log-speed: setup  ## LOGS=postgresql,etcd: benchmark all or the given decision logs
 	@$(BIN)/python -m benchmarks.log_speed $(if $(LOGS),--logs $(LOGS))

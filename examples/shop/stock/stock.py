@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -12,11 +13,12 @@ from fastapi.responses import JSONResponse
 
 from syncpoint import Coordinator, Sagas
 from syncpoint.http import TransactionMiddleware
-from syncpoint.kafka import Kafka
+from syncpoint.kafka import Kafka, Relay
 from syncpoint.postgres import PostgreSQL
 
 stock = PostgreSQL("stock", os.environ["DATABASE_URL"])
-events = Kafka("events", os.environ["KAFKA_SERVERS"]) if "KAFKA_SERVERS" in os.environ else None
+servers = os.environ.get("KAFKA_SERVERS")
+events = Kafka("events", servers, mode="outbox", outbox=stock) if servers else None
 coordinator = Coordinator(
     os.environ["SYNCPOINT_LOG"],
     cluster="shop",
@@ -27,8 +29,11 @@ sagas = Sagas(coordinator, service="stock", exhausted="park")
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    async with coordinator:
+    async with coordinator, asyncio.TaskGroup() as tasks:
+        relay = None if events is None else tasks.create_task(Relay(coordinator, events).run())
         yield
+        if relay is not None:
+            relay.cancel()
 
 
 app = FastAPI(lifespan=lifespan)

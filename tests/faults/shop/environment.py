@@ -18,6 +18,7 @@ from pathlib import Path
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.participants.kafka import outbox
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.faults.timing import holds_within_blocking
@@ -145,11 +146,18 @@ class ShopEnvironment:
     def in_doubt(self) -> list[str]:
         return [gid for url in self.databases.values() for gid in gids(url)]
 
+    def count_unpublished(self) -> int:
+        if self.brokers is None:
+            return 0
+        return _number(self, "stock", f"SELECT count(*) FROM {outbox.TABLE}")
+
     def settle(self) -> float:
-        """Wait until nothing is in doubt, and return the seconds that this took."""
+        """Wait until nothing is in doubt or unpublished, and return the seconds that this took."""
         started = time.monotonic()
-        is_settled = holds_within_blocking(lambda: not self.in_doubt(), WAIT_TIMEOUT)
-        assert is_settled, f"still in doubt: {self.in_doubt()}"
+        is_settled = holds_within_blocking(
+            lambda: not self.in_doubt() and not self.count_unpublished(), WAIT_TIMEOUT
+        )
+        assert is_settled, f"in doubt: {self.in_doubt()}, unpublished: {self.count_unpublished()}"
         return time.monotonic() - started
 
     def cut_connections(self, name: str) -> None:
@@ -184,6 +192,7 @@ def open_shop_environment(
             query(databases[name], tables + FILL.get(name, ""))
         if brokers is not None:
             brokers.create_topic(TOPIC)
+            query(databases["stock"], outbox.CREATE)
             environment["KAFKA_SERVERS"] = brokers.bootstrap_servers
         programs = stack.enter_context(ServiceProcesses(environment, databases, modules))
         yield ShopEnvironment(servers, databases, programs, brokers)
