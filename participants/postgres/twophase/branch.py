@@ -319,10 +319,12 @@ class PostgresBranch:
         reply = await session.execute(unpreparable.BEGIN_SEARCH, self._commit_timeout)
         if reply.succeeded:
             reply = await session.execute(unpreparable.NEEDS_SEARCH, self._commit_timeout)
-        if reply.succeeded and reply.rows[0][0] == "t":
+        if reply.succeeded:
+            if reply.rows[0][0] != "t":
+                return False
             reply = await session.execute(unpreparable.SEARCH, self._commit_timeout)
         if reply.succeeded:
-            return reply.rows[0][0] == "t"
+            return unpreparable.parse_search(reply.rows[0])
         if reply.connected and (await session.execute(unpreparable.UNDO_SEARCH)).succeeded:
             return False
         raise votes.reject_failed_check(self._name, reply)

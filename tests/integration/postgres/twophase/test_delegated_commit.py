@@ -123,22 +123,6 @@ CREATE TRIGGER on_job AFTER INSERT ON job EXECUTE FUNCTION on_job();
 CREATE CONSTRAINT TRIGGER on_mail AFTER INSERT ON mail INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION on_mail();
 CREATE TRIGGER audit AFTER INSERT ON audited FOR EACH ROW EXECUTE FUNCTION audit();
-CREATE TABLE note (n int); CREATE TABLE alarm (n int);
-CREATE FUNCTION on_note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-    -- Don't notify anyone; wake() isn't needed.
-    /* Formerly:
-       NOTIFY jobs; PERFORM pg_notify('jobs', ''); */
-    RAISE DEBUG 'cannot notify users, or call wake()';
-    UPDATE public.audited SET notify =NULL;
-    RETURN NULL;
-END $$;
-CREATE FUNCTION on_alarm() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-    -- The table's name is the channel.
-    RAISE DEBUG '--'; EXECUTE format('NOTIFY %I, %L', TG_TABLE_NAME, TG_OP);
-    RETURN NULL;
-END $$;
-CREATE TRIGGER on_note AFTER INSERT ON note EXECUTE FUNCTION on_note();
-CREATE TRIGGER on_alarm AFTER INSERT ON alarm EXECUTE FUNCTION on_alarm();
 CREATE TABLE cache (n int); CREATE TABLE event (n int) PARTITION BY LIST (n);
 CREATE TABLE other_event PARTITION OF event DEFAULT;
 CREATE TRIGGER on_clear AFTER TRUNCATE ON cache EXECUTE FUNCTION on_job();
@@ -162,7 +146,7 @@ PREPARABLE = [
     "INSERT INTO audited (notify) VALUES ('; NOTIFY jobs')",
     "INSERT INTO audited (notify) VALUES ('Try pg_notify(channel, text)')",
     "SELECT 1 -- instead of pg_notify('jobs', '')",
-    "INSERT INTO note VALUES (1)",
+    "DO $$ BEGIN RAISE DEBUG 'pg_notify()'; END $$",
     "CREATE TABLE draft (n int); DROP TABLE draft",
     "SET LOCAL ROLE clerk",
 ]
@@ -173,7 +157,7 @@ UNPREPARABLE = [
     "DO $$ BEGIN PERFORM pg_notify('jobs', ''); END $$",
     "INSERT INTO cache VALUES (1) RETURNING pg_notify('jobs', '')",
     "LISTEN jobs",
-    "INSERT INTO alarm VALUES (1)",
+    "DO $$ BEGIN NOTIFY jobs; END $$",
     "INSERT INTO job VALUES (1)",
     "INSERT INTO mail VALUES (1)",
     "INSERT INTO event VALUES (1)",
@@ -204,6 +188,42 @@ async def test_only_unpreparable_work_is_delegated(queue_database, tmp_path, sta
             assert await shop.was_delegated() is (statement in UNPREPARABLE)
         await shop.run(TAKE)
         assert not await shop.was_delegated()
+
+
+SILENT_TRIGGERS = [
+    "-- Don't notify anyone; wake() isn't needed.",
+    "/* off /* nested */ NOTIFY jobs; PERFORM pg_notify('jobs', ''); */",
+    "RAISE DEBUG 'Notify Zoë, or call wake()'; EXECUTE 'SELECT 1';",
+    "PERFORM $text$Notify admin, now$text$;",
+    "EXECUTE format('SELECT %L', 'Notify admin');",
+    "UPDATE audited SET notify =NULL;",
+    "PERFORM CASE WHEN true THEN notify ELSE notify END, 1 FROM audited;",
+]
+NOTIFYING_TRIGGERS = [
+    "IF true THEN NOTIFY jobs, 'new'; END IF;",
+    "EXECUTE format('NOTIFY %I, %L', TG_TABLE_NAME, TG_OP);",
+    "EXECUTE 'NOTIFY ' || quote_ident(TG_NAME);",
+    "EXECUTE $sql$SELECT wake()$sql$;",
+    r"RAISE DEBUG E'can\'t --'; PERFORM wake();",
+    """PERFORM $text$--$text$ AS "it's", pg_notify('jobs', '');""",
+]
+
+
+@pytest.mark.parametrize("body", SILENT_TRIGGERS + NOTIFYING_TRIGGERS)
+async def test_trigger_that_only_mentions_notify_is_prepared(queue_database, tmp_path, body):
+    query(
+        queue_database,
+        f"""DROP TABLE IF EXISTS note; CREATE TABLE note (n int);
+        CREATE OR REPLACE FUNCTION on_note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            {body}
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER on_note AFTER INSERT ON note EXECUTE FUNCTION on_note()""",
+    )
+    shop = Shop(queue_database, tmp_path)
+    async with shop.coordinator:
+        await shop.run("INSERT INTO note VALUES (1)")
+        assert await shop.was_delegated() is (body in NOTIFYING_TRIGGERS)
 
 
 @pytest.mark.parametrize(
