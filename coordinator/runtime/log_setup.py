@@ -48,13 +48,13 @@ from typing import Any, Literal
 from ..model import Branch, TransactionId, Xid
 from ..passwords import mask_passwords
 from ..sanitize import dump_safe_json, escape_text, get_error_message
-from .frames import get_package, is_syncpoint_frame, is_user_frame
+from .frames import get_package
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
 
 TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-_MAX_LIBRARY_FRAMES = 5
+_ORM_PACKAGES = ("django", "sqlalchemy")
 
 
 class _EscapedMessage(str):
@@ -220,19 +220,15 @@ def describe_error_type(error: BaseException) -> str:
 def format_traceback_locations(error: BaseException) -> str:
     """Format the source locations of an exception's traceback, without any exception text.
 
-    Of many consecutive frames in one library, such as an ORM, only the first and last are listed.
+    Of many consecutive frames in an ORM, only the first and the last are listed.
     """
     locations: list[str] = []
     entries = traceback.walk_tb(error.__traceback__)  # reads no source files
-    for _, group in groupby(entries, key=lambda entry: get_package(entry[0])):
-        frames = list(group)
+    for package, frames in groupby(entries, key=lambda entry: get_package(entry[0])):
         places = [
             f"{frame.f_code.co_filename}:{line} {frame.f_code.co_name}" for frame, line in frames
         ]
-        first = frames[0][0]
-        if len(frames) > _MAX_LIBRARY_FRAMES and not (
-            is_user_frame(first) or is_syncpoint_frame(first)
-        ):
+        if package in _ORM_PACKAGES and len(places) > 3:
             places[1:-1] = ["..."]
         locations += places
     return " > ".join(locations)

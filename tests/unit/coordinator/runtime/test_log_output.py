@@ -205,7 +205,7 @@ def test_field_yields_to_an_attribute_of_the_record_factory(caplog):
     assert (record.what, record.server, record.version) == ("old", "db", "shop 7")
 
 
-def test_locations_keep_user_frames_and_shorten_those_of_a_library():
+def test_locations_keep_user_frames_and_shorten_those_of_an_orm():
     def reserve(depth):
         if depth:
             return reserve(depth - 1)
