@@ -439,7 +439,6 @@ class Backup:
 
         async def read_resources() -> None:
             resources.extend(await freeze.resources())
-            await self._check_no_delegation(freeze)
 
         if self.kind == "dump":
             captures = [database.create_sentinel(self._id, _EXPORT) for database in self._databases]
@@ -447,7 +446,8 @@ class Backup:
             captures = [self._create_restore_point(first) for first in self._servers()]
         # A cancelled statement could commit its sentinel after the cleanup has looked for it.
         await gather_all([read_resources(), *captures])
-        await run_concurrently(*(database.delete_sentinel() for database in self._databases))
+        deletions = [database.delete_sentinel() for database in self._databases]
+        await gather_all([self._check_no_delegation(freeze), *deletions])
         self._match(resources)  # a service may have registered another database
 
     async def _check_no_delegation(self, freeze: LogFreeze) -> None:
