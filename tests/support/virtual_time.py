@@ -20,6 +20,7 @@ from collections.abc import Callable, Coroutine
 from types import ModuleType
 from typing import Any
 
+import anyio.to_thread
 import pytest
 from uuid_utils import uuid7
 
@@ -27,8 +28,10 @@ from tests.support.waiting import PATIENCE
 
 virtual_clock = pytest.mark.virtual_clock
 
-_PASSIVE_THREADS = ("syncpoint watch", "asyncio_")
-"""The watchdog, and the threads of the default executor, whose jobs are counted instead."""
+_PASSIVE_THREADS = ("syncpoint watch", "asyncio_", "AnyIO worker")
+"""The watchdog, and the thread pools of asyncio and AnyIO, whose jobs are counted instead."""
+
+_run_in_anyio_thread = anyio.to_thread.run_sync
 
 _THREAD_POLL_SECONDS = 0.005
 
@@ -86,7 +89,9 @@ class VirtualClockLoop(VirtualLoop):
         super().__init__()
         self._earlier_threads = set(threading.enumerate())
         self._jobs: set[asyncio.Future[Any]] = set()
+        self._anyio_jobs = 0
         self._patches = pytest.MonkeyPatch()
+        self._patches.setattr(anyio.to_thread, "run_sync", self._run_anyio_job)
         for name in _LAZY_MODULES:
             importlib.import_module(f"syncpoint.coordinator.{name}")
         clock = _TimeModule(self)
@@ -109,7 +114,7 @@ class VirtualClockLoop(VirtualLoop):
     def has_outside_work(self) -> bool:
         threads = set(threading.enumerate()) - self._earlier_threads
         return (
-            bool(self._jobs)
+            bool(self._jobs or self._anyio_jobs)
             or len(self._selector.get_map()) > 1  # the loop has a wakeup socket of its own
             or any(not thread.name.startswith(_PASSIVE_THREADS) for thread in threads)
         )
@@ -119,6 +124,14 @@ class VirtualClockLoop(VirtualLoop):
         self._jobs.add(job)
         job.add_done_callback(self._jobs.discard)
         return job
+
+    async def _run_anyio_job(self, *args: Any, **options: Any) -> Any:
+        """Count a job of AnyIO, which may run in a thread that is older than this loop."""
+        self._anyio_jobs += 1
+        try:
+            return await _run_in_anyio_thread(*args, **options)
+        finally:
+            self._anyio_jobs -= 1
 
     def close(self) -> None:
         self._patches.undo()

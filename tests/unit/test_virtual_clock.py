@@ -8,6 +8,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import anyio.to_thread
 import pytest
 
 from syncpoint.coordinator.engine import engine
@@ -104,6 +105,17 @@ async def test_clock_does_not_jump_while_a_thread_works():
         threading.Thread(target=work).start()
         await done.wait()
     await asyncio.sleep(3600)
+
+
+def test_clock_waits_for_anyio_jobs_but_not_for_its_idle_threads():
+    async def work():
+        async with asyncio.timeout(3600):
+            await anyio.to_thread.run_sync(time.sleep, 0.02)
+        assert not asyncio.get_running_loop().has_outside_work()
+
+    for _ in range(2):  # the second loop may get a thread of the first
+        with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+            runner.run(work())
 
 
 @virtual_clock
