@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from syncpoint import Coordinator, Status
+from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import crash_at
 from tests.released.versions import run
@@ -26,6 +27,16 @@ with shop.blocking:
     print(shop.blocking.abort(transaction).name)
 """
 
+OVERDRAFT_TRIGGER = """
+CREATE OR REPLACE FUNCTION report_overdraft() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF NEW.balance < 0 THEN NOTIFY overdrafts; END IF;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER report_overdraft AFTER UPDATE ON account
+FOR EACH ROW EXECUTE FUNCTION report_overdraft()
+"""
+
 
 @pytest.mark.parametrize("statement", [TAKE, f"{TAKE} RETURNING 'pg_notify() is only text here'"])
 async def test_release_0_5_0_finishes_ordinary_slow_commit(v0_5_0, database, tmp_path, statement):
@@ -41,19 +52,25 @@ async def test_release_0_5_0_finishes_ordinary_slow_commit(v0_5_0, database, tmp
     assert query(database, BALANCE) == [(99,)]
 
 
-async def test_release_0_5_0_does_not_abort_delegated_commit(v0_5_0, database, tmp_path):
+@pytest.mark.parametrize("statement", [f"{TAKE}; NOTIFY jobs", TAKE], ids=["sent", "not sent"])
+async def test_delegated_commit_blocks_rollback_until_newer_recovery(
+    v0_5_0, database, tmp_path, statement
+):
+    query(database, OVERDRAFT_TRIGGER)
     log = f"sqlite:///{tmp_path}/log.db"
     accounts = PostgreSQL("accounts", database)
     shop = Coordinator(log, cluster="shop", participants=[accounts])
     await shop.open()
     with slow_transactions():
         async with crash_at(shop, "one-phase:after"), shop.transaction() as transaction:
-            await (await accounts.connection()).execute(f"{TAKE}; NOTIFY jobs")
+            await (await accounts.connection()).execute(statement)
     arguments = "-c", ABORT, log, database, transaction.id_in_logs
     assert run(v0_5_0, *arguments, cwd=tmp_path) == "UNDECIDED\n"
     await shop.open(sweep=False)
     try:
+        assert await find_blockers(shop, "0.5.0")
         await shop.recover()
+        assert not await find_blockers(shop, "0.5.0")
         assert await shop.status(transaction.id_in_logs) is Status.COMMITTED
     finally:
         await shop.close()
