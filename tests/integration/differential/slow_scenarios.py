@@ -12,7 +12,14 @@ from typing import Any
 
 from django.db import connection
 
-from tests.integration.differential.comparison import MYSQL, POSTGRESQL, Scenario, Scenarios
+from tests.integration.differential.comparison import (
+    MYSQL,
+    POSTGRESQL,
+    Difference,
+    Scenario,
+    Scenarios,
+    differs,
+)
 from tests.integration.differential.databases import Database
 from tests.integration.differential.engine_run import (
     CONNECTION,
@@ -44,6 +51,21 @@ WORK = {
 }
 
 
+def records_decision_before_18(run: Any) -> bool:
+    """Return True if the commit must leave the user's role, which fires the deferred triggers."""
+    return run.log_url() == run.main.url and run.main.connection.info.server_version < 180000
+
+
+OPTIONS = {
+    "other_role": {
+        "when": records_decision_before_18,
+        **differs(
+            Difference.ROLE, events=["notifications 1 [parts=0 sold]"], stored="parts=0 sold"
+        ),
+    }
+}
+
+
 def run_statements(statements: list[str], run: Any) -> None:
     def body(*target: Any) -> None:
         for statement in statements:
@@ -70,7 +92,8 @@ def build_scenarios(*ways: str) -> Scenarios:
     scenarios = Scenarios(*ways)
     for kind, work in WORK.items():
         for name, statements in work.items():
-            scenarios.append(Scenario(name, partial(run_statements, statements), ways, kind))
+            program = partial(run_statements, statements)
+            scenarios.append(Scenario(name, program, ways, kind, **OPTIONS.get(name, {})))
     return scenarios
 
 
