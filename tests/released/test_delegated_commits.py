@@ -52,11 +52,16 @@ async def test_release_0_5_0_finishes_ordinary_slow_commit(v0_5_0, database, tmp
     assert query(database, BALANCE) == [(99,)]
 
 
-@pytest.mark.parametrize("statement", [f"{TAKE}; NOTIFY jobs", TAKE], ids=["sent", "not sent"])
+@pytest.mark.parametrize(
+    ("trigger", "statement"),
+    [(None, f"{TAKE}; NOTIFY jobs"), (OVERDRAFT_TRIGGER, TAKE)],
+    ids=["sent", "not sent"],
+)
 async def test_delegated_commit_blocks_rollback_until_newer_recovery(
-    v0_5_0, database, tmp_path, statement
+    v0_5_0, database, tmp_path, trigger, statement
 ):
-    query(database, OVERDRAFT_TRIGGER)
+    if trigger:
+        query(database, trigger)
     log = f"sqlite:///{tmp_path}/log.db"
     accounts = PostgreSQL("accounts", database)
     shop = Coordinator(log, cluster="shop", participants=[accounts])
