@@ -126,6 +126,9 @@ class PostgreSQL(OutageProbe):
         auto_enlist: Make every session and connection of the engine that is used in a transactional
             function join its transaction. They share one connection. With `"strict"`, only the
             changes for which the application calls `commit()` are stored.
+        prepare_slow_transactions: Whether a transaction that uses only this database is prepared
+            if it takes over a second and shows no work that prevents that. With False, a
+            conditional `NOTIFY` commits too, but a failover during a commit can need an operator.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -142,8 +145,15 @@ class PostgreSQL(OutageProbe):
         idle_timeout: float = DEFAULT_IDLE_TIMEOUT,
         configure: Configure | None = None,
         auto_enlist: bool | Literal["strict"] = False,
+        prepare_slow_transactions: bool = True,
     ) -> None:
         self._name = check_name(name)
+        if not isinstance(prepare_slow_transactions, bool):
+            raise ConfigurationError(
+                f"participant {name!r}: prepare_slow_transactions must be True or False, not "
+                f"{prepare_slow_transactions!r}"
+            )
+        self._prepares_slow_transactions = prepare_slow_transactions
         self._factory = create_factory(name, url, configure)
         check_pool_size(name, pool_size)
         self._pool_limits = derive_pool_limits(self._factory.engine, pool_size)
@@ -434,7 +444,9 @@ class PostgreSQL(OutageProbe):
         if open_branch is None:
             return None
         async with open_branch.lock:  # after a failure, the rollback drops the branch
-            return await open_branch.vote_as_last_resource(manager.completer, home)
+            return await open_branch.vote_as_last_resource(
+                manager.completer, home, prefers_prepare=self._prepares_slow_transactions
+            )
 
     async def _ask_as_last_resource(self, branch: Branch, *, commit: bool) -> Verdict:
         return await self._require_open().completer.resolve_last_resource(branch, aborts=not commit)

@@ -38,8 +38,21 @@ FOR EACH ROW EXECUTE FUNCTION report_overdraft()
 """
 
 
-@pytest.mark.parametrize("statement", [TAKE, f"{TAKE} RETURNING 'pg_notify() is only text here'"])
-async def test_release_0_5_0_finishes_ordinary_slow_commit(v0_5_0, database, tmp_path, statement):
+@pytest.mark.parametrize(
+    ("trigger", "statement"),
+    [
+        (None, TAKE),
+        (None, f"{TAKE} RETURNING 'pg_notify() is only text here'"),
+        (None, f"{TAKE}; SELECT pg_notify('overdrafts', '') FROM account WHERE balance < 0"),
+        (OVERDRAFT_TRIGGER, TAKE),
+    ],
+    ids=["plain", "text", "conditional query", "conditional trigger"],
+)
+async def test_release_0_5_0_finishes_ordinary_slow_commit(
+    v0_5_0, database, tmp_path, trigger, statement
+):
+    if trigger:
+        query(database, trigger)
     log = f"sqlite:///{tmp_path}/log.db"
     accounts = PostgreSQL("accounts", database)
     shop = Coordinator(log, cluster="shop", participants=[accounts])
@@ -53,17 +66,15 @@ async def test_release_0_5_0_finishes_ordinary_slow_commit(v0_5_0, database, tmp
 
 
 @pytest.mark.parametrize(
-    ("trigger", "statement"),
-    [(None, f"{TAKE}; NOTIFY jobs"), (OVERDRAFT_TRIGGER, TAKE)],
-    ids=["sent", "not sent"],
+    ("prepares", "statement"),
+    [(True, f"{TAKE}; NOTIFY jobs"), (False, TAKE)],
+    ids=["notification", "option"],
 )
 async def test_delegated_commit_blocks_rollback_until_newer_recovery(
-    v0_5_0, database, tmp_path, trigger, statement
+    v0_5_0, database, tmp_path, prepares, statement
 ):
-    if trigger:
-        query(database, trigger)
     log = f"sqlite:///{tmp_path}/log.db"
-    accounts = PostgreSQL("accounts", database)
+    accounts = PostgreSQL("accounts", database, prepare_slow_transactions=prepares)
     shop = Coordinator(log, cluster="shop", participants=[accounts])
     await shop.open()
     with slow_transactions():

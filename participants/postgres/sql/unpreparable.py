@@ -2,22 +2,23 @@
 
 A failed PREPARE rolls back, and no query reveals a pending NOTIFY, so the evidence comes from the
 text of statements and from the catalog. It selects how a slow transaction commits, and both ways
-are atomic. Without evidence the branch is prepared, which every release can recover.
+are atomic. Work that depends on a condition is no evidence: a branch that may be preparable is
+prepared, because every release can recover it then, also after a failover.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
-from itertools import pairwise
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, dropwhile, pairwise
 
 from ...sql_scanner import cache_by_text, split_statements
 
-_COMMANDS = frozenset(("notify", "listen", "unlisten"))
+_COMMANDS = frozenset(("notify", "listen"))
 _FUNCTIONS = frozenset(("pg_notify", "pg_export_snapshot"))
-_BEFORE_COMMAND = ("", "begin", "then", "else", "loop")
-_AFTER_CASE_RESULT = ("when", "else", "end")
+_BLOCKS = frozenset(("begin", "if", "case", "loop"))
+_JUMPS = frozenset(("return", "exit"))
 _LITERAL = re.compile(r"e?('|\$\w*\$)(.*)\1\s*", re.DOTALL)
 _KEYWORD = re.compile("notify|listen|pg_export_snapshot")
 _CALL = re.compile(r"\b(?:pg_notify|pg_export_snapshot)\s*\(")
@@ -30,37 +31,31 @@ NEEDS_SEARCH = b"""SELECT pg_my_temp_schema() <> 0 OR EXISTS (SELECT FROM pg_for
     OR EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal)"""
 """Much cheaper than `SEARCH`, which matters when overload makes every transaction slow."""
 
-# An AFTER ROW trigger (tgtype & 67 = 1) on a plain table fires only if a row was inserted (4),
-# deleted (8) or updated (16). The counts can include the session's recent transactions, and
-# TRUNCATE (32), which takes the exclusive lock, resets them. A partitioned table's row triggers (1)
-# fire as clones on its partitions, which are internal before PostgreSQL 15.
-# A locked relation without a row in pg_class was dropped by this transaction.
+# A trigger has fired if it has no condition and a row was inserted (tgtype 4), deleted (8) or
+# updated (16). The counts can include the session's recent transactions. A statement on a parent
+# table fires only the row triggers (1) of its children, which are internal before PostgreSQL 15.
+# Creating a temporary table locks its schema, and that lock remains if the table is dropped.
 SEARCH = b"""SELECT * FROM (
 WITH RECURSIVE held AS (
-    SELECT relation, mode FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
-), locked AS (
-    SELECT ARRAY(SELECT relation FROM held WHERE mode = 'RowExclusiveLock') AS written,
-           ARRAY(SELECT relation FROM held WHERE mode = 'AccessExclusiveLock') AS truncated
+    SELECT relation, classid, objid, mode FROM pg_locks WHERE pid = pg_backend_pid()
 ), triggered(name, source) AS (
-    SELECT ''::name, lower(prosrc)
-      FROM locked JOIN pg_trigger ON tgrelid = ANY (written || truncated)
-      JOIN pg_proc ON pg_proc.oid = tgfoid JOIN pg_class ON pg_class.oid = tgrelid
-     WHERE (NOT tgisinternal OR tgparentid <> 0) AND tgenabled <> 'D'
-       AND (tgtype & 1 = 0 OR relkind <> 'p')
-       AND (tgtype & 28 > 0 AND tgrelid = ANY (written)
-            OR tgtype & 32 > 0 AND tgrelid = ANY (truncated))
-       AND (tgtype & 67 <> 1 OR NOT current_setting('track_counts')::bool
-            OR relkind <> 'r' OR tgrelid = ANY (truncated)
-            OR tgtype & 4 > 0 AND pg_stat_get_xact_tuples_inserted(tgrelid) > 0
+    SELECT ''::name, lower(prosrc) FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
+     WHERE tgrelid = ANY (ARRAY(SELECT relation FROM held WHERE mode = 'RowExclusiveLock'))
+       AND (NOT tgisinternal OR tgparentid <> 0) AND tgqual IS NULL
+       AND tgenabled IN ('A', CASE current_setting('session_replication_role')
+                              WHEN 'replica' THEN 'R'::"char" ELSE 'O' END)
+       AND (tgtype & 1 > 0 OR NOT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = tgrelid))
+       AND (tgtype & 4 > 0 AND pg_stat_get_xact_tuples_inserted(tgrelid) > 0
             OR tgtype & 8 > 0 AND pg_stat_get_xact_tuples_deleted(tgrelid) > 0
-            OR tgtype & 16 > 0 AND pg_stat_get_xact_tuples_updated(tgrelid) > 0)
+            OR tgtype & 16 > 0 AND pg_stat_get_xact_tuples_updated(tgrelid) > 0
+               AND cardinality(tgattr::int2[]) = 0)
     UNION
     SELECT proname, lower(prosrc) FROM triggered JOIN pg_proc ON proname = ANY (ARRAY(
         SELECT (regexp_matches(source, '([[:alnum:]_]+)[[:space:]]*[(]', 'g'))[1]::name))
 )
-SELECT pg_my_temp_schema() <> 0 AND EXISTS (
-           SELECT FROM held LEFT JOIN pg_class ON pg_class.oid = relation
-            WHERE coalesce(relpersistence, 't') = 't')
+SELECT EXISTS (SELECT FROM held JOIN pg_class ON pg_class.oid = relation WHERE relpersistence = 't')
+    OR EXISTS (SELECT FROM held
+                WHERE classid = 'pg_namespace'::regclass AND objid = pg_my_temp_schema())
     OR EXISTS (SELECT FROM held JOIN pg_foreign_table ON ftrelid = relation
                  JOIN pg_foreign_server AS server ON server.oid = ftserver
                  JOIN pg_foreign_data_wrapper AS wrapper ON wrapper.oid = srvfdw
@@ -77,19 +72,13 @@ trigger's own function has an empty name.
 
 @cache_by_text
 def prevents_prepare(text: str) -> bool:
-    """Return True if a query notifies, listens or exports a snapshot."""
+    """Return True if a query always notifies, listens or exports a snapshot."""
     lowered = text.lower()
     if not _KEYWORD.search(lowered):
         return False
     is_brief = not _CALL.search(lowered)
-    for tokens in split_statements(text, "postgresql", standard_strings=True, is_brief=is_brief):
-        if tokens[:1] == ["do"]:
-            calls = {call for token in tokens for call in _find_calls_in_body(_unquote(token))}
-        else:
-            calls = _find_calls(tokens)
-        if not _COMMANDS.isdisjoint(tokens[:1]) or not _FUNCTIONS.isdisjoint(calls):
-            return True
-    return False
+    statements = split_statements(text, "postgresql", standard_strings=True, is_brief=is_brief)
+    return any(not _FUNCTIONS.isdisjoint(_find_calls(tokens)) for tokens in statements)
 
 
 def parse_search(row: Sequence[str | None]) -> bool:
@@ -106,28 +95,63 @@ def parse_search(row: Sequence[str | None]) -> bool:
         if not _FUNCTIONS.isdisjoint(calls):
             return True
         for name in calls:
-            pending += bodies.pop(name, ())
+            # With several functions of one name, it is unknown which was called.
+            if len(candidates := bodies.pop(name, [])) == 1:
+                pending += candidates
     return False
 
 
-def _find_calls(tokens: list[str]) -> set[str]:
-    return {name.strip('"') for name, after in pairwise(tokens) if after == "("}
+def _find_calls(tokens: list[str]) -> frozenset[str]:
+    """Return functions that a statement always calls. NOTIFY and LISTEN count as `pg_notify`."""
+    match tokens:
+        case [command, *rest] if command in _COMMANDS and rest[:1] not in (["="], ["."]):
+            return frozenset(["pg_notify"])
+        case ["do", *rest]:
+            return frozenset().union(*(_find_calls_in_body(_unquote(token)) for token in rest))
+        case ["execute", "format", "(", literal, *_] | ["execute", literal, *_]:
+            return _find_calls_in_body(_unquote(literal))
+        case ["select" | "perform", _, ".", name, "(", *rest] if _ends_after_arguments(rest):
+            return frozenset([name.strip('"')])
+        case ["select" | "perform", name, "(", *rest] if _ends_after_arguments(rest):
+            return frozenset([name.strip('"')])
+    return frozenset()
+
+
+def _ends_after_arguments(tokens: list[str]) -> bool:
+    """Return True if at most an alias follows the parenthesis that ends a call's arguments."""
+    depths = accumulate((token == "(") - (token == ")") for token in tokens)
+    for position, depth in enumerate(depths):
+        if depth < 0:
+            rest = tokens[position + 1 :]
+            return not rest or rest[:-1] == ["as"]
+    return False
 
 
 @cache_by_text
 def _find_calls_in_body(body: str) -> frozenset[str]:
-    """Return the functions that PL/pgSQL or SQL calls. NOTIFY counts as a call of `pg_notify`."""
-    calls: set[str] = set()
+    """Return functions that a body in PL/pgSQL or SQL always calls."""
+    return frozenset().union(*map(_find_calls, _find_unconditional_statements(body)))
+
+
+def _find_unconditional_statements(body: str) -> Iterator[list[str]]:
+    """Yield the statements outside branches and loops, up to the first that may skip the rest."""
+    blocks: list[str] = []
+    is_declaration = False
     for tokens in split_statements(body, "postgresql", standard_strings=True):
-        calls |= _find_calls(tokens)
-        for before, word, after in zip(["", *tokens], tokens, [*tokens[1:], ""], strict=False):
-            if word == "notify" and before in _BEFORE_COMMAND and after not in _AFTER_CASE_RESULT:
-                calls.add("pg_notify")
-        if "execute" in tokens:
-            # The first literal begins the command. Later ones may be its values.
-            literals = filter(None, map(_unquote, tokens[tokens.index("execute") :]))
-            calls |= _find_calls_in_body(next(literals, ""))
-    return frozenset(calls)
+        statement = list(dropwhile(lambda token: token == "begin", tokens))
+        if statement[:1] == ["exception"] or not _JUMPS.isdisjoint(statement):
+            return
+        if "declare" in tokens or "begin" in tokens:
+            is_declaration = "declare" in tokens
+        if not is_declaration and all(block == "begin" for block in blocks):
+            yield statement
+        # The keyword in END IF, END CASE and END LOOP opens nothing.
+        words = ["end"] if tokens[:1] == ["end"] else tokens
+        for before, word in pairwise(["", *words]):
+            if word in _BLOCKS:
+                blocks.append(word)
+            elif word == "end" and before != "." and blocks:
+                blocks.pop()
 
 
 def _unquote(token: str) -> str:

@@ -269,11 +269,16 @@ class PostgresBranch:
             await self._connection.release()
 
     async def vote_as_last_resource(
-        self, completer: PostgresBranchCompleter, location: LogLocation | None
+        self,
+        completer: PostgresBranchCompleter,
+        location: LogLocation | None,
+        *,
+        prefers_prepare: bool,
     ) -> Vote | None:
         """Stay open for `commit_one_phase`, or return None if `prepare` must follow.
 
-        Only a writer stays open, if it can neither prepare nor record the decision at `location`.
+        Only a writer stays open, if it cannot record the decision at `location`. With
+        `prefers_prepare`, it must also have work that cannot be prepared.
         """
         try:
             session = self._connection.end_for_commit()
@@ -286,7 +291,7 @@ class PostgresBranch:
                 return None
             if location and await self._can_record_decision(session, location):
                 return None
-            if not await self._has_unpreparable_work(session, state):
+            if prefers_prepare and not await self._has_unpreparable_work(session, state):
                 self._has_declined_delegation = True
                 return None
             server = session.server_info
@@ -310,11 +315,11 @@ class PostgresBranch:
         return Vote(VoteKind.PREPARED, token.encode())
 
     async def _has_unpreparable_work(self, session: AnySession, state: PrecommitState) -> bool:
-        """Return True if PREPARE would probably fail. May raise `BranchRejected`."""
+        """Return True if PREPARE would fail. May raise `BranchRejected`."""
         sender = session if isinstance(session, DriverSession) else self.managed
         if sender is not None and sender._has_unpreparable_statement:
             return True
-        if state.has_cursors or self._checker.has_missed_unpreparable:
+        if state.has_cursors:
             return True
         reply = await session.execute(unpreparable.BEGIN_SEARCH, self._commit_timeout)
         if reply.succeeded:
@@ -772,9 +777,7 @@ class PostgresBranch:
                 self.in_doubt = VolatileXid.from_server(int(reply.rows[0][1] or 0), server_info)
             vote = votes.no_vote(self._name, self.xid, reply)
             if self._has_declined_delegation and votes.prepare_error_hint(reply):
-                self._checker.has_missed_unpreparable = True
-                reason = f"{self._name}: {reply}: retry, and it commits without PREPARE"
-                return Vote(VoteKind.ABORTED, reason=reason, retryable=True)
+                return Vote(VoteKind.ABORTED, reason=f"{vote.reason}. {votes.SLOW_PREPARE_HINT}")
             return vote
         if response is ResponseClass.UNEXPECTED:
             raise ProtocolError(f"{self._name} answered PREPARE of {self.xid}: {reply}")

@@ -50,6 +50,10 @@ from ..sql.statements import UNCONFIRMED, PostgresBranchToken, PostgresServerInf
 
 logger = logging.getLogger("syncpoint.postgres")
 
+SLOW_PREPARE_HINT = (
+    "This transaction was prepared only because it took over a second: to commit such work at any "
+    "duration, give the participant prepare_slow_transactions=False"
+)
 _ONE_PHASE_HINT = "do that work in a transaction without other participants or an idempotency key"
 _TEMP_TABLE_HINT = (
     "a function or trigger may have used the temporary one. Hand the rows over as arrays "
@@ -94,8 +98,6 @@ class PrecommitChecker:
         self._identify = identify
         self.has_seen_other_role = False
         """True once a branch has reached the fast path in another role than the login role."""
-        self.has_missed_unpreparable = False
-        """True once PREPARE has rejected a slow branch's work that `unpreparable` did not find."""
         self.expected_log: LogLocation | None = None
         """The log that the next branch will probably write its decision to, as the last one did.
 

@@ -111,6 +111,9 @@ class EngineRun(Run):
         self.options = options
         self._attempts = 1
 
+    def participant_options(self) -> dict[str, Any]:
+        return {}
+
     @contextmanager
     def opened(self) -> Iterator[None]:
         (driver, way, _), options = self.setup, self.options
@@ -125,7 +128,8 @@ class EngineRun(Run):
             if not self.is_plain:
                 source = self.given if way in ENGINES else self.main.url
                 mode = "strict" if way == STRICT else way == AUTO
-                main = (MySQL if self.is_mysql else PostgreSQL)("main", source, auto_enlist=mode)
+                kind = MySQL if self.is_mysql else PostgreSQL
+                main = kind("main", source, auto_enlist=mode, **self.participant_options())
                 both = [main, PostgreSQL("audit", self.audit.url)][: 1 + self.is_audited]
                 self.coordinator = Coordinator(self.log_url(), cluster="shop", participants=both)
                 self.participants = [each if self.is_async else each.blocking for each in both]

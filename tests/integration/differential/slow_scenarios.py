@@ -21,13 +21,7 @@ from tests.integration.differential.comparison import (
     differs,
 )
 from tests.integration.differential.databases import Database
-from tests.integration.differential.engine_run import (
-    CONNECTION,
-    DRIVERS,
-    ENLIST_DRIVER,
-    SESSIONS,
-    execute,
-)
+from tests.integration.differential.engine_run import CONNECTION, DRIVERS, SESSIONS, execute
 from tests.support.coordinator.slow_transactions import slow_transactions
 
 TAKE = "UPDATE item SET quantity = quantity - 1 WHERE name = 'bolt'"
@@ -80,9 +74,6 @@ def run_statements(statements: list[str], run: Any) -> None:
     received: list[object] = []
     run.main.connection.add_notify_handler(received.append)
     run.cleanup.callback(run.main.connection.remove_notify_handler, received.append)
-    if run.setup.way == ENLIST_DRIVER and run.setup.driver in ("asyncpg", "psycopg2"):
-        # Their statements are not seen, so the process learns from its first rejected PREPARE.
-        run._attempts = 2 if statements == [TAKE, NOTIFY] else 1
     run.call(body)
     run.main.query(NOTIFY)  # its own notification arrives after any earlier one
     run.note("notifications", len(received) - 1)

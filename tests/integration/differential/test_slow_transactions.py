@@ -9,7 +9,13 @@ from functools import partial
 import pytest
 
 from tests.integration.differential.comparison import Scenario, Setup
-from tests.integration.differential.engine_run import SETUPS, STRICT, EngineRun, run_both
+from tests.integration.differential.engine_run import (
+    ENLIST_DRIVER,
+    SETUPS,
+    STRICT,
+    EngineRun,
+    run_both,
+)
 from tests.integration.differential.slow_scenarios import SCENARIOS, TAKE, run_statements
 from tests.support.coordinator.slow_transactions import slow_transactions
 from tests.support.marks import long_except
@@ -31,6 +37,13 @@ SAMPLE = [
 ]
 
 
+class SeparateLogRun(EngineRun):
+    def participant_options(self) -> dict[str, bool]:
+        if self.setup.way == ENLIST_DRIVER and self.setup.driver in ("asyncpg", "psycopg2"):
+            return {"prepare_slow_transactions": False}  # Syncpoint cannot see their statements
+        return {}
+
+
 class ColocatedRun(EngineRun):
     def log_url(self) -> str:
         return self.main.url
@@ -43,7 +56,7 @@ def test_slow_transaction_behaves_as_plain_one(databases, setup: Setup) -> None:
     scenarios = [each for each in SCENARIOS if each.applies_to(setup)]
     both = databases(setup.kind)
     with slow_transactions():
-        found = run_both(scenarios, setup, both)
+        found = run_both(scenarios, setup, both, SeparateLogRun)
         if setup.kind == "postgresql":
             found += run_both(scenarios, setup, both, ColocatedRun)
     assert not found, "\n".join(found)

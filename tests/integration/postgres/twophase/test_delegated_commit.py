@@ -12,7 +12,14 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 from rich.progress import Progress
 
-from syncpoint import Coordinator, LogUnavailable, Status, TransactionAborted, TransactionError
+from syncpoint import (
+    ConfigurationError,
+    Coordinator,
+    LogUnavailable,
+    Status,
+    TransactionAborted,
+    TransactionError,
+)
 from syncpoint._operations.admin.backup import Backup
 from syncpoint._operations.admin.resolve import ResolveRejected, parse_order, resolve
 from syncpoint._operations.admin.rollback import find_blockers
@@ -40,8 +47,8 @@ BLOCKED = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'advisory'"
 class Shop:
     """A process with one database. `id` is that of its latest transaction."""
 
-    def __init__(self, database: str, log: Path | str) -> None:
-        self.accounts = PostgreSQL("accounts", database)
+    def __init__(self, database: str, log: Path | str, **options) -> None:
+        self.accounts = PostgreSQL("accounts", database, **options)
         url = log if isinstance(log, str) else f"sqlite:///{log}/log.db"
         self.coordinator = Coordinator(
             url, cluster="shop", participants=[self.accounts], settings=QUICK
@@ -127,6 +134,15 @@ CREATE TABLE cache (n int); CREATE TABLE event (n int) PARTITION BY LIST (n);
 CREATE TABLE other_event PARTITION OF event DEFAULT;
 CREATE TRIGGER on_clear AFTER TRUNCATE ON cache EXECUTE FUNCTION on_job();
 CREATE TRIGGER on_event AFTER INSERT ON event FOR EACH ROW EXECUTE FUNCTION on_job();
+CREATE TRIGGER on_direct_delete AFTER DELETE ON other_event EXECUTE FUNCTION on_job();
+CREATE TABLE stock (n int, price int); INSERT INTO stock VALUES (1, 1);
+CREATE TRIGGER on_large AFTER INSERT ON stock FOR EACH ROW WHEN (NEW.n > 9)
+    EXECUTE FUNCTION on_job();
+CREATE TRIGGER on_price AFTER UPDATE OF price ON stock FOR EACH ROW EXECUTE FUNCTION on_job();
+CREATE TABLE task (n int); INSERT INTO task VALUES (1); INSERT INTO event VALUES (2), (2);
+CREATE TRIGGER on_task BEFORE INSERT ON task EXECUTE FUNCTION on_job();
+CREATE FUNCTION alert(int) RETURNS void LANGUAGE sql AS 'NOTIFY jobs';
+CREATE FUNCTION alert(text) RETURNS void LANGUAGE sql AS 'SELECT';
 CREATE EXTENSION file_fdw; CREATE SERVER files FOREIGN DATA WRAPPER file_fdw;
 CREATE FOREIGN TABLE import (n text) SERVER files OPTIONS (filename 'PG_VERSION');
 CREATE EXTENSION postgres_fdw; CREATE SERVER remote FOREIGN DATA WRAPPER postgres_fdw
@@ -149,34 +165,60 @@ PREPARABLE = [
     "DO $$ BEGIN RAISE DEBUG 'pg_notify()'; END $$",
     "CREATE TABLE draft (n int); DROP TABLE draft",
     "SET LOCAL ROLE clerk",
+    "INSERT INTO stock VALUES (1, 1)",
+    "UPDATE stock SET n = 2",
+    "UPDATE task SET n = 2",
+    "DELETE FROM event WHERE n = 2",
+    "LOCK TABLE cache",
+    "SET LOCAL session_replication_role = replica; INSERT INTO job VALUES (1)",
+    "UNLISTEN jobs",
+    "SELECT pg_notify('jobs', '') FROM task WHERE n < 0",
+    "SELECT CASE WHEN false THEN pg_notify('jobs', '') END",
+    "DELETE FROM task WHERE n < 0 RETURNING pg_notify('jobs', '')",
+    "DO $$ BEGIN IF false THEN NOTIFY jobs; END IF; END $$",
 ]
 UNPREPARABLE = [
     "/* wake */ notify jobs",
     "SELECT pg_catalog.pg_notify('jobs', '')",
     "SELECT pg_export_snapshot()",
     "DO $$ BEGIN PERFORM pg_notify('jobs', ''); END $$",
-    "INSERT INTO cache VALUES (1) RETURNING pg_notify('jobs', '')",
+    "SELECT pg_notify('jobs', (SELECT count(*) FROM job WHERE n > 0)::text) AS pg_notify_1",
     "LISTEN jobs",
     "DO $$ BEGIN NOTIFY jobs; END $$",
     "INSERT INTO job VALUES (1)",
     "INSERT INTO mail VALUES (1)",
     "INSERT INTO event VALUES (1)",
     "INSERT INTO other_event VALUES (1)",
-    "INSERT INTO event VALUES (1); TRUNCATE event",
-    "TRUNCATE cache",
+    "INSERT INTO task VALUES (1)",
     "CREATE TEMPORARY TABLE draft (n int)",
     "CREATE TEMPORARY TABLE draft (n int); DROP TABLE draft",
     "DECLARE held CURSOR WITH HOLD FOR SELECT 1",
     "SELECT * FROM remote_job",
 ]
+UNRECOGNIZED = [
+    "SELECT wake()",
+    "SELECT pg_advisory_lock(8), pg_advisory_xact_lock(8)",
+    "INSERT INTO stock VALUES (10, 1)",
+    "UPDATE stock SET price = 2",
+    "INSERT INTO cache VALUES (1) RETURNING pg_notify('jobs', '')",
+    "DO $$ BEGIN IF true THEN NOTIFY jobs; END IF; END $$",
+    "INSERT INTO event VALUES (1); TRUNCATE event",
+    "TRUNCATE cache",
+]
 
 
 @pytest.fixture(scope="module")
-def queue_database() -> Iterator[str]:
+def queue_schema() -> Iterator[str]:
     with PrivateServer() as server:
         database = clean_database(server)
         query(database, SCHEMA.format(**conninfo_to_dict(database)))
         yield database
+
+
+@pytest.fixture
+def queue_database(queue_schema: str) -> str:
+    query(queue_schema, "UPDATE account SET balance = 100")
+    return queue_schema
 
 
 @pytest.mark.parametrize("statement", PREPARABLE + UNPREPARABLE)
@@ -198,22 +240,40 @@ SILENT_TRIGGERS = [
     "EXECUTE format('SELECT %L', 'Notify admin');",
     "UPDATE audited SET notify =NULL;",
     "PERFORM CASE WHEN true THEN notify ELSE notify END, 1 FROM audited;",
+    "IF false THEN NOTIFY jobs; END IF;",
+    "IF true THEN NULL; ELSE NULL; PERFORM wake(); END IF;",
+    "IF false THEN IF true THEN NULL; END IF; NOTIFY jobs; END IF;",
+    "IF false THEN PERFORM CASE WHEN true THEN 1 END, NEW.end; NOTIFY jobs; END IF;",
+    "IF false THEN BEGIN NULL; END; NOTIFY jobs; END IF;",
+    "CASE TG_OP WHEN 'INSERT' THEN NULL; ELSE NULL; NOTIFY jobs; END CASE;",
+    "FOR n IN 1..0 LOOP NULL; NOTIFY jobs; END LOOP;",
+    "WHILE CASE WHEN true THEN false END LOOP NULL; NOTIFY jobs; END LOOP;",
+    "IF true THEN RETURN NULL; END IF; NOTIFY jobs;",
+    "<<early>> BEGIN EXIT early; NOTIFY jobs; END;",
+    "BEGIN NULL; EXCEPTION WHEN OTHERS THEN NULL; NOTIFY jobs; END;",
+    "PERFORM wake() WHERE false;",
+    "PERFORM alert('text'::text);",
+    "DECLARE notify int; BEGIN notify := 1; END;",
+    "DECLARE n int; listen bool; BEGIN NULL; END;",
 ]
 NOTIFYING_TRIGGERS = [
-    "IF true THEN NOTIFY jobs, 'new'; END IF;",
+    "NOTIFY jobs, 'new';",
+    "IF TG_OP = 'DELETE' THEN NULL; ELSE NULL; END IF; PERFORM pg_notify('jobs', TG_OP);",
+    "FOR n IN 1..2 LOOP NULL; END LOOP; BEGIN NOTIFY jobs; END;",
+    "PERFORM pg_notify('jobs', CASE WHEN true THEN 'a' END);",
     "EXECUTE format('NOTIFY %I, %L', TG_TABLE_NAME, TG_OP);",
     "EXECUTE 'NOTIFY ' || quote_ident(TG_NAME);",
     "EXECUTE $sql$SELECT wake()$sql$;",
     r"RAISE DEBUG E'can\'t --'; PERFORM wake();",
-    """PERFORM $text$--$text$ AS "it's", pg_notify('jobs', '');""",
+    """PERFORM $text$--$text$ AS "it's"; PERFORM pg_notify('jobs', '');""",
 ]
 
 
 @pytest.mark.parametrize("body", SILENT_TRIGGERS + NOTIFYING_TRIGGERS)
-async def test_trigger_that_only_mentions_notify_is_prepared(queue_database, tmp_path, body):
+async def test_only_trigger_that_always_notifies_counts(queue_database, tmp_path, body):
     query(
         queue_database,
-        f"""DROP TABLE IF EXISTS note; CREATE TABLE note (n int);
+        f"""DROP TABLE IF EXISTS note; CREATE TABLE note (n int, "end" int);
         CREATE OR REPLACE FUNCTION on_note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
             {body}
             RETURN NULL;
@@ -226,17 +286,32 @@ async def test_trigger_that_only_mentions_notify_is_prepared(queue_database, tmp
         assert await shop.was_delegated() is (body in NOTIFYING_TRIGGERS)
 
 
-@pytest.mark.parametrize(
-    "statement", ["SELECT wake()", "SELECT pg_advisory_lock(8), pg_advisory_xact_lock(8)"]
-)
-async def test_unrecognized_work_commits_on_retry(queue_database, tmp_path, statement) -> None:
+async def test_dropped_table_is_not_taken_for_a_temporary_one(queue_database, tmp_path) -> None:
+    shop = Shop(queue_database, tmp_path, pool_size=1)
+    async with shop.coordinator:
+        await shop.run("CREATE TEMPORARY TABLE draft (n int) ON COMMIT DROP")
+        await shop.run("CREATE TABLE draft (n int); DROP TABLE draft")
+        assert not await shop.was_delegated()
+
+
+@pytest.mark.parametrize("statement", UNRECOGNIZED)
+async def test_unrecognized_work_needs_the_option(queue_database, tmp_path, statement) -> None:
     shop = Shop(queue_database, tmp_path)
     async with shop.coordinator:
-        with pytest.raises(TransactionAborted, match="retry") as aborted:
+        with pytest.raises(TransactionAborted, match="prepare_slow_transactions=False") as aborted:
             await shop.run(TAKE, statement)
-        assert aborted.value.retryable
+        assert not aborted.value.retryable
+        await shop.run(TAKE)
+        assert not await shop.was_delegated()
+    shop = Shop(queue_database, tmp_path, prepare_slow_transactions=False)
+    async with shop.coordinator:
         await shop.run(TAKE, statement)
         assert await shop.was_delegated()
+
+
+def test_option_must_be_a_boolean() -> None:
+    with pytest.raises(ConfigurationError, match="must be True or False, not 'false'"):
+        PostgreSQL("accounts", "postgresql://127.0.0.1/shop", prepare_slow_transactions="false")
 
 
 async def test_other_role_still_commits_with_its_decision(database) -> None:
