@@ -856,7 +856,7 @@ def _build_participant(participant: ParticipantConfig, directory: Path) -> Any:
                 f"[{prefix}]"
             )
     options = {
-        key: _coerce_number(f"{prefix}.{key}", value, signature.parameters.get(key))
+        key: _coerce_option(f"{prefix}.{key}", value, signature.parameters.get(key))
         for key, value in participant.options.items()
     }
     if isinstance(reference := options.get("partitioner"), str) and ":" in reference:
@@ -867,9 +867,12 @@ def _build_participant(participant: ParticipantConfig, directory: Path) -> Any:
         raise ConfigurationError(f"{prefix}: {error}") from error
 
 
-def _coerce_number(field: str, value: Any, parameter: inspect.Parameter | None) -> Any:
-    """Convert a string for a numeric parameter, if possible. The adapter validates the value."""
+def _coerce_option(field: str, value: Any, parameter: inspect.Parameter | None) -> Any:
+    """Convert a string for a number or a boolean, if possible. The adapter validates the value."""
     annotation = "" if parameter is None else str(parameter.annotation)
+    types = annotation.split(" | ")
+    if "bool" in types and "str" not in types and isinstance(value, str):
+        return {"true": True, "false": False}.get(value.lower(), value)
     kind = {"int": int, "float": float}.get(annotation.removesuffix(" | None"))
     if kind is not None and isinstance(value, bool):  # bool is a subclass of int
         raise ConfigurationError(f"{field} is {value!r}: give a number")

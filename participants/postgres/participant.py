@@ -127,7 +127,7 @@ class PostgreSQL(OutageProbe):
             function join its transaction. They share one connection. With `"strict"`, only the
             changes for which the application calls `commit()` are stored.
         prepare_slow_transactions: Whether a transaction that uses only this database is prepared
-            if it takes over a second and shows no work that prevents that. With False, a
+            if it takes over a second and shows no work that prevents that. If false, a
             conditional `NOTIFY` commits too, but a failover during a commit can need an operator.
 
     Raises:

@@ -11,13 +11,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
-from itertools import accumulate, dropwhile, pairwise
+from itertools import accumulate, pairwise
 
 from ...sql_scanner import cache_by_text, split_statements
 
 _COMMANDS = frozenset(("notify", "listen"))
 _FUNCTIONS = frozenset(("pg_notify", "pg_export_snapshot"))
-_BLOCKS = frozenset(("begin", "if", "case", "loop"))
+_BRANCHES = frozenset(("if", "case", "loop"))
 _JUMPS = frozenset(("return", "exit"))
 _LITERAL = re.compile(r"e?('|\$\w*\$)(.*)\1\s*", re.DOTALL)
 _KEYWORD = re.compile("notify|listen|pg_export_snapshot")
@@ -31,24 +31,28 @@ NEEDS_SEARCH = b"""SELECT pg_my_temp_schema() <> 0 OR EXISTS (SELECT FROM pg_for
     OR EXISTS (SELECT FROM pg_trigger WHERE NOT tgisinternal)"""
 """Much cheaper than `SEARCH`, which matters when overload makes every transaction slow."""
 
-# A trigger has fired if it has no condition and a row was inserted (tgtype 4), deleted (8) or
-# updated (16). The counts can include the session's recent transactions. A statement on a parent
-# table fires only the row triggers (1) of its children, which are internal before PostgreSQL 15.
+# The counts of inserted (tgtype 4), deleted (8) and updated (16) rows can include the session's
+# recent transactions and undone savepoints. So a trigger is taken to have fired only if it has no
+# condition and covers every kind of change that was counted. A statement on a parent table fires
+# only the row triggers (1) of its children, which are internal before PostgreSQL 15.
 # Creating a temporary table locks its schema, and that lock remains if the table is dropped.
+# A foreign partition can be locked without being read.
 SEARCH = b"""SELECT * FROM (
 WITH RECURSIVE held AS (
     SELECT relation, classid, objid, mode FROM pg_locks WHERE pid = pg_backend_pid()
 ), triggered(name, source) AS (
-    SELECT ''::name, lower(prosrc) FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
+    SELECT ''::name, lower(prosrc) FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid,
+           LATERAL (SELECT 4 * (pg_stat_get_xact_tuples_inserted(tgrelid) > 0)::int
+                         + 8 * (pg_stat_get_xact_tuples_deleted(tgrelid) > 0)::int
+                         + 16 * (pg_stat_get_xact_tuples_updated(tgrelid) > 0)::int
+                   ) AS counted(events)
      WHERE tgrelid = ANY (ARRAY(SELECT relation FROM held WHERE mode = 'RowExclusiveLock'))
        AND (NOT tgisinternal OR tgparentid <> 0) AND tgqual IS NULL
        AND tgenabled IN ('A', CASE current_setting('session_replication_role')
                               WHEN 'replica' THEN 'R'::"char" ELSE 'O' END)
        AND (tgtype & 1 > 0 OR NOT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = tgrelid))
-       AND (tgtype & 4 > 0 AND pg_stat_get_xact_tuples_inserted(tgrelid) > 0
-            OR tgtype & 8 > 0 AND pg_stat_get_xact_tuples_deleted(tgrelid) > 0
-            OR tgtype & 16 > 0 AND pg_stat_get_xact_tuples_updated(tgrelid) > 0
-               AND cardinality(tgattr::int2[]) = 0)
+       AND events > 0 AND tgtype & events = events
+       AND (events & 16 = 0 OR cardinality(tgattr::int2[]) = 0)
     UNION
     SELECT proname, lower(prosrc) FROM triggered JOIN pg_proc ON proname = ANY (ARRAY(
         SELECT (regexp_matches(source, '([[:alnum:]_]+)[[:space:]]*[(]', 'g'))[1]::name))
@@ -59,7 +63,8 @@ SELECT EXISTS (SELECT FROM held JOIN pg_class ON pg_class.oid = relation WHERE r
     OR EXISTS (SELECT FROM held JOIN pg_foreign_table ON ftrelid = relation
                  JOIN pg_foreign_server AS server ON server.oid = ftserver
                  JOIN pg_foreign_data_wrapper AS wrapper ON wrapper.oid = srvfdw
-                WHERE fdwname = 'postgres_fdw'),
+                WHERE fdwname = 'postgres_fdw'
+                  AND NOT EXISTS (SELECT FROM pg_inherits WHERE inhrelid = relation)),
     (SELECT encode(convert_to(json_agg(json_build_array(name, source))::text, 'UTF8'), 'hex')
        FROM triggered HAVING bool_or(source ~ 'notify'))
 ) AS search"""
@@ -138,19 +143,22 @@ def _find_unconditional_statements(body: str) -> Iterator[list[str]]:
     blocks: list[str] = []
     is_declaration = False
     for tokens in split_statements(body, "postgresql", standard_strings=True):
-        statement = list(dropwhile(lambda token: token == "begin", tokens))
-        if statement[:1] == ["exception"] or not _JUMPS.isdisjoint(statement):
+        statement = tokens
+        for position, word in enumerate(tokens):
+            if word in ("declare", "begin"):
+                is_declaration = word == "declare"
+                statement = tokens[position + 1 :]
+        if "exception" in (tokens[:1] + statement[:1]) or not _JUMPS.isdisjoint(tokens):
             return
-        if "declare" in tokens or "begin" in tokens:
-            is_declaration = "declare" in tokens
-        if not is_declaration and all(block == "begin" for block in blocks):
+        start = tokens[: len(tokens) - len(statement)]
+        if not is_declaration and _BRANCHES.isdisjoint([*blocks, *start]):
             yield statement
         # The keyword in END IF, END CASE and END LOOP opens nothing.
         words = ["end"] if tokens[:1] == ["end"] else tokens
         for before, word in pairwise(["", *words]):
-            if word in _BLOCKS:
+            if word == "begin" or word in _BRANCHES:
                 blocks.append(word)
-            elif word == "end" and before != "." and blocks:
+            elif word == "end" and before not in (".", "as") and blocks:
                 blocks.pop()
 
 

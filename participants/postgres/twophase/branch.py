@@ -777,7 +777,8 @@ class PostgresBranch:
                 self.in_doubt = VolatileXid.from_server(int(reply.rows[0][1] or 0), server_info)
             vote = votes.no_vote(self._name, self.xid, reply)
             if self._has_declined_delegation and votes.prepare_error_hint(reply):
-                return Vote(VoteKind.ABORTED, reason=f"{vote.reason}. {votes.SLOW_PREPARE_HINT}")
+                reason = f"{self._name}: {reply}: {votes.SLOW_PREPARE_HINT}"
+                return Vote(VoteKind.ABORTED, reason=reason)
             return vote
         if response is ResponseClass.UNEXPECTED:
             raise ProtocolError(f"{self._name} answered PREPARE of {self.xid}: {reply}")

@@ -51,7 +51,7 @@ from ..sql.statements import UNCONFIRMED, PostgresBranchToken, PostgresServerInf
 logger = logging.getLogger("syncpoint.postgres")
 
 SLOW_PREPARE_HINT = (
-    "This transaction was prepared only because it took over a second: to commit such work at any "
+    "the transaction was prepared only because it took over a second. To commit such work at any "
     "duration, give the participant prepare_slow_transactions=False"
 )
 _ONE_PHASE_HINT = "do that work in a transaction without other participants or an idempotency key"

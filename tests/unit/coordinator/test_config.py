@@ -119,6 +119,16 @@ def test_numbers_may_come_from_the_environment(
     assert load_error(file).endswith("serve.port is 'http': give a whole number")
 
 
+@pytest.mark.parametrize(("text", "expected"), [("false", False), ("True", True)])
+def test_booleans_may_come_from_the_environment(tmp_path, monkeypatch, text, expected) -> None:
+    file = write(tmp_path, ACCOUNTS, 'prepare_slow_transactions = "${PREPARES}"')
+    monkeypatch.setenv("PREPARES", text)
+    accounts = Coordinator.from_config(file).participant("accounts")
+    assert accounts._prepares_slow_transactions is expected
+    monkeypatch.setenv("PREPARES", "off")
+    assert load_error(file).endswith("must be True or False, not 'off'")
+
+
 TOP = 'cluster = "shop"\nlog = "memory:"\n'
 ACCOUNTS = '[participants.accounts]\nkind = "postgresql"\nurl = "postgresql://app@db1/accounts"\n'
 

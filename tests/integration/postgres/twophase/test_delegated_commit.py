@@ -149,6 +149,8 @@ CREATE EXTENSION postgres_fdw; CREATE SERVER remote FOREIGN DATA WRAPPER postgre
     OPTIONS (host '{host}', port '{port}', dbname '{dbname}');
 CREATE USER MAPPING FOR PUBLIC SERVER remote OPTIONS (user '{user}', password '{password}');
 CREATE FOREIGN TABLE remote_job (n int) SERVER remote OPTIONS (table_name 'job');
+CREATE TABLE history (n int) PARTITION BY LIST (n);
+CREATE FOREIGN TABLE archive PARTITION OF history FOR VALUES IN (1) SERVER remote;
 CREATE ROLE clerk; REVOKE SELECT ON pg_proc FROM PUBLIC
 """
 PREPARABLE = [
@@ -172,6 +174,8 @@ PREPARABLE = [
     "LOCK TABLE cache",
     "SET LOCAL session_replication_role = replica; INSERT INTO job VALUES (1)",
     "UNLISTEN jobs",
+    "SELECT * FROM history WHERE n = pg_backend_pid() + 1",
+    "SAVEPOINT a; INSERT INTO task VALUES (1); ROLLBACK TO a; UPDATE task SET n = 2",
     "SELECT pg_notify('jobs', '') FROM task WHERE n < 0",
     "SELECT CASE WHEN false THEN pg_notify('jobs', '') END",
     "DELETE FROM task WHERE n < 0 RETURNING pg_notify('jobs', '')",
@@ -251,6 +255,9 @@ SILENT_TRIGGERS = [
     "IF true THEN RETURN NULL; END IF; NOTIFY jobs;",
     "<<early>> BEGIN EXIT early; NOTIFY jobs; END;",
     "BEGIN NULL; EXCEPTION WHEN OTHERS THEN NULL; NOTIFY jobs; END;",
+    "BEGIN NULL; EXCEPTION WHEN OTHERS THEN BEGIN NOTIFY jobs; END; END;",
+    "IF false THEN BEGIN NOTIFY jobs; END; END IF;",
+    "IF false THEN PERFORM 1 AS end; NOTIFY jobs; END IF;",
     "PERFORM wake() WHERE false;",
     "PERFORM alert('text'::text);",
     "DECLARE notify int; BEGIN notify := 1; END;",
@@ -258,6 +265,9 @@ SILENT_TRIGGERS = [
 ]
 NOTIFYING_TRIGGERS = [
     "NOTIFY jobs, 'new';",
+    "DECLARE BEGIN NOTIFY jobs; END;",
+    "<<main>> BEGIN NOTIFY jobs; END;",
+    "DECLARE n int; BEGIN NOTIFY jobs; END;",
     "IF TG_OP = 'DELETE' THEN NULL; ELSE NULL; END IF; PERFORM pg_notify('jobs', TG_OP);",
     "FOR n IN 1..2 LOOP NULL; END LOOP; BEGIN NOTIFY jobs; END;",
     "PERFORM pg_notify('jobs', CASE WHEN true THEN 'a' END);",
@@ -284,6 +294,15 @@ async def test_only_trigger_that_always_notifies_counts(queue_database, tmp_path
     async with shop.coordinator:
         await shop.run("INSERT INTO note VALUES (1)")
         assert await shop.was_delegated() is (body in NOTIFYING_TRIGGERS)
+
+
+async def test_earlier_inserts_are_not_taken_for_its_own(queue_database, tmp_path) -> None:
+    shop = Shop(queue_database, tmp_path, pool_size=1)
+    async with shop.coordinator:
+        for _ in range(3):  # the server flushes its counts at most once a second
+            await shop.run("INSERT INTO job VALUES (1)")
+        await shop.run("UPDATE job SET n = 2")
+        assert not await shop.was_delegated()
 
 
 async def test_dropped_table_is_not_taken_for_a_temporary_one(queue_database, tmp_path) -> None:
