@@ -150,7 +150,9 @@ CREATE EXTENSION postgres_fdw; CREATE SERVER remote FOREIGN DATA WRAPPER postgre
 CREATE USER MAPPING FOR PUBLIC SERVER remote OPTIONS (user '{user}', password '{password}');
 CREATE FOREIGN TABLE remote_job (n int) SERVER remote OPTIONS (table_name 'job');
 CREATE TABLE history (n int) PARTITION BY LIST (n);
-CREATE FOREIGN TABLE archive PARTITION OF history FOR VALUES IN (1) SERVER remote;
+CREATE TABLE recent PARTITION OF history DEFAULT;
+CREATE FOREIGN TABLE archive PARTITION OF history FOR VALUES IN (1)
+    SERVER remote OPTIONS (table_name 'job');
 CREATE ROLE clerk; REVOKE SELECT ON pg_proc FROM PUBLIC
 """
 PREPARABLE = [
