@@ -78,7 +78,6 @@ async def test_slow_commit_is_not_delegated_beside_older_sweeper(
             async with coordinator.transaction() as transaction:
                 connection = await accounts.connection()
                 await connection.execute(TAKE)
-                await connection.execute("SELECT pg_notify('jobs', '') WHERE false")
         record = (await engine.log.read(transaction.id_in_logs)).record
         return record.decision.last_resource is not None
 
@@ -89,7 +88,7 @@ async def test_slow_commit_is_not_delegated_beside_older_sweeper(
 
     async with AsyncExitStack() as running:
         for _ in range(1 if is_elected else HOLDERS):  # the oldest members are elected
-            accounts = PostgreSQL("accounts", database)
+            accounts = PostgreSQL("accounts", database, prepare_slow_transactions=False)
             coordinator = Coordinator(log_url, cluster="shop", participants=[accounts])
             await running.enter_async_context(coordinator)
         engine = coordinator.engine()
