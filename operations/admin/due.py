@@ -6,7 +6,8 @@ Everything is read from the log and the outbox tables, so the measure needs no w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Container, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable
+from functools import partial
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING
 
@@ -102,20 +103,21 @@ def measure_schedule(
 async def measure_schedules_and_outboxes(coordinator: Coordinator) -> list[DueWork]:
     """Read every schedule and outbox. An unreadable one has a `problem` and no count."""
     overdue_after = coordinator.settings.overdue_after
-    reads = [_read_or_explain("schedule", "", _read_schedules(coordinator))]
+    reads = [_read_or_explain("schedule", "", partial(_read_schedules, coordinator))]
     for participant in coordinator.participants:
         if (outbox := getattr(participant, "outbox", None)) is not None:
-            read = _read_outbox(outbox, overdue_after)
+            read = partial(_read_outbox, outbox, overdue_after)
             reads.append(_read_or_explain("outbox", participant.name, read))
     return [work for found in await asyncio.gather(*reads) for work in found]
 
 
 async def _read_or_explain(
-    kind: DueKind, name: str, read: Awaitable[list[DueWork]]
+    kind: DueKind, name: str, read: Callable[[], Awaitable[list[DueWork]]]
 ) -> list[DueWork]:
+    # A coroutine as the argument would never be awaited if this task is cancelled before it starts.
     try:
         async with asyncio.timeout(READ_TIMEOUT):
-            return await read
+            return await read()
     except TransactionError as error:
         problem = one_line(error)
     except TimeoutError:

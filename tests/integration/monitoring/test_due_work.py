@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 from unittest.mock import AsyncMock
 
@@ -141,6 +142,21 @@ async def test_outbox_that_the_role_may_not_read_is_listed_without_an_alert(data
     assert "permission denied" in work.problem
     assert not list(_due_work_alerts([work], ServiceSurvey()))
     assert list(_due_work_alerts([replace(work, monitored=True)], ServiceSurvey()))
+
+
+async def test_cancellation_before_the_reads_start_leaves_no_unawaited_coroutine(recwarn):
+    orders = PostgreSQL("orders", "postgresql://never-opened.invalid/orders")
+    events = Kafka("events", "never-opened.invalid:9092", mode="outbox", outbox=orders)
+    coordinator = Coordinator("memory:", cluster="shop", participants=[orders, events])
+    measuring = asyncio.create_task(due.measure_schedules_and_outboxes(coordinator))
+    await asyncio.sleep(0)  # creates the tasks of the reads, which have not run yet
+    measuring.cancel()
+    await asyncio.wait([measuring])
+    assert measuring.cancelled()
+    del measuring  # its traceback keeps the coroutines alive
+    await asyncio.sleep(0)
+    gc.collect()
+    assert [str(w.message) for w in recwarn if w.category is RuntimeWarning] == []
 
 
 async def test_check_applies_the_same_threshold(database, monkeypatch):
