@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 
 from ...sql_scanner import cache_by_text, split_statements
 
@@ -54,8 +54,11 @@ WITH RECURSIVE held AS (
        AND events > 0 AND tgtype & events = events
        AND (events & 16 = 0 OR cardinality(tgattr::int2[]) = 0)
     UNION
-    SELECT proname, lower(prosrc) FROM triggered JOIN pg_proc ON proname = ANY (ARRAY(
-        SELECT (regexp_matches(source, '([[:alnum:]_]+)[[:space:]]*[(]', 'g'))[1]::name))
+    SELECT proname, lower(prosrc) FROM triggered,
+           LATERAL (SELECT DISTINCT found[1]::name
+                      FROM regexp_matches(source, '([[:alnum:]_]+)[[:space:]]*[(]', 'g') AS found
+                   ) AS called(callee)
+      JOIN pg_proc ON proname = callee
 )
 SELECT EXISTS (SELECT FROM held JOIN pg_class ON pg_class.oid = relation WHERE relpersistence = 't')
     OR EXISTS (SELECT FROM held
@@ -151,7 +154,7 @@ def _find_unconditional_statements(body: str) -> Iterator[list[str]]:
         if "exception" in (tokens[:1] + statement[:1]) or not _JUMPS.isdisjoint(tokens):
             return
         start = tokens[: len(tokens) - len(statement)]
-        if not is_declaration and _BRANCHES.isdisjoint([*blocks, *start]):
+        if not is_declaration and _BRANCHES.isdisjoint(chain(blocks, start)):
             yield statement
         # The keyword in END IF, END CASE and END LOOP opens nothing.
         words = ["end"] if tokens[:1] == ["end"] else tokens

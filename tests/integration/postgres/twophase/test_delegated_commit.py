@@ -26,6 +26,7 @@ from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.participant import ask_last_resource
 from syncpoint.coordinator.runtime import failpoint
+from syncpoint.participants.postgres.sql.unpreparable import SEARCH
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import crash_at, lose_response
 from tests.support.coordinator.slow_transactions import slow_transactions
@@ -296,6 +297,19 @@ async def test_only_trigger_that_always_notifies_counts(queue_database, tmp_path
     async with shop.coordinator:
         await shop.run("INSERT INTO note VALUES (1)")
         assert await shop.was_delegated() is (body in NOTIFYING_TRIGGERS)
+
+
+def test_search_reads_a_function_once_without_indexes(queue_database) -> None:
+    def count_loops(plan) -> int:
+        own = plan["Actual Loops"] if plan["Node Type"] in ("ProjectSet", "Function Scan") else 0
+        return max([own, *map(count_loops, plan.get("Plans", []))])
+
+    with psycopg.connect(queue_database) as connection:
+        connection.execute("SET enable_indexscan = off; SET enable_bitmapscan = off; SET jit = off")
+        connection.execute("INSERT INTO mail VALUES (1)")
+        ((result,),) = connection.execute(b"EXPLAIN (ANALYZE, FORMAT JSON) " + SEARCH).fetchall()
+        connection.rollback()
+    assert count_loops(result[0]["Plan"]) < 10  # pg_proc has thousands of rows
 
 
 async def test_earlier_inserts_are_not_taken_for_its_own(queue_database, tmp_path) -> None:
