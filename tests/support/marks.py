@@ -10,6 +10,11 @@ def long(*values, id=None):
     return pytest.param(*values, id=id, marks=pytest.mark.long)
 
 
+def long_batches(count, size=50):
+    """Return `count` seeds as `long` ranges, so that each test ends well within its timeout."""
+    return [long(range(count)[first : first + size]) for first in range(0, count, size)]
+
+
 def long_except(values, *representatives):
     """Return the values as parameters, with the marker `long` on all but the representatives."""
     assert set(representatives) <= set(values)

@@ -19,7 +19,7 @@ from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.saga.worker.concurrency import limits
 from tests.models.saga_simulation.planting import Bug, planted
-from tests.support.marks import long
+from tests.support.marks import long, long_batches
 from tests.support.virtual_time import VirtualClockLoop
 
 SAGAS = 16
@@ -174,9 +174,9 @@ BUGS = {
 }
 
 
-@pytest.mark.parametrize("seeds", [2, long(200)])
-def test_limit_holds_and_all_sagas_finish(seeds: int) -> None:
-    for seed in range(seeds):
+@pytest.mark.parametrize("seeds", [range(2), *long_batches(200)], ids=str)
+def test_limit_holds_and_all_sagas_finish(seeds: range) -> None:
+    for seed in seeds:
         assert not World(seed).run(), f"seed {seed}"
 
 

@@ -21,7 +21,7 @@ from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.saga.journal import retention
 from syncpoint.saga.worker.discovery import scheduler
 from tests.models.saga_simulation.planting import Bug, planted
-from tests.support.marks import long
+from tests.support.marks import long_batches
 from tests.support.virtual_time import VirtualClockLoop
 
 FAULT_SECONDS = 20
@@ -160,10 +160,9 @@ BUGS = [
 ]
 
 
-@pytest.mark.parametrize("seeds", [3, long(MAX_SEEDS)])
-def test_each_occurrence_starts_once(seeds: int) -> None:
-    worlds = [World(seed) for seed in range(seeds)]
-    assert {seed: found for seed, world in enumerate(worlds) if (found := world.run())} == {}
+@pytest.mark.parametrize("seeds", [range(3), *long_batches(MAX_SEEDS)], ids=str)
+def test_each_occurrence_starts_once(seeds: range) -> None:
+    assert {seed: found for seed in seeds if (found := World(seed).run())} == {}
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
