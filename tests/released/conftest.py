@@ -18,6 +18,7 @@ from tests.released.versions import (
     RELEASE_0_3_0,
     RELEASE_0_4_0,
     RELEASE_0_5_0,
+    RELEASE_0_6_0,
     build_present,
     install_release,
     run,
@@ -60,6 +61,12 @@ def v0_4_0() -> Path:
 def v0_5_0() -> Path:
     """Version 0.5.0."""
     return install_release(RELEASE_0_5_0)
+
+
+@pytest.fixture(scope="session")
+def v0_6_0() -> Path:
+    """Version 0.6.0."""
+    return install_release(RELEASE_0_6_0)
 
 
 @pytest.fixture(scope="session")

@@ -30,12 +30,15 @@ RELEASE_0_4_0 = HERE / "0.4.0"
 """The recorded source, programs, data and manual of release 0.4.0."""
 RELEASE_0_5_0 = HERE / "0.5.0"
 """The recorded source, programs, data and manual of release 0.5.0."""
+RELEASE_0_6_0 = HERE / "0.6.0"
+"""The recorded source, programs, data and manual of release 0.6.0."""
 COMMITS = {
     RELEASE_0_1_0: "76ae34e",
     RELEASE_0_2_0: "2b4df4d",
     RELEASE_0_3_0: "f816617",
     RELEASE_0_4_0: "c0177d7",
     RELEASE_0_5_0: "f2c5215",
+    RELEASE_0_6_0: "039c1f9",
 }
 """The commit of each release, by the directory that records it."""
 DEPENDENCIES = ".dependencies"
