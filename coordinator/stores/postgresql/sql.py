@@ -3,6 +3,31 @@
 A transaction is one or two simple-query messages, which any pooler passes on. A message that begins
 a transaction sets everything it needs, so no setting of the session, role or database matters.
 Values are written in hexadecimal, so they cannot end a string literal. See `Binder`.
+
+The locking rule: a write takes a shared advisory lock on each key that it compares, and an
+exclusive one on each key that it changes. It reads them in a later statement, whose snapshot has
+the work of the previous holders. The one exception is a decision that involves no other key, which
+is the most common write: it inserts its record without an exclusive lock. A lock therefore does not
+prove that a key is absent. **A key that must be absent is inserted and never upserted**, so that
+the primary key rejects the second writer.
+
+    write path        shared locks      exclusive locks   if a key that must be absent exists
+    ----------------  ----------------  ----------------  ------------------------------------
+    put_if_absent     compared, aborts  none              that key is skipped
+    insert_all        compared          changed           unique violation; the client retries
+    begin_write,      compared          changed, or all   unique violation; the client retries
+      apply_changes                     for a range
+    delete            compared          deleted           (inserts nothing)
+    write             compared          new, on request   unique violation; the branch prepares
+    lock, insert      compared          new, on request   unique violation; the branch prepares
+    begin_freeze      none              the given key     (writes nothing)
+    put_and_read      none              none              (compares nothing)
+
+`put_and_read` is outside the rule, and only for the keys of members. A conditional deletion of such
+a key can remove a value that was written after its comparison.
+
+Releases 0.4.0 to 0.6.0 upsert in `insert_all`. An abort locks its key so that they wait for it.
+`tests/integration/overlaps` holds each path open while every other one runs.
 """
 
 from __future__ import annotations
@@ -252,9 +277,9 @@ PostgreSQL waits only for a transaction that has an xid and has written WAL."""
 SYNCHRONOUS = "(current_setting('synchronous_standby_names') <> '')"
 WAL_POSITION = "(pg_current_wal_insert_lsn() - '0/0')::bigint"
 
-# Compared keys are protected by transaction-level advisory locks, which need no row and no disk
-# write. Each lock covers a bucket of keys, so that a large transaction takes few of the server's
-# locks. The global lock, which is taken first, covers all keys.
+# The locks are transaction-level advisory locks, which need no row and no disk write. Each covers a
+# bucket of keys, so that a large transaction takes few of the server's locks. The global lock,
+# which is taken first, covers all keys.
 LOCK_BUCKETS = 4096
 _LOCK_CLASS = zlib.crc32(b"syncpoint log") - (1 << 31)
 _GLOBAL_LOCK = LOCK_BUCKETS
@@ -369,13 +394,17 @@ class StoreSQL:
         return script
 
     def put_if_absent(
-        self, compares: Sequence[Compare], new: Iterable[PutIfAbsent], guard: Guard, bind: Binder
+        self, compares: Sequence[Compare], new: Sequence[PutIfAbsent], guard: Guard, bind: Binder
     ) -> str:
         """Insert many write-once keys in one message, if the guard and the comparisons hold.
 
         The result has the revision and the inserted keys, or no rows if a condition fails.
         """
-        begin = self._begin_locked(self._plan_locks(map(_KEY, compares), ()), bind)
+        shared = list(map(_KEY, compares))
+        for put in new:
+            if not put.extra_value:  # an abort, which has no branches to complete
+                shared.append(put.key)
+        begin = self._begin_locked(self._plan_locks(shared, ()), bind)
         columns = zip(*sorted(map(_PUT_COLUMNS, new)), strict=True)
         arrays = ", ".join(map(bind.bytea_array, columns))
         return begin + bind.statement(
@@ -395,12 +424,23 @@ class StoreSQL:
     ) -> str:
         """Apply `inserts` in one message, if the guard and every one of the conditions hold.
 
-        The result is the revision, or no row if a condition fails.
+        The result is the revision, or no row if a condition fails. A key that must be absent and is
+        being inserted concurrently causes a unique violation.
         """
         absent, present, empty, puts, deletions, _ = inserts
         compared = (*map(_KEY, compares), *absent, *present, *empty)
         begin = self._begin_locked(self._plan_locks(compared, (*puts, *deletions)), bind)
         count = f"SELECT count(*) FROM {self._table} WHERE key = ANY"
+        new = sorted(puts.keys() & absent)
+        others = sorted(puts.keys() - absent)
+
+        def insert(keys: Sequence[bytes]) -> str:
+            return (
+                f"INSERT INTO {self._table} SELECT unnest({bind.bytea_array(keys)}), "
+                f"unnest({bind.bytea_array(map(puts.__getitem__, keys))}), revision, revision "
+                "FROM step"
+            )
+
         return begin + bind.statement(
             f"WITH step AS MATERIALIZED (SELECT {self._revision} AS revision "
             f"WHERE {self._all_conditions(guard(bind), compares, bind)} "
@@ -410,9 +450,8 @@ class StoreSQL:
             f"= {bind.bigint(len(set(empty)))}), "
             f"gone AS (DELETE FROM {self._table} WHERE key = ANY ({bind.bytea_array(deletions)}) "
             "AND EXISTS (SELECT FROM step)), "
-            f"made AS (INSERT INTO {self._table} SELECT unnest({bind.bytea_array(puts)}), "
-            f"unnest({bind.bytea_array(puts.values())}), revision, revision FROM step "
-            f"{_OR_UPDATE}) SELECT revision FROM step"
+            f"made AS ({insert(new)}), put AS ({insert(others)} {_OR_UPDATE}) "
+            "SELECT revision FROM step"
         )
 
     def delete(
