@@ -115,6 +115,7 @@ _NEW_FEATURES: dict[str, tuple[Feature, ...]] = {
         Feature.REMOTE_SAGAS,
         Feature.SHARED_PARTICIPANT_NAMES,
     ),
+    "0.7.0": (),
 }
 """The features that each release added, oldest release first."""
 
