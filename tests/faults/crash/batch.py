@@ -125,6 +125,10 @@ class RunningCase:
     def transaction(self) -> str:
         return self.alive.tagged_lines("id")[0]
 
+    def heal_links(self) -> None:
+        for proxy in self.proxies.values():
+            proxy.heal()
+
 
 class Batch:
     """Cases with one fault, on a log of their own unless another one is named."""
@@ -216,6 +220,11 @@ class Batch:
                 self._arm_proxies(running)
                 running.alive.go_on()
                 await self._wait_for_failpoint(running)
+            if self.fault is Fault.SILENT:
+                # A process closes as soon as it has an outcome, and then waits only `drain_timeout`
+                # for its link. The last case of the batch may take longer than that.
+                await self._wait_for_outcome(running)
+                running.heal_links()
 
         await self._for_all_cases(take_its_turn)
         await self._inject_fault()
@@ -235,11 +244,12 @@ class Batch:
                     running.alive.go_on()
                 await self._for_all_cases(self._wait_for_outcome)
             await self._for_all_cases(self._wait_for_exit)
+        elif self.fault is Fault.SILENT:
+            await self._for_all_cases(self._wait_for_exit)
         else:
             await self._for_all_cases(self._wait_for_outcome)
             for running in self.all:
-                for proxy in running.proxies.values():
-                    proxy.heal()
+                running.heal_links()
             await self._for_all_cases(self._wait_for_exit)
 
     async def _kill_and_start(self, server: EmbeddedServer | Brokers) -> None:
