@@ -112,11 +112,12 @@ crash: setup  ## KAFKA=1 MYSQL=mariadb STORE=paxos DRIVER=asyncpg: inject every 
 	@$(BIN)/python -m tests.faults.crash --all $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) \
 	    $(if $(DRIVER),--driver $(DRIVER)) $(if $(MYSQL),--mysql $(MYSQL))
 
-torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox STORE=etcd MYSQL=mariadb: kills, pauses, cuts; SETUP=separate|participant|paxos: failovers
+torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox STORE=etcd MYSQL=mariadb RELEASE=0.6.0: kills, pauses, cuts, aborts aimed at commits; SETUP=separate|participant|paxos: failovers
 	@$(BIN)/python -m tests.faults.torture$(if $(SETUP),.failover --setup $(SETUP)) \
 	    --minutes $(or $(MINUTES),3) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(KAFKA),--kafka) $(if $(filter outbox,$(KAFKA)),--outbox) \
-	    $(if $(STORE),--store $(STORE)) $(if $(MYSQL),--mysql $(MYSQL))
+	    $(if $(STORE),--store $(STORE)) $(if $(MYSQL),--mysql $(MYSQL)) \
+	    $(if $(RELEASE),--release $(RELEASE))
 
 soak: setup  ## LAYOUT=services LOG=etcd SCENARIO=paused,backlog MINUTES=120 SEED=7 RELEASE=0.4.0 SCREENSHOTS=dir: check progress and resources during lasting faults
 	@$(BIN)/python -m tests.faults.torture.soak $(if $(LAYOUT),--layout $(LAYOUT)) $(if $(LOG),--log $(LOG)) \
@@ -128,8 +129,9 @@ partitions: setup  ## LOG=paxos MINUTES=2 PLANTED=1: drop packets between networ
 	@$(BIN)/python -m tests.faults.partitions --minutes $(or $(MINUTES),2) $(if $(LOG),--log $(LOG)) \
 	    $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
 
-torture-sagas: setup  ## SAGAS=10000 KILLS=200: check that sagas and their children finish under random kills, and count their effects
-	@$(BIN)/python -m tests.faults.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200)
+torture-sagas: setup  ## SAGAS=10000 KILLS=200 LOG=postgresql RELEASE=0.6.0: check that sagas and their children finish under random kills and aborts aimed at commits, and count their effects
+	@$(BIN)/python -m tests.faults.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200) \
+	    $(if $(LOG),--log $(LOG)) $(if $(RELEASE),--release $(RELEASE))
 
 torture-workers: setup  ## SAGAS=10000 KILLS=30 LOG=etcd PLANTED=1: check enqueued sagas and a concurrency limit while workers are killed
 	@$(BIN)/python -m tests.faults.torture.workers --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),30) \

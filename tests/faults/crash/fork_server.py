@@ -23,6 +23,7 @@ import msgspec
 from syncpoint._operations import cli
 from tests.faults.crash.fault_injection import ControlChannel
 from tests.faults.crash.process import Plan, run
+from tests.released import versions
 
 ROOT = Path(__file__).parents[3]
 LINE_TIMEOUT = 60.0
@@ -99,17 +100,28 @@ class ForkedProcess:
 
 
 class ForkServer:
-    """Starts processes by forking a warmed-up one, and kills them all on exit."""
+    """Starts processes by forking a warmed-up one, and kills them all on exit.
 
-    def __init__(self, directory: Path) -> None:
+    They run on the source, or on the recorded `release`.
+    """
+
+    def __init__(self, directory: Path, release: str = "") -> None:
         self._errors = directory / "stderr"
+        self._python = [sys.executable]
+        self._variables = None
+        if release:
+            self._python = versions.command("-P")
+            installed = versions.install_release(versions.HERE / release)
+            self._variables = versions.environment(installed)
+            self._variables["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
 
     def __enter__(self) -> ForkServer:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with self._errors.open("wb") as errors:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.faults.crash.fork_server", str(theirs.fileno())],
+                [*self._python, "-m", "tests.faults.crash.fork_server", str(theirs.fileno())],
                 cwd=ROOT,
+                env=self._variables,
                 pass_fds=[theirs.fileno()],
                 stderr=errors,
             )

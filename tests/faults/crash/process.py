@@ -81,6 +81,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The file that `syncpoint recover` reads."""
     many: tuple[str, ...] = ()
     """The accounts of a customer; or orders, of which `occurrence` are placed at once."""
+    aimed_aborts: float = 0.0
+    """The share of the orders' transactional steps that get an `abort()` aimed at their commit."""
     by_hand: bool = False
     """Whether to roll back the branch in `accounts` manually once the commit is recorded."""
     page: int = 0

@@ -10,9 +10,10 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import random
 import signal
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -22,10 +23,13 @@ import psycopg
 from syncpoint import Coordinator, Sagas, Settings, Unknown
 from syncpoint.coordinator.errors import SagaCompensated
 from syncpoint.coordinator.runtime import failpoint
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.handles import Handle
 from syncpoint.saga.worker import ownership
+from tests.faults.timing import pace
+from tests.faults.torture.commit_races import CommitAborter
 
 if TYPE_CHECKING:
     from tests.faults.crash.fault_injection import ControlChannel
@@ -33,6 +37,8 @@ if TYPE_CHECKING:
 
 EFFECTS = "CREATE TABLE effect (saga text, what text, key text)"
 NOTE = "INSERT INTO effect VALUES (%s, %s, %s)"
+CONTESTED = "CREATE TABLE contested (transaction text)"
+"""Has a row for each committed transaction at whose commit an abort was aimed."""
 
 ONCE = {"pack", "unpack", "invoice", "credit", "pay"}
 """The steps that run at most once. All others may repeat, always with the same key."""
@@ -48,6 +54,9 @@ class Declined(Exception):
 
 class Shop:
     """One process's coordinator, with the steps of an order."""
+
+    retries: Mapping[str, float] = {}
+    """Further options of the steps that write to both databases."""
 
     def __init__(self, log: str, accounts: str, ledger: str, look_interval: float = 0.1) -> None:
         self.accounts = PostgreSQL("accounts", accounts, pool_size=4)
@@ -112,7 +121,7 @@ class Shop:
         async def unpack(packed: None, saga: str) -> None:
             await self._behind_barrier(saga, "unpack")
 
-        @sagas.step(transactional=True)
+        @sagas.step(transactional=True, **self.retries)
         async def invoice(saga: str) -> int:
             await self._in_both(saga, "invoice")
             return 42
@@ -122,7 +131,7 @@ class Shop:
             assert number == 42
             await self._in_both(saga, "credit")
 
-        @sagas.step(transactional=True, pivot=True, errors=(Declined,))
+        @sagas.step(transactional=True, pivot=True, errors=(Declined,), **self.retries)
         async def pay(saga: str, declined: bool) -> None:
             await self._in_both(saga, "pay")
             if declined:
@@ -208,6 +217,30 @@ class ShopWithChildren(Shop):
         self.parent_order: Any = parent_order
 
 
+class ContestedShop(ShopWithChildren):
+    """Aims `abort()` at the commits of some transactional steps, and reports what it returned."""
+
+    def __init__(self, plan: Plan, wire: ControlChannel) -> None:
+        if plan.aimed_aborts:  # a step that loses the race must not fail its saga
+            self.retries = {"attempts": 20, "backoff": 0.01}
+        super().__init__(plan.log, plan.accounts, plan.ledger, Settings().sweep_interval)
+        self._share = plan.aimed_aborts
+        self.aborter = CommitAborter(
+            Coordinator(plan.log, cluster="crash", settings=self.coordinator.settings),
+            lambda _, transaction, status: wire.send_line("abort", transaction, status),
+        )
+
+    async def _in_both(self, saga: str, step: str) -> None:
+        await super()._in_both(saga, step)
+        will_commit = not (step == "pay" and is_declined(saga))
+        if will_commit and random.random() < self._share:
+            transaction = active_transaction().id
+            for participant in (self.accounts, self.ledger):
+                connection = await participant.connection()
+                await connection.execute("INSERT INTO contested VALUES (%s)", (transaction,))
+            await pace(self.aborter.aim(transaction))
+
+
 class BoundaryCounter:
     """Counts boundaries, and kills the process at the plan's occurrence or point."""
 
@@ -263,7 +296,7 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
     Placing them again after a crash attaches to the existing sagas. Until the test sends a line,
     the process also recovers other sagas, at the default interval.
     """
-    shop = ShopWithChildren(plan.log, plan.accounts, plan.ledger, Settings().sweep_interval)
+    shop = ContestedShop(plan, wire)
     orders = iter(plan.many)
 
     async def wait_for_state(handle: Handle[Any]) -> SagaState:
@@ -288,6 +321,7 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
                 customers.create_task(customer())
         wire.send_line("idle")
         await asyncio.to_thread(wire.wait)
+        await asyncio.to_thread(shop.aborter.close)
 
 
 def is_declined(name: str) -> bool:

@@ -9,23 +9,26 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Iterable
+from pathlib import Path
 
 import pytest
 
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.worker.steps.step_context import StepContext
-from tests.faults.crash.fork_server import ForkedProcess
-from tests.faults.crash.harness import CrashHarness
+from tests.faults.crash.fork_server import ForkedProcess, ForkServer
+from tests.faults.crash.harness import CrashHarness, two_servers
 from tests.faults.crash.matrix import Scenario
 from tests.faults.crash.process import Plan
 from tests.faults.crash.saga_shop import EFFECTS, Shop, read_effects
 from tests.faults.torture import sagas
-from tests.faults.torture.saga_evidence import check
+from tests.faults.torture.fleet import start_log
+from tests.faults.torture.saga_evidence import check, check_aborts
 from tests.support.marks import long
 from tests.support.servers.postgres import query
 from tests.support.waiting import until
 
 MAX_PROCESSES = 4
+CONTESTED = sagas.Load(sagas=40, kills=0, processes=2, at_once=2, aimed_aborts=0.5)
 
 
 class SagaCrashRun:
@@ -137,7 +140,30 @@ async def test_saga_check_detects_unstable_idempotency_key(
 async def test_saga_torture_completes_all_sagas(crash_harness: CrashHarness) -> None:
     """A short run of `python -m tests.faults.torture.sagas`."""
     load = sagas.Load(sagas=24, kills=3, processes=2, at_once=4)
-    orders, kills = await sagas.run(crash_harness, load)
+    orders, kills, _ = await sagas.run(crash_harness, crash_harness.new_log(), load)
     assert check(orders) == []
     assert sorted(order.name for order in orders) == sorted(load.list_sagas())
     assert kills
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("store", ["postgresql", "sqlite"])
+async def test_saga_torture_with_aimed_aborts_finds_no_violation(
+    crash_harness: CrashHarness, store: str
+) -> None:
+    with start_log(store) as log:
+        orders, _, aborts = await sagas.run(crash_harness, log, CONTESTED)
+    assert check(orders) + check_aborts(aborts) == []
+    assert {abort.status for abort in aborts} == {"aborted", "committed"}
+
+
+@pytest.mark.long
+async def test_saga_torture_finds_overwritten_abort_in_0_6_0(tmp_path: Path) -> None:
+    with (
+        two_servers() as servers,
+        start_log("postgresql") as log,
+        ForkServer(tmp_path, "0.6.0") as fork_server,
+    ):
+        harness = CrashHarness(servers, fork_server, tmp_path)
+        _, _, aborts = await sagas.run(harness, log, CONTESTED)
+    assert any("returned aborted" in violation for violation in check_aborts(aborts))

@@ -1,7 +1,7 @@
 """Run the torture test from the command line.
 
     python -m tests.faults.torture --minutes 3 [--seed 7] [--clients 32] [--kafka] [--store etcd]
-        [--outbox] [--mysql mariadb] [--no-snapshots]
+        [--outbox] [--mysql mariadb] [--no-snapshots] [--release 0.6.0]
     python -m tests.faults.torture check FOLDER
 
 The first form runs it and prints the result; Ctrl-C ends the faults early and checks the run so
@@ -27,6 +27,7 @@ from tests.support.servers.clusters import STORES
 
 MAX_PRINTED_VIOLATIONS = 20
 TWO_WAY_SHARE = 0.15
+AIMED_ABORT_SHARE = 0.2
 
 
 def print_line(line: str) -> None:
@@ -58,6 +59,9 @@ def main() -> int:
         "--mysql", default="", choices=["", *FLAVORS], help="the server of the second database"
     )
     parser.add_argument("--no-snapshots", action="store_true", help="run without readers")
+    parser.add_argument(
+        "--release", default="", help="run the clients on a recorded release, from 0.6.0"
+    )
     parser.add_argument("--every", type=float, default=3.5, help="seconds from fault to fault")
     parser.add_argument("--longest", type=float, default=15.0, help="seconds of a fault at most")
     parser.add_argument("--folder", type=Path, help="where to keep everything, also of a success")
@@ -72,6 +76,8 @@ def main() -> int:
         store=arguments.store,
         mysql=arguments.mysql,
         two_way=TWO_WAY_SHARE,
+        aimed_aborts=AIMED_ABORT_SHARE,
+        release=arguments.release,
         reader="" if arguments.no_snapshots else "snapshot",
         longest=arguments.longest,
         interval=(arguments.every * 4 / 7, arguments.every * 10 / 7),
@@ -83,6 +89,7 @@ def main() -> int:
     command += f" --every {arguments.every:g} --longest {arguments.longest:g}"
     command += f" --store {arguments.store}" if arguments.store else ""
     command += f" --mysql {arguments.mysql}" if arguments.mysql else ""
+    command += f" --release {arguments.release}" if arguments.release else ""
     command += " --no-snapshots" if arguments.no_snapshots else ""
     print_line(
         f"seed {seed}: {options.clients} clients in {options.processes} processes, in {directory}"

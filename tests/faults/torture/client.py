@@ -26,8 +26,10 @@ from syncpoint.kafka import Relay
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 from tests.faults.timing import pace, pace_blocking
+from tests.faults.torture.commit_races import CommitAborter
 from tests.faults.torture.history import HistoryFile
 from tests.faults.torture.model import (
+    AIMED_ABORT,
     CLUSTER,
     DATABASES,
     SETTINGS,
@@ -44,6 +46,7 @@ from tests.faults.torture.operations import (
     SyncRunner,
     Topic,
     draw_operation,
+    make_contested,
     make_two_way,
 )
 from tests.faults.torture.outcomes import outcome_fields
@@ -86,6 +89,8 @@ class Client:
             if self._plan.two_way and self.draw.random() < self._plan.two_way:
                 elapsed = time.monotonic() - self._plan.epoch
                 operation = make_two_way(operation, self.draw, self._plan.accounts, elapsed)
+            elif self._plan.aimed_aborts and self.draw.random() < self._plan.aimed_aborts:
+                operation = make_contested(operation)
             self._service.history.write(
                 Invoked,
                 op=operation.op,
@@ -202,6 +207,8 @@ class Service:
             participants=[*self.participants.values(), *events],
             settings=SETTINGS if plan.detects_deadlocks else WITHOUT_DETECTION,
         )
+        peer = Coordinator(plan.log, cluster=CLUSTER, settings=SETTINGS)
+        self.aborter = CommitAborter(peer, self._record_aimed_abort)
         self.reader = Reader(plan, self.coordinator, self.participants, self.history, self.stop)
         signal.signal(signal.SIGTERM, lambda *_: self.stop.set())
 
@@ -211,6 +218,11 @@ class Service:
         else:
             asyncio.run(self._run_on_a_loop())
         self.history.write(Ended)
+
+    def _record_aimed_abort(self, since: float, transaction: str, status: str) -> None:
+        self.history.write(
+            StatusLine, since=since, transaction=transaction, verb=AIMED_ABORT, status=status
+        )
 
     def _run_blocking(self) -> None:
         while not self._opened_blocking():
@@ -227,6 +239,7 @@ class Service:
             # An untimed join would not run the handler of a signal that another thread received.
             while thread.is_alive():
                 thread.join(timeout=0.5)  # timing: the loop repeats it
+        self.aborter.close()
         self.coordinator.blocking.close()
 
     def _opened_blocking(self) -> bool:
@@ -245,7 +258,7 @@ class Service:
                 await pace(OPEN_RETRY_DELAY)
         self._log_member_id()
         runner = AsyncRunner(
-            self.coordinator, self.participants, self.ids, self.history, self.topic
+            self.coordinator, self.participants, self.ids, self.history, self.aborter, self.topic
         )
         last = self.plan.clients - 1
         thread = asyncio.create_task(asyncio.to_thread(self._in_a_thread, last))
@@ -259,6 +272,7 @@ class Service:
             relay = group.create_task(self._run_relay())
             await asyncio.gather(thread, self.reader.run(), *on_the_loop)
             relay.cancel()
+        await asyncio.to_thread(self.aborter.close)
         await self.coordinator.close()
 
     async def _run_relay(self) -> None:
@@ -281,7 +295,9 @@ class Service:
             raise error
 
     def _in_a_thread(self, number: int) -> None:
-        runner = SyncRunner(self.coordinator, self.participants, self.ids, self.history, self.topic)
+        runner = SyncRunner(
+            self.coordinator, self.participants, self.ids, self.history, self.aborter, self.topic
+        )
         client = Client(self, number, blocking=True)
         client_in_a_thread(client, runner, self.coordinator, self.stop)
 

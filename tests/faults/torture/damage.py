@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from tests.faults.torture.model import (
+    AIMED_ABORT,
     BALANCE,
     DATABASES,
     Change,
@@ -187,6 +188,18 @@ def a_status_said_committed_of_what_is_not_there(evidence: Evidence) -> Evidence
         return line
 
     evidence = records(evidence, lambda r: iter([r] if r.verdict == "commit" else []))
+    return lines(evidence, edit)
+
+
+@damage("I4")
+def an_abort_returned_aborted_for_what_is_there(evidence: Evidence) -> Evidence:
+    """The commit has replaced the abort before any scan or other request saw it."""
+
+    def edit(line: Line) -> Line:
+        if isinstance(line, StatusLine) and line.status == "committed":
+            return change(line, verb=AIMED_ABORT, status="aborted")
+        return line
+
     return lines(evidence, edit)
 
 

@@ -44,6 +44,7 @@ from tests.faults.torture.model import (
 from tests.faults.torture.network import Network
 from tests.faults.torture.replicated import ReplicatedLog
 from tests.faults.torture.slots import ROOT, ClientSlot, DaemonSlot
+from tests.released.versions import HERE, install_release
 
 PARTITIONS = 4
 DAEMONS = 3
@@ -55,6 +56,7 @@ class TortureEnvironment:
     def __init__(self, options: Options, directory: Path) -> None:
         self.options = options
         self.folder = directory
+        self.release = install_release(HERE / options.release) if options.release else None
         slots = max(24, 8 * (options.processes + (DAEMONS if options.is_replicated else 0)))
         self.postgresql = PostgreSQLDatabase(DATABASES[0], 0 if options.is_stock else slots)
         self.mysql = MySQLDatabase(DATABASES[1], options.mysql) if options.mysql else None

@@ -18,6 +18,7 @@ import psycopg
 
 from syncpoint.participants.kafka.embedded import Broker
 from tests.faults.torture.brokers import wait_until_in_sync
+from tests.faults.torture.commit_races import slow_flushes
 from tests.faults.torture.databases import PostgreSQLDatabase
 from tests.faults.torture.environment import TortureEnvironment
 from tests.faults.torture.model import DATABASES, POSTGRESQL_STORE
@@ -63,6 +64,7 @@ KINDS: dict[str, Kind] = {}
 BROKER_FAULTS = ("kill broker", "restart broker", "pause broker")
 SWITCHOVER = "switch over"
 MYSQL_FAULTS = ("disrupt XA statements", SWITCHOVER)
+SLOW_FLUSHES = "slow log flushes"
 
 
 def kind(name: str) -> Callable[[Kind], Kind]:
@@ -385,6 +387,15 @@ async def hold_the_log(scene: FaultContext) -> str:
     async with log_held(scene.stage):
         await scene.wait(scene.seconds / 2.5)
     return "its lock" if scene.stage.replicated is None else "all of its servers"
+
+
+@kind(SLOW_FLUSHES)
+async def slow_log_flushes(scene: FaultContext) -> str:
+    """Slow the flushes of the first server, which holds a PostgreSQL log."""
+    stage = scene.stage
+    async with stage.server_locks[0], slow_flushes(stage.log_database, scene.draw) as seconds:
+        await scene.wait()
+    return f"by {seconds * 1000:.0f} ms"
 
 
 @kind("recover beside")

@@ -18,6 +18,8 @@ EVENTS = "events"
 TOPIC = "torture"
 BALANCE = 10_000
 CLUSTER = "torture"
+AIMED_ABORT = "aimed abort"
+"""The `verb` of an `abort` call that was timed to coincide with the transaction's commit."""
 
 SETTINGS = Settings(
     timeout=3,
@@ -69,6 +71,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """False is a planted bug: only timeouts end the cycles."""
     reader: ReaderKind = ""
     """How each process reads the total of both databases, if at all. "plain" is a planted bug."""
+    aimed_aborts: float = 0.0
+    """The share of operations that are keyed calls, with an `abort()` aimed at their commit."""
+    release: str = ""
+    """The recorded release on which the clients run. If empty, they run on the source."""
 
     @property
     def is_replicated(self) -> bool:
@@ -103,6 +109,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     two_way: float = 0.0
     detects_deadlocks: bool = True
     reader: ReaderKind = ""
+    aimed_aborts: float = 0.0
     has_lulls: bool = False
     """Whether the clients rest regularly, so that an optimistic snapshot can succeed."""
 

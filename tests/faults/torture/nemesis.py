@@ -19,7 +19,7 @@ from tests.faults.torture import cluster_faults, faults
 from tests.faults.torture.databases import DRIVER_ERRORS
 from tests.faults.torture.environment import TortureEnvironment
 from tests.faults.torture.faults import FaultContext
-from tests.faults.torture.model import Fault, Options
+from tests.faults.torture.model import POSTGRESQL_STORE, Fault, Options
 from tests.support.waiting import PATIENCE
 
 DOUBLE_FAULT_PROBABILITY = 0.25
@@ -32,6 +32,8 @@ def applicable_faults(options: Options) -> tuple[str, ...]:
     without = set() if options.is_replicated else set(cluster_faults.KINDS)
     if not options.kafka:
         without.update(faults.BROKER_FAULTS)
+    if options.store != POSTGRESQL_STORE:
+        without.add(faults.SLOW_FLUSHES)
     if options.mysql:  # on MariaDB, recovery must kill the session that holds such a branch
         without.discard("pause with votes")
     else:

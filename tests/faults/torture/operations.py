@@ -6,6 +6,8 @@ vote comes from a deferred constraint in PostgreSQL, and from a swallowed statem
 
 Two-way transfers go in both directions between a few accounts, so that they deadlock across the
 databases. They record their long waits, from which the checker finds cycles without the detector.
+
+A contested call has an idempotency key, and races with an `abort()` that is aimed at its commit.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from syncpoint.kafka import Kafka
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 from tests.faults.timing import pace, pace_blocking
+from tests.faults.torture.commit_races import CommitAborter
 from tests.faults.torture.history import HistoryFile
 from tests.faults.torture.model import DATABASES, EVENTS, MAX_CYCLE_SECONDS, Change, WaitLine
 
@@ -86,6 +89,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     savepoint: bool = False
     sends: bool = False
     two_way: bool = False
+    contested: bool = False
     attempts: int = 1
     key: str | None = None
     fate: str = "none"
@@ -93,7 +97,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def publishes(self) -> bool:
-        return not self.decorated
+        return self.contested or not self.decorated
 
     @property
     def must_abort(self) -> bool:
@@ -104,7 +108,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
         """A readable description for the history."""
         labels = ["session" if self.sessions else "connection"]
         labels.append("decorated" if self.decorated else "block")
-        labels += [name for name in ("joined", "savepoint") if getattr(self, name)]
+        labels += [name for name in ("joined", "savepoint", "contested") if getattr(self, name)]
         labels += ["sends"] if self.sends else []
         labels += ["two-way"] if self.two_way else []
         labels += [f"reads {name}" for name in self.reads]
@@ -169,6 +173,13 @@ def make_two_way(
         two_way=True,
         attempts=operation.attempts,
         after=draw.uniform(0, 0.1),
+    )
+
+
+def make_contested(operation: Operation) -> Operation:
+    """Turn an operation into a keyed call that fails only if the aimed abort comes first."""
+    return msgspec.structs.replace(
+        operation, contested=True, key=operation.key or operation.op, fate="none", attempts=1
     )
 
 
@@ -274,12 +285,14 @@ class AsyncRunner:
         participants: Mapping[str, SQLParticipant],
         ids: dict[str, str],
         history: HistoryFile,
+        aborter: CommitAborter,
         topic: Topic | None = None,
     ) -> None:
         self._coordinator = coordinator
         self._participants = participants
         self._ids = ids
         self._history = history
+        self._aborter = aborter
         self._topic = topic
 
     async def run(self, operation: Operation) -> str:
@@ -298,7 +311,7 @@ class AsyncRunner:
             return operation.op
 
         async def body() -> str:
-            await self._work(operation, None)
+            await self._work(operation, active_transaction() if operation.publishes else None)
             return operation.op
 
         body.__qualname__ = FUNCTION_NAME
@@ -336,6 +349,8 @@ class AsyncRunner:
             raise Unwanted
         if operation.fate == "doom" and transaction is not None:
             transaction.abort("doomed by its own")
+        if operation.contested:
+            await pace(self._aborter.aim(name))
 
     async def _change(self, operation: Operation, number: int, transaction: str | None) -> None:
         change, marker = operation.changes[number], _marker(operation, number, transaction)
@@ -384,12 +399,14 @@ class SyncRunner:
         participants: Mapping[str, SQLParticipant],
         ids: dict[str, str],
         history: HistoryFile,
+        aborter: CommitAborter,
         topic: Topic | None = None,
     ) -> None:
         self._coordinator = coordinator
         self._participants = participants
         self._ids = ids
         self._history = history
+        self._aborter = aborter
         self._topic = topic
 
     def run(self, operation: Operation) -> str:
@@ -401,7 +418,7 @@ class SyncRunner:
             return operation.op
 
         def body() -> str:
-            self._work(operation, None)
+            self._work(operation, active_transaction() if operation.publishes else None)
             return operation.op
 
         body.__qualname__ = FUNCTION_NAME
@@ -439,6 +456,8 @@ class SyncRunner:
             raise Unwanted
         if operation.fate == "doom" and transaction is not None:
             transaction.abort("doomed by its own")
+        if operation.contested:
+            pace_blocking(self._aborter.aim(name))
 
     def _change(self, operation: Operation, number: int, transaction: str | None) -> None:
         change, marker = operation.changes[number], _marker(operation, number, transaction)

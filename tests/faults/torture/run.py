@@ -22,11 +22,20 @@ from tests.faults.torture.checker import (
     find_snapshots,
     find_timed_out_cycles,
 )
+from tests.faults.torture.commit_races import describe_aimed_aborts
 from tests.faults.torture.environment import TortureEnvironment
 from tests.faults.torture.evidence import Observer, collect, load, recovered_by_sweeps
 from tests.faults.torture.faults import log_held
 from tests.faults.torture.history import Tail
-from tests.faults.torture.model import EVENTS, Evidence, Invoked, Options, OutcomeLine, StatusLine
+from tests.faults.torture.model import (
+    AIMED_ABORT,
+    EVENTS,
+    Evidence,
+    Invoked,
+    Options,
+    OutcomeLine,
+    StatusLine,
+)
 from tests.faults.torture.nemesis import Nemesis, applicable_faults
 from tests.support.waiting import PATIENCE
 
@@ -208,6 +217,7 @@ class TortureReport(msgspec.Struct, frozen=True):
     recovered_by_sweeps: int
     recovered_by_command: int
     statuses: int
+    aimed_aborts: dict[str, int]
     records: int
     sent: int
     longest_gap: float
@@ -231,6 +241,7 @@ class TortureReport(msgspec.Struct, frozen=True):
         return (
             f"{self.operations} operations: {_outcomes(self.outcomes)}\n"
             f"{sum(self.faults.values())} faults: {faults or 'none'}\n"
+            f"{describe_aimed_aborts(self.aimed_aborts)}\n"
             f"{self.totals} totals read in snapshots; {self.refused_snapshots} snapshots failed\n"
             f"{self.victims} deadlock victims; {self.timed_out_cycles} cycles lasted until a "
             "timeout, which only a fault excuses\n"
@@ -247,6 +258,8 @@ def check_run(directory: Path) -> TortureReport:
     evidence = load(directory)
     outcomes = count_outcomes(evidence)
     snapshots = find_snapshots(evidence)
+    lines = (line for history in evidence.histories for line in history.lines)
+    statuses = [line for line in lines if isinstance(line, StatusLine)]
     return TortureReport(
         violations=tuple(check(evidence)),
         operations=sum(outcomes.values()),
@@ -254,9 +267,8 @@ def check_run(directory: Path) -> TortureReport:
         faults=dict(Counter(fault.kind for fault in evidence.faults)),
         recovered_by_sweeps=evidence.found.recovered_by_sweeps,
         recovered_by_command=evidence.found.recovered_by_command,
-        statuses=sum(
-            isinstance(line, StatusLine) for history in evidence.histories for line in history.lines
-        ),
+        statuses=len(statuses),
+        aimed_aborts=dict(Counter(line.status for line in statuses if line.verb == AIMED_ABORT)),
         records=len(evidence.found.records),
         sent=len(evidence.found.sent),
         longest_gap=evidence.found.longest_gap,

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from syncpoint.saga.core.model import JournalEntry, OwnerChanged, SagaFinished, SagaState
+from tests.faults.crash.matrix import PARTICIPANTS
 from tests.faults.crash.saga_shop import ONCE, Effects
 
 
@@ -33,6 +34,25 @@ class Order(msgspec.Struct, frozen=True):
     effects: Effects
     since_kill_ms: float | None = None
     took_ms: float = 0.0
+
+
+class AimedAbort(msgspec.Struct, frozen=True):
+    """The status that `abort()` returned for a transaction, and the databases with its rows."""
+
+    transaction: str
+    status: str
+    databases: tuple[str, ...]
+
+
+def check_aborts(aborts: Iterable[AimedAbort]) -> list[str]:
+    """Return a violation for each returned status that the data contradicts."""
+    expected = {"aborted": (), "committed": PARTICIPANTS}
+    return [
+        f"abort() returned {abort.status} for {abort.transaction}, whose rows are in "
+        f"{' and '.join(abort.databases) or 'no database'}"
+        for abort in aborts
+        if abort.databases != expected.get(abort.status)
+    ]
 
 
 def check(orders: Iterable[Order]) -> list[str]:

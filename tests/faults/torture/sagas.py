@@ -1,12 +1,15 @@
 """Sagas under load while their processes are killed: `python -m tests.faults.torture.sagas`.
 
-    make torture-sagas SAGAS=10000 KILLS=200
+    make torture-sagas SAGAS=10000 KILLS=200 LOG=postgresql
 
-Several processes place orders on two PostgreSQL servers and a SQLite log. Each order is a saga of
+Several processes place orders on two PostgreSQL servers and one log. Each order is a saga of
 plain, barrier and transactional steps, and every third is declined and compensated. Every fifth
 also has an awaited, an attached and a detached child. Processes are regularly killed with SIGKILL
-and replaced. The exit code is 1 unless every saga ends in the expected state, as reported to its
-callers, with the effects that `tests.faults.crash.saga_shop` checks.
+and replaced. Some transactional steps get an `abort()` aimed at their commit, and the flushes of a
+PostgreSQL log are slow for half of the time.
+
+The exit code is 1 unless every saga ends in the expected state, as reported to its callers, with
+the effects that `tests.faults.crash.saga_shop` checks, and the data agrees with every `abort()`.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import signal
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -32,6 +36,7 @@ from tests.faults.crash.fork_server import ForkedProcess, ForkServer
 from tests.faults.crash.harness import CrashHarness, two_servers
 from tests.faults.crash.process import Plan
 from tests.faults.crash.saga_shop import (
+    CONTESTED,
     EFFECTS,
     Effects,
     Shop,
@@ -39,10 +44,15 @@ from tests.faults.crash.saga_shop import (
     list_children,
     read_effects,
 )
+from tests.faults.timing import pace
+from tests.faults.torture.commit_races import describe_aimed_aborts, slow_flushes
+from tests.faults.torture.fleet import start_log
 from tests.faults.torture.saga_evidence import (
+    AimedAbort,
     Kill,
     Order,
     check,
+    check_aborts,
     doubled,
     final_state,
     since_kill_ms,
@@ -52,6 +62,7 @@ from tests.support.servers.postgres import query
 
 PAGE = 500
 TARGET_SECONDS = 3.0
+FLUSH_PHASE_SECONDS = 3.0
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -64,6 +75,8 @@ class Load(msgspec.Struct, frozen=True):
     at_once: int = 8
     """Concurrent orders per process."""
     seed: int = 1
+    aimed_aborts: float = 0.0
+    """The share of transactional steps that get an `abort()` aimed at their commit."""
 
     def list_orders(self, slot: int) -> list[str]:
         """Return the orders that the processes of a slot place."""
@@ -81,6 +94,8 @@ class WorkerPool:
     def __init__(self, harness: CrashHarness, log: str, load: Load) -> None:
         self.reported: dict[str, list[SagaState]] = {}
         self.kills: list[Kill] = []
+        self.abort_statuses: dict[str, str] = {}
+        """The status that `abort()` returned, by transaction."""
         self._harness = harness
         self._log = log
         self._load = load
@@ -95,6 +110,8 @@ class WorkerPool:
         async with asyncio.TaskGroup() as group:
             for slot in range(self._load.processes):
                 group.create_task(self._run_slot(slot))
+            if self._log.startswith("postgresql:"):
+                group.create_task(self._slow_flushes_now_and_then())
             group.create_task(self._kill_now_and_then())
 
     @property
@@ -111,11 +128,13 @@ class WorkerPool:
                     log=self._log,
                     many=tuple(name for name in orders if name not in self.reported),
                     occurrence=self._load.at_once,
+                    aimed_aborts=self._load.aimed_aborts,
                     **self._harness.direct,
                 )
             )
             if await self._read_output(slot, process):
                 break
+            self._collect_aborts(process)
         async with self._progress:
             self._idle += 1
             self._progress.notify_all()
@@ -123,6 +142,10 @@ class WorkerPool:
         process.go_on()
         code = await process.ended()  # it may have been killed when it was just idle
         assert code == 0 or process in self._killed, self._harness.nursery.errors()
+        self._collect_aborts(process)
+
+    def _collect_aborts(self, process: ForkedProcess) -> None:
+        self.abort_statuses.update(line.split() for line in process.tagged_lines("abort"))
 
     async def _read_output(self, slot: int, process: ForkedProcess) -> bool:
         """Read a process's output. Return True if it became idle, and False if it was killed."""
@@ -142,6 +165,14 @@ class WorkerPool:
         assert process in self._killed, self._harness.nursery.errors()
         return False
 
+    async def _slow_flushes_now_and_then(self) -> None:
+        server, _, _ = self._log.partition("?")
+        draw = random.Random(f"{self._load.seed} flushes")
+        while not self._all_are_idle:
+            async with slow_flushes(server, draw):
+                await pace(FLUSH_PHASE_SECONDS)
+            await pace(FLUSH_PHASE_SECONDS)
+
     async def _kill_now_and_then(self) -> None:
         sagas = len(self._load.list_sagas())
         for number in range(1, self._load.kills + 1):
@@ -158,18 +189,34 @@ class WorkerPool:
                 self.kills.append(Kill(slot, process.tagged_lines("open")[0], time.time() * 1000))
 
 
-async def run(harness: CrashHarness, load: Load) -> tuple[list[Order], list[Kill]]:
-    """Run the workload, and return the final orders and the kills."""
-    log = f"sqlite:///{harness.folder}/sagas-{load.seed}.db"
+async def run(
+    harness: CrashHarness, log: str, load: Load
+) -> tuple[list[Order], list[Kill], list[AimedAbort]]:
+    """Run the workload, and return the final orders, the kills and the aimed aborts."""
     for url in harness.direct.values():
-        query(url, "DROP TABLE IF EXISTS effect")
+        query(url, "DROP TABLE IF EXISTS effect, contested")
         query(url, EFFECTS)
+        query(url, CONTESTED)
     shop = Shop(log, **harness.direct)
     async with shop.coordinator:
         await shop.accounts.barriers.create()
     workers = WorkerPool(harness, log, load)
     await workers.run()
-    return await _orders(harness, shop.coordinator, workers), workers.kills
+    orders = await _orders(harness, shop.coordinator, workers)
+    return orders, workers.kills, _read_aborts(harness, workers)
+
+
+def _read_aborts(harness: CrashHarness, workers: WorkerPool) -> list[AimedAbort]:
+    stored = {
+        name: {row[0] for row in query(url, "SELECT transaction FROM contested")}
+        for name, url in harness.direct.items()
+    }
+    return [
+        AimedAbort(
+            transaction, status, tuple(name for name in stored if transaction in stored[name])
+        )
+        for transaction, status in workers.abort_statuses.items()
+    ]
 
 
 async def _orders(
@@ -241,17 +288,28 @@ def main() -> int:
     parser.add_argument("--processes", type=int, default=4)
     parser.add_argument("--at-once", type=int, default=8, help="of each process")
     parser.add_argument("--seed", type=int, default=1)
-    load = Load(**vars(parser.parse_args()))
+    parser.add_argument("--aimed-aborts", type=float, default=0.2, help="the share of the steps")
+    parser.add_argument("--log", default="sqlite", help="or postgresql, etcd, paxos and so on")
+    parser.add_argument(
+        "--release", default="", help="run the processes on a recorded release, from 0.6.0"
+    )
+    options = vars(parser.parse_args())
+    log_kind = options.pop("log")
+    release = options.pop("release")
+    load = Load(**options)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
         servers = stack.enter_context(two_servers())
-        harness = CrashHarness(servers, stack.enter_context(ForkServer(directory)), directory)
+        log = stack.enter_context(start_log(log_kind))
+        fork_server = stack.enter_context(ForkServer(directory, release))
+        harness = CrashHarness(servers, fork_server, directory)
         started = time.monotonic()
-        orders, kills = asyncio.run(run(harness, load))
-        violations = check(orders)
+        orders, kills, aborts = asyncio.run(run(harness, log, load))
+        violations = check(orders) + check_aborts(aborts)
         if len(orders) != len(load.list_sagas()):
             violations.append(f"the log has {len(orders)} sagas, not {len(load.list_sagas())}")
         print(summary(orders, kills, time.monotonic() - started))
+        print(describe_aimed_aborts(Counter(abort.status for abort in aborts)))
         print("\n".join(violations[:50]) or "Nothing was wrong.")
         return int(bool(violations))
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from tests.faults.torture.model import TOPIC, Exit, Plan
+from tests.released import versions
 from tests.support.servers.signals import suspend_process
 
 if TYPE_CHECKING:
@@ -117,6 +118,13 @@ class ClientSlot(Slot):
 
     kind = "client"
 
+    def __init__(self, stage: TortureEnvironment, number: int) -> None:
+        super().__init__(stage, number)
+        if stage.release is not None:
+            self.interpreter = versions.command("-P")
+            self.variables = versions.environment(stage.release)
+            self.variables["PYTHONPATH"] += f"{os.pathsep}{ROOT}"
+
     def _command(self) -> Sequence[str]:
         stage = self._stage
         plan = Plan(
@@ -136,6 +144,7 @@ class ClientSlot(Slot):
             two_way=stage.options.two_way,
             detects_deadlocks=stage.options.detects_deadlocks,
             reader=stage.options.reader,
+            aimed_aborts=stage.options.aimed_aborts,
             has_lulls=bool(stage.options.reader) and stage.options.is_replicated,
         )
         return "tests.faults.torture.client", msgspec.json.encode(plan).decode()

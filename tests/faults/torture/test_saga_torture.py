@@ -18,7 +18,15 @@ from syncpoint.saga.core.model import (
     WriterToken,
 )
 from tests.faults.crash.saga_shop import COMPENSATED, COMPLETED, Effects
-from tests.faults.torture.saga_evidence import Kill, Order, check, doubled, since_kill_ms
+from tests.faults.torture.saga_evidence import (
+    AimedAbort,
+    Kill,
+    Order,
+    check,
+    check_aborts,
+    doubled,
+    since_kill_ms,
+)
 
 TRANSACTIONAL = {"invoice", "credit", "pay"}
 
@@ -72,6 +80,25 @@ def test_saga_checker_accepts_correct_order(is_declined: bool) -> None:
 @pytest.mark.parametrize("name", DAMAGE)
 def test_saga_checker_detects_damage(name: str, is_declined: bool) -> None:
     assert check([DAMAGE[name](order(is_declined=is_declined))])
+
+
+def test_abort_checker_accepts_statuses_that_match_data() -> None:
+    aborts = [AimedAbort("1", "aborted", ()), AimedAbort("2", "committed", ("accounts", "ledger"))]
+    assert check_aborts(aborts) == []
+
+
+@pytest.mark.parametrize(
+    ("status", "databases"),
+    [
+        ("aborted", ("accounts", "ledger")),
+        ("aborted", ("ledger",)),
+        ("committed", ("accounts",)),
+        ("committed", ()),
+        ("undecided", ()),
+    ],
+)
+def test_abort_checker_detects_wrong_status(status: str, databases: tuple[str, ...]) -> None:
+    assert check_aborts([AimedAbort("1", status, databases)])
 
 
 def journal(*events: tuple[int, JournalEvent]) -> list[JournalEntry]:

@@ -18,6 +18,7 @@ import pytest
 
 from syncpoint.coordinator.embedded.mysql import FLAVORS, MARIADB
 from tests.faults.torture import cluster_faults
+from tests.faults.torture.faults import SLOW_FLUSHES
 from tests.faults.torture.model import Options
 from tests.faults.torture.nemesis import applicable_faults
 from tests.faults.torture.run import TortureReport, check_run, torture
@@ -32,6 +33,7 @@ WITH_A_TOPIC = msgspec.structs.replace(
 )
 REPLICATED = msgspec.structs.replace(OPTIONS, seconds=12.0, clients=6, longest=3.0, store="etcd")
 TWO_WAY = msgspec.structs.replace(OPTIONS, interval=(2.0, 3.0), longest=0.5, two_way=0.5)
+CONTESTED = msgspec.structs.replace(OPTIONS, interval=(2.0, 3.0), longest=3.0, aimed_aborts=0.8)
 
 
 def run_torture(
@@ -119,6 +121,26 @@ def test_torture_finds_cycles_without_deadlock_detection() -> None:
         options, ["no prepared slots"], violated="deadlock", committed=200
     )
     assert report.victims == 0, message
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("store", "kind"),
+    [("postgresql", SLOW_FLUSHES), ("", "pause client"), ("etcd", "pause client")],
+)
+def test_torture_with_aimed_aborts_finds_no_violation(store: str, kind: str) -> None:
+    options = msgspec.structs.replace(CONTESTED, store=store)
+    directory, report, message = run_torture(options, [kind], committed=200)
+    assert report.aimed_aborts.keys() >= {"aborted", "committed"}, message
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+def test_torture_finds_overwritten_abort_in_0_6_0() -> None:
+    options = msgspec.structs.replace(CONTESTED, store="postgresql", release="0.6.0")
+    directory, report, message = run_torture(options, [SLOW_FLUSHES], violated="I4", committed=200)
+    assert any("was said aborted" in violation.detail for violation in report.violations), message
     shutil.rmtree(directory)
 
 
