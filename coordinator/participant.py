@@ -20,7 +20,7 @@ from typing import Any, Protocol, runtime_checkable
 import msgspec
 
 from .config import Settings
-from .errors import ProtocolError
+from .errors import ProtocolError, TransactionError
 from .model import (
     Branch,
     BranchId,
@@ -336,6 +336,17 @@ class LoggingLastResource(Protocol):
             `FINISHED`, or the vote ABORTED if neither the branch nor the decision was or will be
             committed. The vote READY means that the branch is still open and must be prepared.
         """
+
+
+class CommitInDoubt(TransactionError):
+    """`commit_carrying` got an error that may have followed the commit, so the log must decide.
+
+    `vote` explains the abort if the log has no commit.
+    """
+
+    def __init__(self, vote: Vote) -> None:
+        super().__init__(vote.reason)
+        self.vote = vote
 
 
 @runtime_checkable

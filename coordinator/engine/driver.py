@@ -89,6 +89,7 @@ from ..model import (
     VoteKind,
 )
 from ..participant import (
+    CommitInDoubt,
     FastPathParticipant,
     LoggingLastResource,
     OptionalLastResource,
@@ -550,7 +551,10 @@ class TransactionDriver:
         self, action: CommitWithDecision, response: BranchOutcome | Exception
     ) -> Event:
         if isinstance(response, Exception):  # the outcome is unknown, so the log must decide
-            vote = self._vote_for_error(action.branch, response)
+            if isinstance(response, CommitInDoubt):
+                vote = response.vote
+            else:
+                vote = self._vote_for_error(action.branch, response)
             return AbortRequested(vote.reason, vote.retryable)
         self._colocated_log.note_colocated_commit(self.core.id)
         return Decided(action.decision, frozenset((action.branch.xid.branch,)))

@@ -494,7 +494,7 @@ class PostgreSQL(OutageProbe):
     async def commit_carrying(self, branch: Branch, write: DecisionWrite) -> BranchOutcome | Vote:
         """Commit a branch and the decision together; see `LoggingLastResource.commit_carrying`.
 
-        `DatabaseUnavailable` means that the outcome of the commit is unknown.
+        A `TransactionError` means that the outcome of the commit is unknown.
         """
         manager = self._require_open()
         open_branch = manager.branches[branch.id]
@@ -542,8 +542,8 @@ class PostgreSQL(OutageProbe):
     async def commit_one_phase(self, branch: Branch) -> tuple[Verdict, str, bool]:
         """Commit an unprepared branch as the decision; see `OnePhase.commit_one_phase`.
 
-        If the response to COMMIT is lost, the outcome is looked up with `pg_xact_status`.
-        `DatabaseUnavailable` means that it cannot be determined.
+        If the response to COMMIT is lost, or is an error that proves no rollback, the outcome is
+        looked up with `pg_xact_status`. `DatabaseUnavailable` means that it cannot be determined.
         """
         manager = self._require_open()
         open_branch = manager.branches.get(branch.id)

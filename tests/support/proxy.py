@@ -10,6 +10,8 @@ both directions.
 
 `hold` delays a request until the test sets `deliver`. As on a slow network, the request is then
 delivered even if the client has disconnected.
+
+`reply_to` forwards a request, but answers it with other bytes once the test sets `deliver`.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ class Proxy:
         """If true, all traffic is dropped once a rule has fired."""
         self.port = 0
         self._hold: bytes | None = None
+        self._reply: tuple[bytes, bytes] | None = None
         self._server_port = server_port
         self._rules: list[tuple[bytes, Fault]] = []
         self._links: set[_Link] = set()
@@ -58,6 +61,10 @@ class Proxy:
     def hold(self, request: bytes) -> None:
         """Delay the next request that contains these bytes, and later ones on its connection."""
         self._hold = request
+
+    def reply_to(self, request: bytes, reply: bytes) -> None:
+        """Replace the response to the next request that contains these bytes."""
+        self._reply = request, reply
 
     def count(self, part: bytes) -> int:
         """Return the number of requests that contained `part`."""
@@ -130,6 +137,12 @@ class Proxy:
             await self.deliver.wait()
             self.delivered.set()
 
+    def _take_reply(self, data: bytes) -> bytes | None:
+        if self._reply is None or self._reply[0] not in data:
+            return None
+        (_, reply), self._reply = self._reply, None
+        return reply
+
     def _fault_of(self, data: bytes) -> Fault | None:
         for rule in self._rules:
             if rule[0] in data:
@@ -194,6 +207,9 @@ class _Link:
                 self._frames = _Frames()
             self._proxy.requests.append(data)
             await self._proxy._delay(data)
+            if (reply := self._proxy._take_reply(data)) is not None:
+                await self._answer_instead(data, reply)
+                return
             fault = self._proxy._fault_of(data)
             if fault is Fault.LOSE_REQUEST:
                 return
@@ -203,6 +219,16 @@ class _Link:
                 self._dropping_response = True
             if not self._black and not self._proxy._black:
                 self._server[1].write(data)
+
+    async def _answer_instead(self, request: bytes, reply: bytes) -> None:
+        """Forward the request and send the reply. The client's next request closes the link."""
+        assert self._server is not None
+        self._black = True
+        self._server[1].write(request)
+        await self._proxy.deliver.wait()
+        self._client[1].write(reply)
+        await _read(self._client[0])
+        self.close()
 
     async def _forward_responses(self) -> None:
         assert self._server is not None

@@ -167,6 +167,11 @@ class DriverSession:
     def closed(self) -> bool:
         return self.lifetime in _DISCONNECTED or self.driver.state is ConnectionState.CLOSED
 
+    @property
+    def is_idle(self) -> bool:
+        """As in `ServerConnection`."""
+        return self.driver.state is ConnectionState.IDLE
+
     def claim(self) -> bool:
         """Mark the connection as enlisted; return False if it already is."""
         return _enlisted.setdefault(id(self.driver.raw), self) is self

@@ -457,6 +457,11 @@ class ServerConnection:
         )
 
     @property
+    def is_idle(self) -> bool:
+        """True if the session is connected and in no transaction."""
+        return self.pgconn.transaction_status == TransactionStatus.IDLE
+
+    @property
     def is_clean(self) -> bool:
         """True if the session is connected, idle and reset, so that it can be reused."""
         return (  # a lost connection has the status UNKNOWN

@@ -6,6 +6,10 @@ determines a branch's vote or outcome.
 The tables come from PostgreSQL's documentation and from experiments on live servers. Only a command
 tag confirms success, never a SQLSTATE alone. A response that was lost, or that arrived as the
 connection was lost, is in doubt whatever it says.
+
+An error in response to COMMIT is in doubt too, unless it proves a rollback. PostgreSQL postpones a
+cancellation or a timeout while it commits, and reports it afterwards. It can also run out of memory
+then, and a proxy can give up while the server still commits.
 """
 
 from __future__ import annotations
@@ -74,6 +78,16 @@ class PostgresReply(msgspec.Struct, frozen=True):
         """True if a retry of the transaction may succeed after this failure."""
         return not self.connected or is_retryable(self.sqlstate, self.raised_in)
 
+    @property
+    def is_lost(self) -> bool:
+        """True if the session has ended or is about to, so that the reply proves nothing."""
+        return not self.connected or self.sqlstate in _SHUTDOWN
+
+    @property
+    def is_proxy_error(self) -> bool:
+        """True for an error that names no server function. The statement may still be running."""
+        return bool(self.sqlstate) and not self.raised_in
+
     def __str__(self) -> str:
         if self.sqlstate:
             return f"{self.message} (SQLSTATE {self.sqlstate})"
@@ -102,6 +116,14 @@ IN_FAILED_TRANSACTION = "25P02"
 DUPLICATE_OBJECT = "42710"
 _SHUTDOWN = {"57P01", "57P02", "57P03"}
 _WARNING = "01000"
+
+# The SQLSTATEs and classes with which the server rejects a transaction's own work: its data, its
+# constraints, its routines and its conflicts. None of that work runs after the commit.
+_REJECTED_WORK = (
+    "0A", "21", "22", "23", "25006", "25P02", "27", "2F", "38", "39", "3F", "40001", "40P01", "42",
+    "44", "54", "P0",
+)  # fmt: skip
+_PRECOMMIT_FUNCTIONS = ("PreCommit_", "pgfdw_")
 
 # Missing privileges, the wrong database or a rejected login, which an operator must fix.
 _CONFIGURATION = {INSUFFICIENT_PRIVILEGE, "0A000", "3D000"}
@@ -193,12 +215,25 @@ def classify_completion(reply: PostgresReply, expected_tag: str) -> ResponseClas
 
 
 def classify_commit(reply: PostgresReply) -> ResponseClass:
-    """Classify the reply to the COMMIT of an unprepared branch."""
-    if not reply.connected or reply.sqlstate in _SHUTDOWN:
+    """Classify the reply to the COMMIT of an unprepared branch; REJECTED proves a rollback."""
+    if not reply.connected:
         return ResponseClass.IN_DOUBT
-    if reply.sqlstate or reply.tag == "ROLLBACK":
+    if reply.sqlstate:
+        return ResponseClass.REJECTED if _proves_rollback(reply) else ResponseClass.IN_DOUBT
+    if reply.tag == "ROLLBACK":
         return ResponseClass.REJECTED
     return ResponseClass.DONE if reply.tag == "COMMIT" else ResponseClass.UNEXPECTED
+
+
+def _proves_rollback(reply: PostgresReply) -> bool:
+    """Return True if the server can raise this error only before it writes the commit record."""
+    if reply.is_lost or reply.is_proxy_error:
+        return False
+    return (
+        reply.sqlstate.startswith(_REJECTED_WORK)
+        or reply.raised_in.startswith(_PRECOMMIT_FUNCTIONS)
+        or is_deferred_rejection(reply)
+    )
 
 
 def is_foreign_rejection(reply: PostgresReply) -> bool:

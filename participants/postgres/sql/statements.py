@@ -264,6 +264,7 @@ UNDO_REQUIRE_LOGIN_ROLE = b"ROLLBACK TO syncpoint_role"
 
 CANNOT_RECORD = "the branch cannot record the decision, so Syncpoint prepares it"
 UNDO_REQUIRE_CAN_RECORD = b"ROLLBACK TO syncpoint_record"
+DECISION_CURSOR = "syncpoint_decision"
 
 CHECK_BUILT_IN_CONSTRAINTS = b"""DO $$ BEGIN
     IF NOT EXISTS (SELECT FROM pg_catalog.pg_constraint WHERE contype = 't' AND condeferrable) THEN
@@ -596,16 +597,16 @@ def require_can_record(xid: Xid, may_write: str) -> bytes:
 
 
 def commit_with_decision(
-    xid: Xid, login_role: bytes, write: Callable[[str], str], *, is_enlisted: bool
+    xid: Xid, login_role: bytes, write: Callable[[str], str], *, closes_cursor: bool
 ) -> bytes:
     """Build the message that records the decision and commits, or fails as a whole.
 
-    COMMIT runs the cursor after the deferred triggers, so that an abort never waits for those. The
-    reset closes it, except on an enlisted session, where an error may thus follow the commit.
+    COMMIT runs the cursor after the deferred triggers, so that an abort never waits for those.
+    Without `closes_cursor`, the session's reset must close it.
     """
-    close = "COMMIT AND CHAIN; CLOSE syncpoint_decision; " if is_enlisted else ""
+    close = f"COMMIT AND CHAIN; CLOSE {DECISION_CURSOR}; " if closes_cursor else ""
     return (
-        f"{login_role.decode()}; {_REPLICATE_AND_WARN}; DECLARE syncpoint_decision NO SCROLL "
+        f"{login_role.decode()}; {_REPLICATE_AND_WARN}; DECLARE {DECISION_CURSOR} NO SCROLL "
         f"CURSOR WITH HOLD FOR SELECT {write(has_canary(xid))}; {close}COMMIT"
     ).encode()
 

@@ -32,7 +32,7 @@ from syncpoint.coordinator.model import (
     Vote,
     VoteKind,
 )
-from syncpoint.coordinator.participant import SendRequest
+from syncpoint.coordinator.participant import CommitInDoubt, SendRequest
 from syncpoint.coordinator.runtime.scheduling import Mutex, get_deadline_timer
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -52,7 +52,7 @@ from ..sql.responses import (
 )
 from ..sql.statements import InDoubtPrepare, PostgresServerInfo, PrecommitState, VolatileXid
 from . import unprepared, votes
-from .completion import PostgresBranchCompleter, confirm_commit, resolve_lost_commit
+from .completion import PostgresBranchCompleter, confirm_commit, has_committed, resolve_lost_commit
 from .connections import BranchConnection, DriverConnection, LibpqConnection, SessionOwner
 from .slots import PreparedSlots
 from .votes import PrecommitChecker
@@ -260,6 +260,8 @@ class PostgresBranch:
         execute = session.execute if to_pin is None else partial(to_pin.execute, pin=True)
         try:
             reply = await execute(statements.prepare(self.xid), self._commit_timeout)
+            if reply.sqlstate and reply.is_proxy_error:
+                session.close()
             vote = self._parse_vote(reply, checked, session.server_info)
             if to_pin is not None and to_pin.is_pinned and vote.kind is VoteKind.PREPARED:
                 self.pinned_session = to_pin
@@ -529,6 +531,8 @@ class PostgresBranch:
             if self._has_failed_commit_check(reply):
                 reply = await session.execute(statements.UNDO_REQUIRE_CAN_RECORD)
                 is_open = reply.succeeded
+            if reply.sqlstate:
+                _close_if_unusable(session, reply)
         except votes.BranchRejected as rejection:
             return rejection.vote
         finally:
@@ -574,9 +578,14 @@ class PostgresBranch:
             on_end(self)
             callback(result)
 
+        def on_commit(callback: Callable[[object], None], reply: PostgresReply) -> None:
+            if reply.sqlstate:
+                _close_if_unusable(session, reply)
+            self._release_then(session, partial(deliver, callback), reply)
+
         def send(callback: Callable[[object], None]) -> None:
             self.in_doubt = session.server_info
-            on_reply = partial(self._release_then, session, partial(deliver, callback))
+            on_reply = partial(on_commit, callback)
             if self._commit_check:
                 on_reply = partial(self._on_checked_commit, session, callback, on_reply)
             self._send_as_login_role(session, partial(self._decision_sql, session, write), on_reply)
@@ -662,8 +671,9 @@ class PostgresBranch:
     def _decision_sql(self, session: AnySession, write: DecisionWrite, role: bytes) -> bytes:
         if self._commit_check:
             role += b"; " + self._commit_check
-        is_enlisted = _is_enlisted(session)
-        return statements.commit_with_decision(self.xid, role, write, is_enlisted=is_enlisted)
+        # After an error, a pooler could pass the backend on before a reset has closed the cursor.
+        closes_cursor = session.is_pooled or _is_enlisted(session)
+        return statements.commit_with_decision(self.xid, role, write, closes_cursor=closes_cursor)
 
     def _parse_decision_reply(
         self, session: AnySession, reply: PostgresReply
@@ -673,24 +683,26 @@ class PostgresBranch:
         if response is ResponseClass.DONE and not reply.replication_unconfirmed:
             self.in_doubt = None
             return FINISHED
-        if response is ResponseClass.REJECTED:
+        if reply.is_lost or response in (ResponseClass.DONE, ResponseClass.UNEXPECTED):
+            raise DatabaseUnavailable(f"{self._name} was lost at the commit ({reply})")
+        if not reply.is_proxy_error:
             self.in_doubt = None
-            # The earlier check may be outdated, so the next branch must ask the server again.
-            session.verified_log = None
-            self._checker.expected_log = None
-            if votes.is_log_denied(reply, self._log_table):  # a retry prepares instead
-                votes.log_rejection(self._name, self.xid, f"SQLSTATE {reply.sqlstate}")
-                return Vote(VoteKind.ABORTED, reason=f"{self._name}: {reply}", retryable=True)
-            if reply.table == self._log_table:
-                return Vote(
-                    VoteKind.ABORTED,
-                    reason=votes.decision_rejected_reason(self._name),
-                    retryable=True,
-                )
-            # On an enlisted session, a cancellation or a failing server may follow the commit.
-            if not _is_enlisted(session) or not reply.sqlstate.startswith(("53", "57", "XX")):
-                return votes.no_vote(self._name, self.xid, reply)
-        raise DatabaseUnavailable(f"{self._name} was lost at the commit ({reply})")
+        # The earlier check may be outdated, so the next branch must ask the server again.
+        session.verified_log = None
+        self._checker.expected_log = None
+        vote = self._explain_failed_decision(reply)
+        if response is ResponseClass.IN_DOUBT:
+            raise CommitInDoubt(vote)
+        return vote
+
+    def _explain_failed_decision(self, reply: PostgresReply) -> Vote:
+        if votes.is_log_denied(reply, self._log_table):  # a retry prepares instead
+            votes.log_rejection(self._name, self.xid, f"SQLSTATE {reply.sqlstate}")
+            return Vote(VoteKind.ABORTED, reason=f"{self._name}: {reply}", retryable=True)
+        if reply.table == self._log_table:
+            reason = votes.decision_rejected_reason(self._name)
+            return Vote(VoteKind.ABORTED, reason=reason, retryable=True)
+        return votes.no_vote(self._name, self.xid, reply)
 
     def prepare_nowait(
         self, slots: PreparedSlots, on_end: Callable[[PostgresBranch], None]
@@ -770,10 +782,12 @@ class PostgresBranch:
         response = classify_prepare(reply)
         if response is ResponseClass.REJECTED:
             # If only the standby's confirmation is missing, the branch votes no but is prepared. It
-            # stays in doubt, so that its rollback knows the xid.
-            if not reply.replication_unconfirmed:
+            # stays in doubt, so that its rollback knows the xid. Likewise after a proxy's error,
+            # since the server may still prepare it. After the server's own error that is settled,
+            # and ROLLBACK PREPARED removes a branch that was prepared before a cancellation.
+            if not (reply.replication_unconfirmed or reply.is_proxy_error):
                 self.in_doubt = None
-            elif state is None:
+            elif reply.replication_unconfirmed and state is None:
                 self.in_doubt = VolatileXid.from_server(int(reply.rows[0][1] or 0), server_info)
             vote = votes.no_vote(self._name, self.xid, reply)
             if self._has_declined_delegation and votes.prepare_error_hint(reply):
@@ -814,7 +828,7 @@ class PostgresBranch:
     async def commit_one_phase(
         self, completer: PostgresBranchCompleter
     ) -> tuple[Verdict, str, bool]:
-        """Commit without preparing. After a lost response, query the server for the outcome.
+        """Commit without preparing. If the response proves nothing, look up the outcome.
 
         Raises:
             DatabaseUnavailable: The outcome cannot be determined.
@@ -835,19 +849,28 @@ class PostgresBranch:
         server_info = session.server_info
         try:
             reply = await session.execute(statements.COMMIT_ONE_PHASE, self._commit_timeout)
+            response = classify_commit(reply)
+            # In these cases the lookup may terminate the backend, so it must not be reused.
+            if response is ResponseClass.IN_DOUBT and (reply.is_proxy_error or not state.xid8):
+                session.close()
         finally:
             await self._connection.release()
-        match classify_commit(reply):
+        match response:
             case ResponseClass.DONE:
                 if reply.replication_unconfirmed:
                     votes.log_unconfirmed(self._name, self.xid)
                     await confirm_commit(completer, self._name, self.xid, server_info)
                 return Verdict.COMMIT, "", False
             case ResponseClass.IN_DOUBT:
-                lost = f"{self._name} was lost at the commit ({reply})"
-                return await resolve_lost_commit(
-                    completer, self.xid, state, server_info, lost, pooled=pooled
-                )
+                event = "was lost" if reply.is_lost else "reported an error"
+                failure = f"{self._name} {event} at the commit ({reply})"
+                if reply.is_lost or not state.xid8:
+                    return await resolve_lost_commit(
+                        completer, self.xid, state, server_info, failure, pooled=pooled
+                    )
+                token = VolatileXid.from_server(state.xid8, server_info)
+                if await has_committed(completer, token, self.xid, failure):
+                    return Verdict.COMMIT, "", False
         vote = votes.no_vote(self._name, self.xid, reply)
         # Foreign servers commit one by one, before the local one. An error proves an abort only if
         # it came before the first of those commits.
@@ -895,6 +918,21 @@ class PostgresBranch:
             )
         except votes.BranchRejected as rejection:
             raise self._connection.explain(rejection) from None
+
+
+def _close_if_unusable(session: AnySession, reply: PostgresReply) -> None:
+    """Close a session whose deciding commit has failed, if it may be busy or keep the cursor.
+
+    A failed COMMIT leaves the session idle and without the cursor. An error after COMMIT AND CHAIN
+    leaves it in the next transaction, and the cursor would make every later decision there fail.
+    """
+    is_in_doubt = classify_commit(reply) is ResponseClass.IN_DOUBT
+    has_cursor = statements.DECISION_CURSOR in reply.message
+    may_keep_cursor = _is_enlisted(session) and (
+        has_cursor or (is_in_doubt and not session.is_idle)
+    )
+    if reply.is_proxy_error or may_keep_cursor:
+        session.close()
 
 
 def _is_enlisted(session: AnySession) -> bool:

@@ -669,19 +669,8 @@ async def resolve_lost_commit(
         DatabaseUnavailable: The outcome cannot be determined.
     """
     token = VolatileXid.from_server(state.xid8 or 0, session)
-    if token.xid8:
-        status = await _await_xact_status(completer, token, xid)
-        if status is XactStatus.COMMITTED:
-            return Verdict.COMMIT, "", False
-        if status is XactStatus.UNPROVEN:
-            raise DatabaseUnavailable(
-                f"{loss_message}, and the server may have crashed or been replaced since, so xid "
-                f"{token.xid8} may now belong to another transaction"
-            )
-        if status is not XactStatus.ABORTED:
-            raise DatabaseUnavailable(
-                f"{loss_message}, and the server no longer knows how transaction {token.xid8} ended"
-            )
+    if token.xid8 and await has_committed(completer, token, xid, loss_message):
+        return Verdict.COMMIT, "", False
     if state.foreign_servers:
         raise DatabaseUnavailable(f"{loss_message}, and {votes.FOREIGN_WRITES_WARNING}")
     if token.xid8:
@@ -690,6 +679,27 @@ async def resolve_lost_commit(
     if pooled or not await _had_no_effect(completer, token, xid, state, session):
         raise DatabaseUnavailable(f"{loss_message}, and may have sent a notification")
     return Verdict.ABORT, f"{loss_message}; nothing had been written", True
+
+
+async def has_committed(
+    completer: PostgresBranchCompleter, token: VolatileXid, xid: Xid, failure_message: str
+) -> bool:
+    """Wait until a transaction has ended; return True if it committed, and False if it aborted.
+
+    Raises:
+        DatabaseUnavailable: The server cannot tell. The text begins with `failure_message`.
+    """
+    status = await _await_xact_status(completer, token, xid)
+    if status is XactStatus.UNPROVEN:
+        raise DatabaseUnavailable(
+            f"{failure_message}, and the server may have crashed or been replaced since, so xid "
+            f"{token.xid8} may now belong to another transaction"
+        )
+    if status not in (XactStatus.COMMITTED, XactStatus.ABORTED):
+        raise DatabaseUnavailable(
+            f"{failure_message}, and the server no longer knows how transaction {token.xid8} ended"
+        )
+    return status is XactStatus.COMMITTED
 
 
 async def confirm_commit(

@@ -45,7 +45,13 @@ from ..managed.base import RAW_COMMIT as RAW_COMMIT
 from ..managed.base import BranchContext
 from ..managed.base import raw_commit_reason as raw_commit_reason
 from ..sql import statements
-from ..sql.responses import DatabaseUnavailable, PostgresReply, is_retryable
+from ..sql.responses import (
+    DatabaseUnavailable,
+    PostgresReply,
+    ResponseClass,
+    classify_commit,
+    is_retryable,
+)
 from ..sql.statements import UNCONFIRMED, PostgresBranchToken, PostgresServerInfo, PrecommitState
 
 logger = logging.getLogger("syncpoint.postgres")
@@ -297,6 +303,9 @@ def failed_read_only_outcome(
     Only work deferred to the commit, such as notifications, can have been lost.
     """
     if reply.connected and not is_retryable(reply.sqlstate):
+        if classify_commit(reply) is ResponseClass.IN_DOUBT:
+            evidence = f"work deferred to its commit, such as a notification, may be lost: {reply}"
+            return BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, evidence)
         evidence = f"work deferred to its commit, such as a notification, failed: {reply}"
         return BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, evidence)
     if has_cursors:

@@ -89,6 +89,26 @@ async def test_lost_message(mysql_database, api, request_, fault, two_phase, com
     assert balance(mysql_database) == (80 if commits else 90)
 
 
+@pytest.mark.parametrize("api", POOLED)
+@pytest.mark.parametrize("code", [1317, 9001], ids=["KILL QUERY", "ProxySQL"])
+@pytest.mark.parametrize("request_", [b"XA COMMIT", b"ONE PHASE"])
+@pytest.mark.usefixtures("no_slow_transactions")
+async def test_error_after_commit_is_a_commit(mysql_database, api, request_, code):
+    error = b"\xff" + code.to_bytes(2, "little") + b"#HY000interrupted"
+    async with (
+        Proxy(mysql_database.server.port) as proxy,
+        open_client(api, mysql_database, url=proxy.url(mysql_database.url), pool_size=1) as client,
+    ):
+        proxy.reply_to(request_, len(error).to_bytes(3, "little") + b"\1" + error)
+        debit = asyncio.create_task(client.run_all(DEBIT, two_phase=request_ == b"XA COMMIT"))
+        await until(lambda: balance(mysql_database) == 90)
+        assert not debit.done()
+        proxy.deliver.set()
+        await debit
+        await client.run_all(DEBIT)
+    assert balance(mysql_database) == 80
+
+
 async def test_enlisted_connection_is_closed_if_its_branch_outlives_the_caller(mysql_database):
     async with (
         Proxy(mysql_database.server.port) as proxy,
