@@ -774,6 +774,10 @@ class Coordinator:
     async def abort(self, transaction: str) -> Status:
         """Force a decision now by proposing abort for a transaction.
 
+        After `OutcomeUnknown`, use this only if the error's `recorded` is True. A one-phase commit
+        leaves no record, so the result can be `ABORTED` although that commit stands. Only the
+        coordinator that ran it may still know better.
+
         Args:
             transaction: The transaction id.
 

@@ -148,8 +148,10 @@ class LockLost(TransactionError):
 class OutcomeUnknown(TransactionError):
     """The outcome of the transaction is unknown: it may have committed or aborted, or still may.
 
-    Do not retry before you know the outcome. Call `await coordinator.status(error.transaction_id)`,
-    or `await coordinator.abort(...)` to force a decision now.
+    Do not retry before you know the outcome. If `recorded` is True, call
+    `await coordinator.status(error.transaction_id)`, or `await coordinator.abort(...)` to force a
+    decision now. Otherwise check the data: `abort` cannot undo a commit that has no record, and may
+    report it as aborted.
 
     `transaction_id` and `recorded` are also attributes.
 

@@ -832,7 +832,7 @@ class GlobalTransaction:
         """Publish the id, and return the error for a thread that can wait no longer."""
         self.loop.call_soon_threadsafe(self._publish_id)  # `id` would wait for the blocked loop
         core = self._driver.core
-        recorded = core.phase is not Phase.ONE_PHASE
+        recorded = not core.private or core.phase in _BEFORE_PROPOSAL
         return OutcomeUnknown(reason, transaction_id=core.id, recorded=recorded)
 
     def _note_outcome(self, error: BaseException) -> None:

@@ -548,6 +548,9 @@ def resolve_transaction(
     that age. If a branch could not be reached, run the same command again. Operator decisions are
     kept indefinitely, and `show ID` prints them.
 
+    A one-phase commit leaves no record, so an abort is accepted for it but undoes nothing. If an
+    `OutcomeUnknown` says to look into the database, check the data instead.
+
     Exits 0, 3 when the abort is recorded but a branch could not be rolled back yet, 4 when the
     request contradicts a recorded decision.
     """

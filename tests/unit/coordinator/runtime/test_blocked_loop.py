@@ -79,6 +79,26 @@ async def test_commit_on_blocked_loop_has_unknown_outcome(shop: Coordinator, sto
     assert stock.committed == {}
 
 
+@pytest.mark.usefixtures("no_slow_transactions")
+async def test_one_phase_commit_before_loop_blocks_is_not_recorded(shop, stock, monkeypatch):
+    def run_and_lose_commit_result(*arguments):
+        result = run_on_loop(*arguments)
+        if stock.committed:
+            raise EventLoopBlocked("the event loop has been blocked")
+        return result
+
+    @shop.transactional
+    def write() -> None:
+        stock.blocking.put("a", 1)
+
+    monkeypatch.setattr(transactions, "run_on_loop", run_and_lose_commit_result)
+    async with shop:
+        with pytest.raises(OutcomeUnknown) as unknown:
+            await asyncio.to_thread(write)
+    assert not unknown.value.recorded
+    assert "status" not in str(unknown.value)
+
+
 @pytest.mark.usefixtures("impatient")
 def test_abandoned_coroutine_cleans_up() -> None:
     there, go_on, cleaned = LoopThread("there"), threading.Event(), threading.Event()
