@@ -126,7 +126,21 @@ async def run_checks(coordinator: Coordinator) -> CheckReport:
         for item in await asyncio.gather(*checks)
     ]
     processes = await _check_members(members, coordinator.settings) if log_check.log else []
-    return CheckReport(CheckResult("decision log", [*log_check.findings, *processes]), results)
+    findings = [*log_check.findings, *_check_saga_retention(coordinator.settings), *processes]
+    return CheckReport(CheckResult("decision log", findings), results)
+
+
+def _check_saga_retention(settings: Settings) -> list[Finding]:
+    """Report a retention so short that a stalled step can outlive the journal that excludes it."""
+    minimum = 2 * settings.max_timeout
+    if settings.saga_retention > minimum:
+        return []
+    message = (
+        f"saga_retention is {settings.saga_retention:.10g} s, so a stalled transactional step can "
+        "commit a second time after its saga has ended and been purged"
+    )
+    fix = f"set saga_retention above {minimum:.10g} s, which is twice max_timeout"
+    return [Finding("retention", Level.NOTE, message, fix)]
 
 
 async def _check_members(members: Membership, settings: Settings) -> list[Finding]:

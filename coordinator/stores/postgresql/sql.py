@@ -483,8 +483,9 @@ class StoreSQL:
         """Return a function call that inserts new keys within any transaction of this database.
 
         The call raises an error unless all comparisons hold. The first two are the log's identity
-        and horizon guards, and the others assert that a key is absent, or was present just before
-        the locks were taken. Set `exclusive` for keys that others read before they write them.
+        and horizon guards. The others assert that a key is absent, or that it was present, and the
+        new keys absent, just before the locks were taken. Set `exclusive` for keys that others read
+        before they write them.
 
         It is never prepared: the transaction is the application's, and a DEALLOCATE would abort it.
         """
@@ -498,7 +499,10 @@ class StoreSQL:
             elif item.key not in new:  # inserting an existing key fails
                 absent_keys.add(item.key)
         if present:
-            condition = self._all_conditions(f"({condition})", present, LITERALS)
+            # A purge may delete a present key and an existing new one before the locks are granted.
+            keys = LITERALS.bytea_array(new)
+            is_new = f"NOT EXISTS (SELECT FROM {self._table} WHERE key = ANY ({keys}))"
+            condition = self._all_conditions(f"({condition}) AND {is_new}", present, LITERALS)
         locks = self._write_locks(compares, new, exclusive=exclusive)
         if (0, True) in locks:  # the function takes a negative number as exclusive
             locks = [(_GLOBAL_LOCK, True)]
