@@ -118,7 +118,12 @@ def parse_member_id(key: bytes) -> MemberId:
 
 
 def delete_if_unchanged(pair: KeyValue) -> KVTransaction:
-    """Return a transaction that deletes a key unless it was written since it was read."""
+    """Return a transaction that deletes a key if its revision is still the one that was read.
+
+    In PostgreSQL a member writes its keys without a lock, so the deletion can also remove a value
+    that is written just after the comparison. The member then counts as dead a little longer, which
+    may abort its transactions but cannot split one. Its next write restores the key.
+    """
     unchanged = Compare(pair.key, CompareTarget.MODIFIED, CompareOperator.EQUAL, pair.modified)
     return KVTransaction((unchanged,), (Delete(pair.key),))
 
