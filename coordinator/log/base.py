@@ -412,7 +412,7 @@ class LogMaintenance(Protocol):
 
     Each operation enforces the rules that make purging safe within one log transaction: the horizon
     only rises, a record is deleted only if it is finished and below the horizon, and claims have
-    their own retention period.
+    their own retention period. Concurrent purges may each count the same deletion.
     """
 
     async def scan(

@@ -340,7 +340,7 @@ class Journal(Protocol):
 
         Runs are deleted in the order in which they ended, each with its start record, journal and
         step claims. The saga id can then start a new run, unless `keep` makes a tombstone. Runs
-        that ended before `since_ms` are kept.
+        that ended before `since_ms` are kept. Of concurrent calls, any or all may count a run.
         """
 
     async def forgotten_saga(self, saga: str) -> SagaRun | None:

@@ -200,10 +200,11 @@ async def append(
     while True:
         if await write(KVTransaction(tuple(compares), tuple(changes))):
             return entry
-        (existing,) = await store.read_keys(key)
-        if existing is not None:
-            return existing.value
-        states = await read_runs(store, [id])
+        # One snapshot, or an entry that is written between two reads would look out of sequence.
+        existing, *answers = await store.read(Get(key), *_build_state_reads(id, layout))
+        if existing.pairs:
+            return existing.pairs[0].value
+        states = [*_decode_run_state(id, *answers)]
         if not states:
             return None
         summary, awaits = states[0]
