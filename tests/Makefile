@@ -10,7 +10,7 @@ help-all:
 
 # The parts of `make test-long`. The last four run tests again on other server versions.
 LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak torture released \
-	previous-release conformance postgres orm kafka operations other postgres-15 mysql crash-mysql \
+	previous-release conformance overlaps postgres orm kafka operations other postgres-15 mysql crash-mysql \
 	etcd-current
 
 ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postgres_preflight.py \

@@ -29,6 +29,7 @@ jobs:
           - released
           - previous-release
           - conformance
+          - overlaps
           - postgres
           - orm
           - kafka

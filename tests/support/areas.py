@@ -16,6 +16,7 @@ RELATED_DIRECTORIES = {
         "integration/postgres/locks/",
         "integration/postgres/testing/",
         "integration/postgres/transaction/",
+        "integration/tasks/",
         "unit/coordinator/",
         "unit/protocol/",
     ),
@@ -26,6 +27,7 @@ RELATED_DIRECTORIES = {
     "sqlite": ("unit/coordinator/log/",),
     "stores": (
         "integration/etcd/",
+        "integration/overlaps/",
         "integration/postgres/log/",
         "integration/postgres/paxos/",
         "integration/sqlite/",
