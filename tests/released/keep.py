@@ -17,6 +17,7 @@ from tests.released import manual
 from tests.released.scenario_0_3_0 import VARIANTS, dump_rooms, run_hotel
 from tests.released.scenario_0_4_0 import RECORDED, WITHOUT_BACKUP, Bakery
 from tests.released.scenario_0_5_0 import RESTORED, Billing
+from tests.released.scenario_0_6_0 import DELEGATED, ID_FILE, SEALED, STOPPED, Market
 from tests.released.service import BACKUP_LOGS
 from tests.released.versions import (
     COMMITS,
@@ -24,6 +25,7 @@ from tests.released.versions import (
     RELEASE_0_3_0,
     RELEASE_0_4_0,
     RELEASE_0_5_0,
+    RELEASE_0_6_0,
     build_present,
     export_commit,
     leave_shop_unfinished,
@@ -126,6 +128,26 @@ def record_billing(target: Path) -> None:
         pack(data, target, EXCLUDED_SUFFIXES)
 
 
+def record_market(target: Path) -> None:
+    """Archive logs of 0.6.0: one with unfinished sagas, a sealed one, and a delegated commit."""
+    with tempfile.TemporaryDirectory() as name, postgres.new_server() as server:
+        version = unpack_release(RELEASE_0_6_0, Path(name, "version"))
+        data = Path(name, "data")
+        programs = copy_as_foreign(RELEASE_0_6_0, Path(name, "market"))
+        stopped = Market(data / STOPPED)
+        sealed = Market(data / SEALED, server.create_database("market_log"))
+        delegated = Market(data / DELEGATED, STOCK_URL=server.create_database("market_stock"))
+        for market in (stopped, sealed, delegated):
+            market.programs = programs
+        stopped.leave(version)
+        sealed.leave(version)
+        (sealed.folder / ID_FILE).write_text(sealed.seal(version))
+        sealed.dump_log(server)
+        transaction = delegated.interrupt_delegated_commit(version, "one-phase:after")
+        (delegated.folder / ID_FILE).write_text(transaction)
+        pack(data, target, EXCLUDED_SUFFIXES)
+
+
 def copy_as_foreign(release: Path, folder: Path) -> Path:
     """Copy a release's programs, and add `OTHER_MACHINE` to the service named like `folder`."""
     shutil.copytree(release, folder)
@@ -178,3 +200,6 @@ if __name__ == "__main__":
     elif release == RELEASE_0_5_0:
         record_manual(COMMITS[release], release / manual.ARCHIVE)
         record_billing(RELEASE_0_5_0 / "data.tar.xz")
+    elif release == RELEASE_0_6_0:
+        record_manual(COMMITS[release], release / manual.ARCHIVE)
+        record_market(RELEASE_0_6_0 / "data.tar.xz")

@@ -11,7 +11,6 @@ from syncpoint.coordinator.log.registers import open_existing_log
 from tests.released.scenario_0_5_0 import RESTORED, SHORT_RETENTION, Billing
 from tests.released.service import BACKUP_LOGS
 from tests.released.versions import RELEASE_0_5_0, unpack_data
-from tests.support.marks import long_except
 
 
 @pytest.fixture
@@ -29,7 +28,8 @@ async def test_restored_log_of_0_5_0_keeps_its_new_id(data):
         assert (await log.open()).id == manifest["log"]
 
 
-@pytest.mark.parametrize("log", long_except(BACKUP_LOGS, "postgresql"))
+@pytest.mark.long
+@pytest.mark.parametrize("log", BACKUP_LOGS)
 def test_backup_of_0_5_0_is_restored_and_finished(log, tested_version, postgres_server, data):
     version = tested_version(RELEASE_0_5_0)
     billing = Billing(data / log, RETENTION=SHORT_RETENTION)

@@ -17,6 +17,7 @@ from tests.released.versions import (
     RELEASE_0_3_0,
     RELEASE_0_4_0,
     RELEASE_0_5_0,
+    RELEASE_0_6_0,
     run,
 )
 
@@ -35,6 +36,7 @@ print(json.dumps(versions | {"psycopg": psycopg.__version__}))
         ("0.3.0", RELEASE_0_3_0, "0.2.0"),
         ("0.4.0", RELEASE_0_4_0, "0.4.0"),
         ("0.5.0", RELEASE_0_5_0, "0.5.0"),
+        ("0.6.0", RELEASE_0_6_0, "0.6.0"),
     ],
     indirect=["release"],
 )

@@ -170,7 +170,9 @@ with coordinator.blocking:
 
 
 @pytest.mark.parametrize(
-    "release", long_except(("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"), "0.5.0"), indirect=True
+    "release",
+    long_except(("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"), "0.6.0"),
+    indirect=True,
 )
 def test_keys_of_two_services_are_shared_in_both_directions(release, present, tmp_path):
     def call(version, *arguments):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.released.manual import TIMEOUT, assemble_project, run_tests
-from tests.released.versions import HERE, RELEASE_0_4_0, RELEASE_0_5_0
+from tests.released.versions import HERE, RELEASE_0_4_0, RELEASE_0_5_0, RELEASE_0_6_0
 from tests.support.marks import long
 
 HOWTO = "tests/integration/howto"
@@ -47,6 +47,12 @@ PARTS = {
         f"{HOWTO}/test_services_page.py",
         f"{HOWTO}/test_stuck_sagas_page.py",
     ),
+    "services": (
+        f"{HOWTO}/test_passwords_page.py",
+        f"{HOWTO}/test_readme_remote_saga.py",
+        f"{HOWTO}/test_separate_services_page.py",
+        f"{HOWTO}/test_shop_example.py",
+    ),
     "orders": ("-m", "", f"{HOWTO}/test_orders_service.py"),
     "shop": (
         "-m",
@@ -57,8 +63,9 @@ PARTS = {
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
 CASES = [
-    (RELEASE_0_5_0.name, "guides"),
-    *(long(RELEASE_0_5_0.name, part) for part in PARTS if part != "guides"),
+    (RELEASE_0_6_0.name, "guides"),
+    *(long(RELEASE_0_6_0.name, part) for part in PARTS if part != "guides"),
+    long(RELEASE_0_5_0.name, "guides"),
     *(long(RELEASE_0_4_0.name, part) for part in ("guides", "frameworks")),
 ]
 

@@ -10,6 +10,8 @@ from syncpoint import Coordinator
 from syncpoint._operations.admin.rollback import find_blockers
 from tests.released.versions import run
 
+pytestmark = pytest.mark.long
+
 PROGRAM = """
 import asyncio, sys
 from syncpoint import Coordinator, Sagas, TransactionError

@@ -142,6 +142,7 @@ async def test_0_5_0_returns_results_and_refusals_despite_optional_fields(orders
     assert compensated.value.__cause__.sku == "piano"
 
 
+@pytest.mark.long
 async def test_0_5_0_wakes_an_unloaded_parent(orders, v0_5_0, monkeypatch):
     monkeypatch.setattr(engine, "UNLOAD_AFTER", 0.0)
     monkeypatch.setattr(engine, "UNLOAD_AFTER_PER_ENTRY", 0.0)
@@ -157,6 +158,7 @@ async def test_0_5_0_wakes_an_unloaded_parent(orders, v0_5_0, monkeypatch):
         assert await handle.result() == Reservation("1 medium chair")
 
 
+@pytest.mark.long
 async def test_0_5_0_compensates_the_child_of_a_cancelled_parent(orders, v0_5_0, tmp_path):
     with orders.start_stock(v0_5_0):
         handle = await orders.order.start("slow")
@@ -226,6 +228,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 async def test_0_5_0_leaves_the_parent_that_the_rollback_check_lists(orders, v0_5_0, tmp_path):
     await orders.order.with_id("order").start("chair")
     await until(lambda: orders.sagas.list(service="stock"))

@@ -11,7 +11,9 @@ from tests.support.waiting import until_blocking
 BACKENDS = ("sqlite", "postgresql", "etcd")
 
 pytestmark = [
-    pytest.mark.parametrize("release", long_except(["0.5.0", "0.4.0"], "0.5.0"), indirect=True),
+    pytest.mark.parametrize(
+        "release", long_except(["0.6.0", "0.5.0", "0.4.0"], "0.6.0"), indirect=True
+    ),
     pytest.mark.parametrize(
         "versions", long_except(["upgrade", "rollback"], "upgrade"), indirect=True
     ),

@@ -1,4 +1,4 @@
-"""Release 0.5.0 and the present code use each other's step keys, retention and heartbeat keys."""
+"""Releases from 0.5.0 on and the present code share step keys, retention and heartbeat keys."""
 
 from __future__ import annotations
 
@@ -33,13 +33,16 @@ async def main():
 asyncio.run(main())
 """
 
+releases = pytest.mark.parametrize("release", ["0.6.0", long("0.5.0")], indirect=True)
 
+
+@releases
 @pytest.mark.parametrize("direction", ["upgrade", long("rollback")])
 @pytest.mark.parametrize(
     "log_url", long_except(("sqlite", "postgresql", "paxos", "etcd"), "postgresql"), indirect=True
 )
-def test_billing_of_killed_version_is_finished(direction, log_url, v0_5_0, present, tmp_path):
-    writer, finisher = (v0_5_0, present) if direction == "upgrade" else (present, v0_5_0)
+def test_billing_of_killed_version_is_finished(direction, log_url, release, present, tmp_path):
+    writer, finisher = (release, present) if direction == "upgrade" else (present, release)
     billing = Billing(tmp_path, log_url)
     billing.leave(writer, "early")
     billing.leave(writer, "late")
@@ -47,8 +50,9 @@ def test_billing_of_killed_version_is_finished(direction, log_url, v0_5_0, prese
     billing.finish(finisher)
 
 
+@releases
 @pytest.mark.parametrize("log_url", ["postgresql", long("paxos")], indirect=True)
-async def test_members_see_each_other_in_quiet_mode(log_url, v0_5_0, tmp_path):
+async def test_members_see_each_other_in_quiet_mode(log_url, release, tmp_path):
     async def count_quiet_members() -> int:
         beats = (await engine.cluster.read_members()).values()
         return sum(beat.write_interval > KEEPALIVE_SECONDS for beat in beats)
@@ -62,11 +66,12 @@ async def test_members_see_each_other_in_quiet_mode(log_url, v0_5_0, tmp_path):
 
     async with Coordinator(log_url, cluster="shop") as coordinator:
         engine = coordinator.engine()
-        with Process(v0_5_0, "-c", MEMBER, log_url, cwd=tmp_path, variables={}) as old:
+        with Process(release, "-c", MEMBER, log_url, cwd=tmp_path, variables={}) as old:
             await until(see_each_other)
         await until(is_alone)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("log_url", "is_elected"), [("sqlite", True), ("postgresql", False)], indirect=["log_url"]
 )

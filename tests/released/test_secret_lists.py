@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import subprocess
 
+import pytest
+
 from tests.released.versions import command, environment
 from tests.support.participants.http.services import SECRET, Payments, Shop, serving
 
@@ -35,6 +37,7 @@ with coordinator.blocking, make_server("127.0.0.1", 0, app) as server:
 """
 
 
+@pytest.mark.long
 async def test_single_secret_works_with_lists_in_both_directions(
     v0_5_0, tmp_path, database, second_database
 ):

@@ -61,7 +61,12 @@ def create_service(log, url):
 @pytest.mark.parametrize("point", ["decide:after", long("commit:after")])
 @pytest.mark.parametrize("urls", ["one server", long("two servers"), "mysql"], indirect=True)
 @pytest.mark.parametrize(
-    "versions", ["0.5.0 0.5.0", "present present", long("0.5.0 present"), long("present 0.5.0")]
+    "versions",
+    [
+        "0.5.0 0.5.0",
+        "present present",
+        *map(long, ("0.5.0 present", "present 0.5.0", "0.6.0 present", "present 0.6.0")),
+    ],
 )
 async def test_service_restarts_and_finishes_its_commit(
     install_version, versions, urls, point, tmp_path

@@ -1,4 +1,4 @@
-"""A service is upgraded from 0.5.0 and rolled back. Only 0.5.0 is left to finish its work."""
+"""A service is upgraded from a release and rolled back. That release alone finishes its work."""
 
 from __future__ import annotations
 
@@ -99,22 +99,24 @@ def warehouse(log_url, pause, postgres_server, tmp_path) -> Iterator[Warehouse]:
 
 
 @pytest.mark.parametrize(
-    ("log_url", "signal", "rollback", "pause"),
+    ("number", "log_url", "signal", "rollback", "pause"),
     [
-        ("postgresql", SIGKILL, "at once", SHORT_PAUSE),
-        ("postgresql", SIGTERM, "at once", LONG_PAUSE),
-        ("postgresql", SIGTERM, "rolling", SHORT_PAUSE),
-        ("sqlite", SIGKILL, "at once", SHORT_PAUSE),
-        ("etcd", SIGKILL, "rolling", SHORT_PAUSE),
+        ("0.6.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
+        ("0.6.0", "postgresql", SIGTERM, "at once", LONG_PAUSE),
+        ("0.6.0", "postgresql", SIGTERM, "rolling", SHORT_PAUSE),
+        ("0.6.0", "sqlite", SIGKILL, "at once", SHORT_PAUSE),
+        ("0.6.0", "etcd", SIGKILL, "rolling", SHORT_PAUSE),
+        ("0.5.0", "postgresql", SIGKILL, "at once", SHORT_PAUSE),
     ],
     indirect=["log_url"],
     ids=lambda value: getattr(value, "name", None),
 )
-def test_rollback_to_0_5_0_finishes_all_work_once(
-    warehouse, signal, rollback, pause, v0_5_0, present
+def test_rollback_finishes_all_work_once(
+    warehouse, number, signal, rollback, pause, install_version, present
 ):
+    release = install_version(number)
     for role in ROLES:
-        warehouse.start(role, v0_5_0)
+        warehouse.start(role, release)
     warehouse.submit("worker 1", "start", "old")
     warehouse.submit("web", "enqueue", "old")
 
@@ -125,24 +127,24 @@ def test_rollback_to_0_5_0_finishes_all_work_once(
             warehouse.submit(role, "start", "mixed")
     warehouse.submit("worker 2", "start", "new")
     wait_for_stored_waits(warehouse, pause)
-    warehouse.run_command(present, "check", "--rollback-to", "0.5.0")
+    warehouse.run_command(present, "check", "--rollback-to", number)
 
     for role in ROLES:
         if role == "web":  # no newer worker is left to claim these
             warehouse.submit(role, "enqueue", "new")
         warehouse.stop(role, signal)
         if rollback == "rolling":
-            warehouse.start(role, v0_5_0)
+            warehouse.start(role, release)
     in_doubt = warehouse.list_prepared()
     if rollback == "at once":
         assert in_doubt or signal == SIGTERM
         for role in ROLES:
-            warehouse.start(role, v0_5_0)
+            warehouse.start(role, release)
 
     until_blocking(lambda: not in_doubt & warehouse.list_prepared())
-    finish_work(warehouse, v0_5_0, pause)
+    finish_work(warehouse, release, pause)
     check_effects(warehouse)
-    warehouse.run_command(v0_5_0, "recover")
+    warehouse.run_command(release, "recover")
 
 
 def wait_for_stored_waits(warehouse: Warehouse, pause: int) -> None:

@@ -1,0 +1,106 @@
+"""Commits and aborts of a release overlap with those of the present code, on a PostgreSQL log."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import asynccontextmanager
+from functools import partial
+from itertools import product
+
+import pytest
+
+from tests.integration.overlaps import client
+from tests.integration.overlaps.checker import check_pairs
+from tests.integration.overlaps.postgresql_log import (
+    BEFORE_COMMIT,
+    SCHEMA,
+    client_urls,
+    open_postgresql,
+)
+from tests.released.versions import ROOT, command, environment
+from tests.support.marks import long_except
+from tests.support.waiting import until
+
+COMMITS = (
+    "commit",
+    "commit_key",
+    "commit_step",
+    "commit_saga",
+    "commit_lock",
+    "delegate_key",
+    "colocated commit_key",
+    "staged commit_lock",
+)
+PAIRS = [*product(["abort"], COMMITS), *product(COMMITS, ["abort"])]
+
+
+class ClientProcess:
+    def __init__(self, process):
+        self._process = process
+
+    async def read_line(self):
+        line = await self._process.stdout.readline()
+        assert line, "the client has exited"
+        return line.decode().strip()
+
+    async def run(self, operation):
+        self._process.stdin.write(f"{operation}\n".encode())
+        return await self.read_line()
+
+
+@asynccontextmanager
+async def open_process(version, database, name):
+    pipe = asyncio.subprocess.PIPE
+    arguments = command(client.__file__, *client_urls(database, name), name)
+    process = await asyncio.create_subprocess_exec(
+        *arguments, env=environment(version), stdin=pipe, stdout=pipe
+    )
+    try:
+        remote = ClientProcess(process)
+        assert await remote.read_line() == "open"
+        yield remote
+    finally:
+        process.stdin.close()
+        await process.wait()
+
+
+def open_log(database, holder, contender):
+    return open_postgresql(
+        database, partial(open_process, holder), partial(open_process, contender)
+    )
+
+
+@pytest.mark.parametrize("release", long_except(("0.5.0", "0.6.0"), "0.6.0"), indirect=True)
+@pytest.mark.parametrize("is_release_held", [True, False])
+async def test_decision_is_written_once_beside_a_release(
+    release, present, is_release_held, database
+):
+    versions = (release, present) if is_release_held else (present, release)
+    async with open_log(database, *versions) as log:
+        report = await check_pairs(log, ["lock"], PAIRS)
+    assert report.violations == []
+    assert report.overlaps == len(PAIRS) * len(log.hold_points)
+
+
+async def test_upgrade_guide_finds_abort_that_0_6_0_overwrote(v0_6_0, database):
+    guide = (ROOT / "docs/operations/upgrading.md").read_text()
+    query = re.search(r"```sql\n(.*?)```", guide, re.DOTALL)[1].replace("syncpoint.", f"{SCHEMA}.")
+
+    async def find_damage():
+        return await (await log.admin.execute(query)).fetchall()
+
+    async with open_log(database, v0_6_0, v0_6_0) as log:
+        empty = await log.read()
+        for operations in (("commit_key", "finish"), ("delegate_key", "answer_commit"), ("abort",)):
+            for operation in operations:
+                await log.contender.run(operation)
+            assert await find_damage() == []
+            await log.restore(empty)
+
+        async with asyncio.TaskGroup() as tasks, log.hold(BEFORE_COMMIT):
+            tasks.create_task(log.holder.run("abort"))
+            await until(log.is_held)
+            tasks.create_task(log.contender.run("commit_key"))
+            await until(log.is_blocked)
+        assert await find_damage() == [(client.TXN,)]
