@@ -41,6 +41,7 @@ _PROTECTED_URL = re.compile(
     r"(https://[^\s/?#@]+|http://(localhost|127(\.\d+){3}|\[::1\])(:\d+)?)([/?]\S*)?"
 )
 _DETECTION_SETTINGS = ("detect_missing_await", "detect_saga_io")
+_BOOLEAN_SETTINGS = ("own_tasks", *_DETECTION_SETTINGS)
 _COUNT_SETTINGS = {
     "max_concurrency": "transactions",
     "saga_threads": "threads",
@@ -165,6 +166,12 @@ class Settings(
 
     `warn` logs the write, and `refuse` raises an error and aborts the transaction.
     """
+    own_tasks: bool = False
+    """Whether a transaction owns the tasks and threads that it starts. Recommended.
+
+    Their work after its abort then raises, and it aborts if its function returns while a function
+    that has joined is still running.
+    """
     detect_missing_await: bool = True
     """Whether a discarded coroutine fails its transaction or saga; uses a process-wide hook."""
     detect_saga_io: bool = True
@@ -211,12 +218,12 @@ class Settings(
                 f"setting unenlisted_work is {self.unenlisted_work!r}: give 'warn', 'refuse' or "
                 "'allow'"
             )
-        for field in _DETECTION_SETTINGS:
+        for field in _BOOLEAN_SETTINGS:
             value = getattr(self, field)
             if not isinstance(value, bool):
                 raise ConfigurationError(f"setting {field} is {value!r}: give True or False")
         for field in _standard_fields(self):
-            if field in ("unenlisted_work", *_DETECTION_SETTINGS):
+            if field in ("unenlisted_work", *_BOOLEAN_SETTINGS):
                 continue
             value = getattr(self, field)
             is_number = isinstance(value, int | float) and not isinstance(value, bool)

@@ -31,6 +31,7 @@ from syncpoint.adapter import (
     Xid,
     _current_reader,
     _reject_left_out,
+    _require_transaction_for_read,
     require_await,
     require_transaction,
 )
@@ -100,7 +101,7 @@ class Memory:
         reader: _MemoryReader | None = _current_reader(self, f"{self._name}.get()", blocking=False)
         if reader is not None:
             return reader.get(key)
-        transaction = require_transaction(f"{self._name}.get()")
+        transaction = _require_transaction_for_read(f"{self._name}.get()", blocking=False)
         return require_await(transaction, f"{self._name}.get()", self._get(transaction, key))
 
     async def _put(self, transaction: Transaction, key: str, value: Any) -> None:
@@ -261,7 +262,7 @@ class BlockingMemory:
         verb = f"{self._memory.name}.blocking.get()"
         if reader := _current_reader(self._memory, verb, blocking=True):
             return reader.values.get(key)
-        transaction = require_transaction(verb, blocking=True)
+        transaction = _require_transaction_for_read(verb, blocking=True)
         return transaction.run(self._memory._get(transaction, key))
 
 

@@ -36,6 +36,9 @@ _COMMENTS = ("comment", "nested")
 _COMMENT_DELIMITER = re.compile(r"/\*|\*/")
 _ROW_CHANGES = frozenset(("insert", "update", "delete", "merge", "replace"))
 _WRITES = _ROW_CHANGES | {"call", "do", "truncate", "create", "alter", "drop", "grant", "revoke"}
+CONTROLS = frozenset(("set", "reset", "show", "lock", "savepoint", "release", "rollback"))
+"""The commands that change no data."""
+_QUERY_CONTROLS = CONTROLS | {"declare", "fetch", "move", "close", "describe", "explain"}
 _KEYWORDS = frozenset(
     ("select", "distinct", "from", "on", "using", "where", "having", "union", "all", "as", "in",
      "and", "or", "not", "exists", "case", "when", "then", "else", "values")
@@ -159,6 +162,12 @@ def scan(text: str, dialect: str, /) -> Summary:
         effect = Effect.READS if other.effect is Effect.READS else Effect.UNKNOWN
         return Summary(effect, summary.commands, summary.calls | other.calls)
     return summary
+
+
+def may_write(text: str, dialect: str) -> bool:
+    """Return True unless the text only queries or controls its session. Functions are ignored."""
+    effect, commands, _ = scan(text, dialect)
+    return effect is not Effect.READS and not _QUERY_CONTROLS.issuperset(commands)
 
 
 def _summarize(statements: Iterator[list[str]]) -> Summary:

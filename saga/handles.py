@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
+from syncpoint.coordinator.transaction.context import note_write
+
 from .core.model import SagaState
 
 T = TypeVar("T", covariant=True)
@@ -138,6 +140,7 @@ class BlockingHandleAdapter:
         return self._wait(self._handle.progress())
 
     def send(self, event: str, value: object = None, *, key: str | None = None) -> None:
+        note_write()
         self._wait(self._handle.send(event, value, key=key))
 
     def cancel(self, reason: str) -> None:

@@ -15,6 +15,7 @@ from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.locks.lock import check_seconds
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime.aliases import alias_attribute
+from syncpoint.coordinator.transaction.context import note_write
 
 from .core.failing import FailureThreshold
 from .core.model import LOCK_STEP, SagaState
@@ -708,6 +709,7 @@ class BlockingSagas:
         self, saga_id: str, event: str, value: object = None, *, key: str | None = None
     ) -> None:
         """Send an event to a saga and block until it is recorded; see `Sagas.send`."""
+        note_write()
         self._wait(self._sagas.send(saga_id, event, value, key=key))
 
     def enqueue(
@@ -722,6 +724,7 @@ class BlockingSagas:
     ) -> BlockingHandle[Any]:
         """Enqueue a saga by name, without its code; see `Sagas.enqueue`."""
         warn_if_in_atomic(str(name))
+        note_write()
         pending = self._sagas.enqueue(name, arguments, id=id, service=service, at=at, ahead=ahead)
         return self(self._wait(pending))
 

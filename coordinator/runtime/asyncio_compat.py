@@ -1,16 +1,19 @@
 """All uses of asyncio's private names, and helpers that check those of any library before use.
 
-Transactions need only `running_loop`, which falls back to the public API. The rest serves the event
-loop of saga functions, which calls `verify` first. Importing this module never fails because a name
-is missing. The contract test is `tests/unit/coordinator/runtime/test_asyncio_compat.py`.
+Transactions need only `running_loop` and `get_task_context`, which can use the public API. The rest
+serves the event loop of saga functions, which calls `verify` first. Importing this module never
+fails because a name is missing. The contract test is
+`tests/unit/coordinator/runtime/test_asyncio_compat.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import platform
 from collections.abc import Callable, Mapping
+from contextvars import Context
 from types import CodeType, FrameType
 from typing import Any
 
@@ -50,6 +53,15 @@ running_loop: Callable[[], asyncio.AbstractEventLoop | None] = getattr(
     asyncio, "_get_running_loop", _running_loop_by_public_api
 )
 """Return this thread's running event loop, or None. The private function avoids an exception."""
+
+
+def get_task_context(task: asyncio.Task[Any]) -> Context:
+    """Return the context in which a task runs."""
+    if hasattr(task, "get_context"):
+        return task.get_context()  # type: ignore[no-any-return]
+    # Python 3.11 has no accessor. Its C class reports this context before those of its callbacks.
+    referents = (getattr(task, "_context", None), *gc.get_referents(task))
+    return next(each for each in referents if isinstance(each, Context))
 
 
 def verify() -> None:

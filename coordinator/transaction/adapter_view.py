@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeVar, cast
 from ..errors import TransactionAborted
 from ..model import Outcome, Xid
 from ..participant import Participant
-from .context import required
+from .context import required_for_write
 from .transaction import GlobalTransaction
 from .unawaited import EnlistmentHandle
 
@@ -123,6 +123,8 @@ class Transaction(Protocol):
 def require_transaction(method: str, *, blocking: bool = False) -> Transaction:
     """Return the transaction that the calling task or thread runs in.
 
+    The call counts as a write, so after an abort that task cannot commit other work on its own.
+
     Args:
         method: The method that the application called, such as `stock.put()`, for error messages.
         blocking: True if that method is synchronous.
@@ -134,7 +136,7 @@ def require_transaction(method: str, *, blocking: bool = False) -> Transaction:
         TransactionError: There is no transaction, it was started through the other API, or a
             synchronous method was called on a running event loop.
     """
-    return required(method, blocking=blocking)
+    return required_for_write(method, blocking=blocking)
 
 
 def require_await(

@@ -1,8 +1,8 @@
 """The current transaction of the calling task or thread, and how a call relates to it.
 
 It is stored in a context variable, so `asyncio.gather`, `TaskGroup` and `asyncio.to_thread`
-propagate it. `Propagation` decides whether a call joins it, and `report_unenlisted_write` handles
-work that bypasses it.
+propagate it. `Propagation` decides whether a call joins it, `report_unenlisted_write` handles work
+that bypasses it, and `tasks` work that outlives it.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import inspect
 import logging
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from contextvars import ContextVar, Token
@@ -25,7 +26,7 @@ from ..errors import ConfigurationError, TransactionAborted, TransactionError
 from ..participant import Participant, SnapshotReader
 from ..runtime import asyncio_compat, frames
 from ..runtime.log_setup import log_transaction
-from . import unawaited
+from . import tasks, unawaited
 from .transaction import GlobalTransaction
 
 logger = logging.getLogger("syncpoint.transactional")
@@ -58,6 +59,40 @@ def active_transaction() -> GlobalTransaction | None:
     """
     transaction = _current.get()
     return None if transaction is None else _unless_ended(transaction)
+
+
+def check_remaining_work() -> GlobalTransaction | None:
+    """Return the aborted transaction that the calling task or thread has outlived, if any.
+
+    Raises:
+        TransactionError: The caller's work belongs to that transaction.
+    """
+    transaction = _current.get()
+    if transaction is None or not transaction._has_failed:
+        return None
+    tasks.reject_remaining_work(transaction)
+    return transaction
+
+
+def note_write() -> None:
+    """Record a write of the calling task or thread. Raises as `check_remaining_work` does."""
+    check_remaining_work()
+    if (transaction := get_write_tracker()) is not None:
+        tasks.record_write(transaction)
+
+
+def get_write_tracker() -> GlobalTransaction | None:
+    """Return the current transaction, if `tasks` must know that the caller writes."""
+    transaction = _current.get()
+    if transaction is None or transaction._tracks_all_writes:
+        return transaction
+    runner = id(asyncio.current_task()) if asyncio_compat.running_loop() else threading.get_ident()
+    return None if runner == transaction._runner else transaction
+
+
+def claim_tasks(transaction: GlobalTransaction) -> None:
+    """Let an aborted transaction find the tasks that it owns; see `tasks.claim_tasks`."""
+    tasks.claim_tasks(transaction, _current)
 
 
 def _mark_rollback_only(reason: str) -> None:
@@ -196,8 +231,8 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
         blocking: True if the method belongs to the synchronous API.
 
     Raises:
-        TransactionError: There is no transaction, it was started through the other API, or a
-            synchronous method was called on a running event loop.
+        TransactionError: There is no transaction, it has aborted, it was started through the other
+            API, or a synchronous method was called on a running event loop.
     """
     if blocking:
         ensure_no_running_loop(verb)
@@ -217,7 +252,17 @@ def required(verb: str, *, blocking: bool) -> GlobalTransaction:
             f"{verb} was called outside a transaction: call it in a function decorated with "
             f"@coordinator.transactional, or inside `{within}.transaction()`"
         )
+    if transaction._has_failed:
+        tasks.reject_remaining_work(transaction)
     transaction._check_api_kind(verb, blocking=blocking)
+    return transaction
+
+
+def required_for_write(verb: str, *, blocking: bool) -> GlobalTransaction:
+    """Like `required`, for a method that writes."""
+    transaction = required(verb, blocking=blocking)
+    if not transaction.is_left and get_write_tracker() is not None:
+        tasks.record_write(transaction)
     return transaction
 
 
@@ -316,6 +361,9 @@ class Propagation(StrEnum):
             raise ConfigurationError(f"propagation is {value!r}: give one of {kinds}") from None
 
 
+_INDEPENDENT = (Propagation.REQUIRES_NEW, Propagation.NOT_SUPPORTED)
+
+
 class PropagationAction(Enum):
     """The effect of a propagation mode on one call."""
 
@@ -329,6 +377,8 @@ def resolve_propagation(
 ) -> PropagationAction:
     """Return the action for a call in `outer`. Raises `TransactionError` if the mode forbids it."""
     inside = outer is not None
+    if _current.get() is not None and propagation not in _INDEPENDENT:
+        check_remaining_work()
     match propagation:
         case Propagation.REQUIRES_NEW:
             return PropagationAction.BEGIN
@@ -360,7 +410,7 @@ def get_joinable_transaction(engine: TransactionEngine) -> GlobalTransaction:
     if outer.is_over:
         raise TransactionError(
             f"{outer!r} is ending: a function called now by a task that outlived its body can "
-            "neither join it nor begin another in its place"
+            f"neither join it nor begin another in its place. {tasks.REMEDIES}"
         )
     if not outer._belongs_to(engine):
         raise ConfigurationError(

@@ -21,6 +21,7 @@ from ..model import (
 )
 from ..runtime.log_setup import describe_error_type, emit, format_traceback_locations
 from .fingerprint_codec import CallFingerprint
+from .tasks import JoinedBlock
 from .unawaited import AwaitTracker
 
 logger = logging.getLogger("syncpoint.transactional")
@@ -45,14 +46,14 @@ class TransactionHooks:
     """True in a called service."""
     has_session_commit = False
     """True once the body has called `commit()` for a write, under `auto_enlist`."""
-    joined_blocks = 0
-    """The number of open blocks that have joined the transaction."""
     join_observer: JoinObserver | None = None
     """Set by the test kit. Without it, a block with an idempotency key cannot join."""
     before_retry: RetryCallbacks | None = None
     """Awaited at the start of an asynchronous function's next attempt, in its transaction."""
 
     def __init__(self) -> None:
+        self.joined_blocks: set[JoinedBlock] = set()
+        """The open blocks that have joined the transaction."""
         self.before_commit: list[BeforeCommitCallback] = []
         self.after_return: list[Callable[[], None]] = []
         """Called when a block that would have committed ends in a called service or a test."""

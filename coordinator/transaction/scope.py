@@ -27,11 +27,13 @@ from ..runtime.frames import format_frame, is_syncpoint_frame
 from ..runtime.log_setup import emit, log_transaction
 from ..runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked, run_or_undo
 from ..sanitize import get_error_message
-from . import idempotency
+from . import idempotency, tasks
 from .context import (
     Propagation,
     PropagationAction,
     active_transaction,
+    claim_tasks,
+    current,
     ensure_no_running_loop,
     ensure_no_snapshot,
     enter_blocking,
@@ -52,6 +54,7 @@ _T = TypeVar("_T")
 
 logger = logging.getLogger("syncpoint.transactional")
 
+_BLOCK = "the block"
 _warned: set[tuple[str, str, int]] = set()
 """The functions for which `_warn_of_undone_commit` has logged: their name, file and line."""
 
@@ -75,7 +78,7 @@ class TransactionOptions(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: CallFingerprint | None = None
     claims: tuple[Claim, ...] = ()
     transaction: TransactionId | None = None
-    description: str = "the block"
+    description: str = _BLOCK
     """The name of the block or function in messages."""
     name: str = ""
     labels: Mapping[str, str] | None = None
@@ -93,6 +96,7 @@ class _BaseScope:
     _token: Token[GlobalTransaction | None] | None = None
     """Restores the previous current transaction. None in a block that has joined."""
     _join_exit: JoinExit | None = None
+    _block: tasks.JoinedBlock
 
     def _join(self, joined: GlobalTransaction, observer: JoinObserver | None) -> GlobalTransaction:
         """Enter a running transaction, and add the block's new labels while there is room."""
@@ -102,7 +106,8 @@ class _BaseScope:
         for name, value in options.labels.items() if options.labels else ():
             if name not in joined.labels and len(joined.labels) < MAX_LABELS:
                 joined.set_label(name, value)
-        joined._hooks.joined_blocks += 1
+        is_function = options.description != _BLOCK
+        self._block = tasks.JoinedBlock(joined, options.description, is_function=is_function)
         self._transaction = joined
         return joined
 
@@ -116,7 +121,7 @@ class _BaseScope:
         if join_exit is not None:
             join_exit(error)
         hooks = transaction._hooks
-        hooks.joined_blocks -= 1
+        self._block.leave()
         if error is not None:
             if hooks.is_called and not hooks.joined_blocks:
                 _warn_of_undone_commit(transaction, error, self._options)
@@ -223,6 +228,8 @@ class TransactionScope(_BaseScope):
         try:
             await conclusion
         finally:
+            if transaction._has_failed:
+                claim_tasks(transaction)
             if transaction._hooks.after_end:
                 try:
                     await transaction._hooks.run_after_end(transaction.outcome)
@@ -377,6 +384,10 @@ async def begin_transaction(
     else:
         driver = await idempotency.begin_with_key(engine, options.key, options.timeout, named)
     transaction = GlobalTransaction(engine, driver, options.timeout, blocking=blocking, outer=outer)
+    inherited = current()
+    if inherited and inherited._has_failed and options.propagation is Propagation.REQUIRED:
+        transaction._aborted_predecessor = inherited
+        transaction._tracks_all_writes = True
     if options.first_started:
         transaction._started = options.first_started
     if options.fingerprint is not None:
@@ -401,6 +412,8 @@ def _leave_body(
         _warn_of_undone_commit(transaction, error, options)
         if isinstance(error, GeneratorExit):
             _log_generator_closed(transaction)
+    elif transaction._hooks.joined_blocks:
+        tasks.check_running_functions(transaction)
     if transaction._hooks.outside_work_checks or transaction._hooks.unknown_outcomes:
         return _conclude_with_outside_work(transaction, error)
     return transaction._conclude(error)

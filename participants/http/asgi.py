@@ -10,8 +10,9 @@ from typing import Any
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
-from syncpoint.coordinator.transaction.context import reset_current, set_current
+from syncpoint.coordinator.transaction.context import current, reset_current, set_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
+from syncpoint.coordinator.transaction.tasks import release_context
 
 from .handler import MAX_RESPONSE_BYTES, RESPONSE_TOO_LONG, CallHandler, CallRejected
 from .messages import (
@@ -62,6 +63,8 @@ class TransactionMiddleware:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
+        if (earlier := current()) is not None and earlier.is_left:
+            release_context(earlier)  # a server may pass on the context of the previous request
         header = _get_header(scope, _CALL)
         joined = None
         try:
@@ -187,6 +190,7 @@ class _BufferedASGIResponse:
     async def _end(self, status: int, error: BaseException | None) -> str:
         """End the call and return the votes. After-end hooks run as for any other transaction."""
         transaction = self._transaction
+        release_context(transaction)  # the hooks and background tasks follow in this context
         try:
             votes = await self._handler.end(self._call, status, error)
             self.is_released = True

@@ -43,7 +43,8 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import emit, get_sqlstate, log_transaction
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.runtime.temporary_errors import walk_causes
-from syncpoint.coordinator.transaction.context import current
+from syncpoint.coordinator.transaction import tasks
+from syncpoint.coordinator.transaction.context import claim_tasks, current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction, CalleeVotes
 
 from .messages import (
@@ -182,7 +183,9 @@ class CallHandler:
 
     async def _end(self, call: str, status: int, error: BaseException | None) -> str:
         transaction_id, transaction = self._running[call]
-        if error is None and status >= 400 and transaction._has_branches:
+        if error is None and status < 400:
+            tasks.check_running_functions(transaction)
+        elif error is None and transaction._has_branches:
             error = TransactionAborted(f"the service answered {status} after it had begun to work")
         unknown = await transaction._hooks.check_outside_work()
         is_temporary = unknown is None and await _is_temporary_response(transaction, status)
@@ -193,10 +196,16 @@ class CallHandler:
             retryable = unknown is None and (bool(hint) or await transaction.is_retryable(error))
             reason = str(error) or type(error).__name__
             error = TransactionAborted(reason + hint, retryable=retryable or is_temporary)
+        if error is not None or status >= 400:
+            transaction._mark_failed()
         try:
             votes = await transaction.vote(error)
         finally:
             del self._running[call]
+        if votes.refusal:
+            transaction._mark_failed()
+        if transaction._has_failed:
+            claim_tasks(transaction)
         if is_temporary and not votes.refusal:
             votes = msgspec.structs.replace(votes, retryable=True)
         for branch, service in transaction.remote_branches.items():

@@ -22,7 +22,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.model import Branch, BranchOutcome, LogId, TransactionId, Vote, Xid
 from syncpoint.coordinator.participant import BranchActivity, Finding, Level, ParticipantBinding
 from syncpoint.coordinator.runtime.aliases import alias_attribute
-from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.context import active_transaction, current, note_write
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .calls import Caller
@@ -149,8 +149,10 @@ class Services:
                 client is `blocking`.
             ConfigurationError: The transaction belongs to another coordinator.
         """
-        transaction = active_transaction()
-        if transaction is None or (base := self._find_base_url(url)) is None:
+        if current() is None or (base := self._find_base_url(url)) is None:
+            return None
+        note_write()  # only the called service knows whether the request writes
+        if (transaction := active_transaction()) is None:
             return None
         transaction._check_api_kind(f"a client of {self._name}", blocking=blocking)
         if transaction._is_doomed or transaction.is_over:

@@ -12,6 +12,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.transaction.context import enter_blocking, reset_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
+from syncpoint.coordinator.transaction.tasks import release_context
 
 from .handler import (
     MAX_RESPONSE_BYTES,
@@ -124,6 +125,7 @@ class WSGITransactionMiddleware:
         self, transaction: CalleeTransaction, call: str, status: int, error: BaseException | None
     ) -> str:
         """End the call and return the votes. After-end hooks run as for any other transaction."""
+        release_context(transaction)
         try:
             return self._runner.run(self._handler.end(call, status, error))
         finally:

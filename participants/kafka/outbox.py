@@ -35,7 +35,7 @@ from syncpoint.coordinator.stores.postgresql.ddl import (
     Grant,
     TableGroup,
 )
-from syncpoint.coordinator.transaction.context import required
+from syncpoint.coordinator.transaction.context import required, required_for_write
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .producer.records import (
@@ -232,14 +232,14 @@ class Outbox:
 
     def send_blocking(self, topic: object, partition: object, record: _RawRecord) -> Future[Any]:
         """Like `send`, for a synchronous transaction."""
-        transaction = required(f"{self.name}.blocking.send()", blocking=True)
+        transaction = required_for_write(f"{self.name}.blocking.send()", blocking=True)
         rows = self._validate(transaction, topic, partition, record)
         self._insert_blocking(transaction, *rows)
         return _completed(Future())
 
     def send_batch_blocking(self, batch: object, topic: object, partition: object) -> Future[Any]:
         """Like `send_batch`, for a synchronous transaction."""
-        transaction = required(f"{self.name}.blocking.send_batch()", blocking=True)
+        transaction = required_for_write(f"{self.name}.blocking.send_batch()", blocking=True)
         rows = _validate_batch(transaction, batch, topic, partition)
         self._insert_blocking(transaction, *rows)
         return _completed(Future())

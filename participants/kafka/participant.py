@@ -39,7 +39,7 @@ from syncpoint.coordinator.participant import (
 )
 from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.schema.interface import DatabaseSchema
-from syncpoint.coordinator.transaction.context import reject_left_out, required
+from syncpoint.coordinator.transaction.context import reject_left_out, required, required_for_write
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .client import aiokafka_compat
@@ -189,7 +189,7 @@ class Kafka:
                 invalid.
             TransactionAborted: The branch has failed and cannot send any more.
         """
-        transaction = required(f"{self._name}.send()", blocking=False)
+        transaction = required_for_write(f"{self._name}.send()", blocking=False)
         headers = add_trace_headers(headers)
         if self._outbox is not None:
             row = value, key, timestamp_ms, headers
@@ -229,7 +229,7 @@ class Kafka:
             TransactionError: As for `send`.
             TransactionAborted: As for `send`.
         """
-        transaction = required(f"{self._name}.send_batch()", blocking=False)
+        transaction = required_for_write(f"{self._name}.send_batch()", blocking=False)
         if self._outbox is not None:
             coroutine = self._outbox.send_batch(transaction, batch, topic, partition)
         else:
@@ -258,7 +258,7 @@ class Kafka:
         """
         if self._outbox is not None:
             raise self._outbox.reject_offsets("send_offsets()", blocking=False)
-        transaction = required(f"{self._name}.send_offsets()", blocking=False)
+        transaction = required_for_write(f"{self._name}.send_offsets()", blocking=False)
         coroutine = self._call_producer(transaction, BranchProducer.send_offsets, offsets, group)
         return transaction._hooks.await_tracker.track_as(f"{self._name}.send_offsets", coroutine)
 
@@ -647,7 +647,7 @@ class BlockingKafka:
         transaction.run(self._participant._call_producer(transaction, method, offsets, group))
 
     def _require_transaction(self, method: str) -> GlobalTransaction:
-        return required(f"{self._participant.name}.blocking.{method}", blocking=True)
+        return required_for_write(f"{self._participant.name}.blocking.{method}", blocking=True)
 
     def _send(self, name: str, method: Callable[..., Any], *arguments: Any) -> Future[Any]:
         transaction = self._require_transaction(name)

@@ -40,7 +40,7 @@ from syncpoint.adapter import (
     Xid,
 )
 
-from ..orm import is_retryable
+from ..orm import is_retryable, note_statement
 from .database import MySQLDatabase
 from .deadlines import GRACE_SECONDS, DeadlineLocks
 from .drivers import AsyncServerSession, BlockingServerSession, Rows, ServerSession
@@ -315,6 +315,7 @@ class MySQLBranch:
         self._statement_count += 1
         self._running = statement or ""
         if statement is not None:
+            note_statement(statement, "mysql")
             self._is_describing = statement.startswith("DESCRIBE ")
             if self._is_pooled or self.is_provided:
                 self._has_changed_session |= may_change_session(statement)

@@ -36,7 +36,11 @@ from syncpoint.adapter import (
 )
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
-from syncpoint.coordinator.transaction.context import active_transaction, current
+from syncpoint.coordinator.transaction.context import (
+    active_transaction,
+    check_remaining_work,
+    current,
+)
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
 from . import sqlalchemy_compat
@@ -120,9 +124,12 @@ def _find(dialect: Dialect) -> tuple[Transaction, Any] | None:
     """Return the transaction that the engine's work must join now, and the engine's participant.
 
     The participant may be closed. Its work must then fail, instead of committing on its own.
+
+    Raises:
+        TransactionError: The work belongs to a transaction that has aborted.
     """
     transaction = current()
-    if transaction is None or transaction.is_left:
+    if transaction is None or (transaction.is_left and not transaction._has_failed):
         return None
     for reference in participants.get(dialect, ()):
         get_database: Any = reference()
@@ -133,6 +140,9 @@ def _find(dialect: Dialect) -> tuple[Transaction, Any] | None:
             missing = transaction._engine.left_out.get(participant.name)
             if missing is None or missing.participant is not participant:
                 continue
+        if transaction._has_failed:
+            check_remaining_work()
+            return None
         return (transaction, participant) if transaction._pid == os.getpid() else None
     return None
 
@@ -375,7 +385,7 @@ def join_session(
     if not _may_join(known):
         return known
     reject_interrupted(session)
-    if active_transaction() is None or not participants:
+    if not participants:
         return known
     for candidate in [dialect] if dialect else _list_dialects(session, added):
         if (found := _find(candidate)) is not None:

@@ -36,6 +36,7 @@ from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from . import note_statement
 from .django_testing import (
     SurroundingWrites,
     has_test_database,
@@ -307,6 +308,9 @@ class _ConnectionHooks:
                 f"Django's connection {alias!r} belongs to a suspended transaction: under "
                 "requires_new or not_supported, use an alias that is not a participant"
             )
+        inherited = context.current()
+        if inherited is not None and alias in _find_participants(inherited):
+            context.check_remaining_work()
         if transaction is not None and alias in _find_participants(transaction):
             raise TransactionError(
                 f"Django's connection {alias!r} cannot join a transaction of another thread or of "
@@ -377,6 +381,8 @@ class _ConnectionHooks:
             return self.test_writes.execute(execute, statement, params, many, call)
         elif not self.connection.autocommit:
             self._record(statement, None if many else params)
+        if block is None and context.current() is not None:
+            note_statement(statement, self.connection.vendor)
         if block is None or block.branch is None:
             return execute(statement, params, many, call)
         self.connection.validate_no_broken_transaction()

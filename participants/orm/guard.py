@@ -35,6 +35,7 @@ from syncpoint.adapter import (
 from syncpoint.coordinator.transaction.context import (
     current,
 )
+from syncpoint.coordinator.transaction.tasks import REMEDIES
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..memory import Memory
@@ -358,7 +359,7 @@ def reject_interrupted(target: object) -> None:
     if (transaction := current()) is not None and _interrupted.get(target) == ref(transaction):
         raise TransactionError(
             f"the {type(target).__name__} cannot be used: its transaction has aborted while this "
-            "task or thread continued. End all tasks before the function does, as TaskGroup does"
+            f"task or thread continued. {REMEDIES}"
         )
 
 

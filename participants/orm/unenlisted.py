@@ -24,11 +24,15 @@ from syncpoint.coordinator.runtime.frames import find_call_site
 from syncpoint.coordinator.transaction.context import (
     active_transaction,
     active_transaction_for,
+    current,
+    get_write_tracker,
     report_unenlisted_write,
 )
+from syncpoint.coordinator.transaction.tasks import record_write
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ..sql_scanner import Effect, scan, uses_row_counts
+from ..sql_scanner import CONTROLS, Effect, scan, uses_row_counts
+from . import note_statement
 from .interface import SQLDatabase, StatementHistory
 
 if TYPE_CHECKING:
@@ -43,7 +47,6 @@ LIBRARY_PACKAGES = frozenset(
     ("sqlalchemy", "sqlmodel", "greenlet", "contextlib", "asyncio", "concurrent")
 )
 _OTHER_WRITES = frozenset(("copy", "rename", "notify"))
-_CONTROLS = frozenset(("set", "reset", "show", "lock", "savepoint", "release", "rollback"))
 _PURE_FUNCTIONS = frozenset(("count", "sum", "min", "max", "avg", "cast", "coalesce", "lower"))
 MAX_CACHED_READS = 1000
 
@@ -156,7 +159,7 @@ def _add_listeners() -> None:
 
     if not event.contains(Session, "after_begin", _on_session_begin):
         event.listen(Session, "after_begin", _on_session_begin)
-        event.listen(Session, "after_attach", _note_use)
+        event.listen(Session, "after_attach", _note_change)
         # One listener on the base class covers all attributes, and leaves their own lists alone.
         options = {"raw": True, "retval": True, "include_key": True}
         for name in ("set", "append", "bulk_replace", "modified"):
@@ -192,13 +195,16 @@ def _before_execute(
         # A batched INSERT ... RETURNING reports `many` with a single set of parameters.
         is_list = many and isinstance(parameters, list)
         history.record(statement, parameters if is_list else [parameters])
-    candidates = [] if is_enlisted(connection) else _find_candidates()
-    reads = _reads.get(connection.dialect, ()) if candidates else None
-    if reads is None or statement in reads:
+    if is_enlisted(connection) or current() is None:
+        return
+    if connection.dialect in participants:  # the transaction has ended
+        note_statement(statement, connection.dialect.name)
+    candidates = _find_candidates()
+    if not candidates or statement in _reads.get(connection.dialect, ()):
         return
     effect, commands, calls = scan(statement, connection.dialect.name)
     # A query before SET TRANSACTION would make that fail, and `nextval` is never rolled back.
-    if _CONTROLS.issuperset(commands) or (effect is Effect.READS and calls == {"nextval"}):
+    if CONTROLS.issuperset(commands) or (effect is Effect.READS and calls == {"nextval"}):
         return
     if commands == ("select",) and uses_row_counts(statement):
         return
@@ -285,20 +291,27 @@ def _match(
 def _on_session_begin(session: Session, *_: object) -> None:
     """Observe the deletion of a loaded object too, for which SQLAlchemy has no event."""
     if _watched or participants:
-        sqlalchemy_compat.call_before_delete(session, _note_use)
+        sqlalchemy_compat.call_before_delete(session, _note_change)
     _note_use(session)
 
 
 def _on_change(state: InstanceState[Any], value: Any = None, *_: object, **__: object) -> Any:
     """Attribute the change of an object to the transaction in whose context it is made."""
     if active_transaction() is not None:
-        _note_use(state.session)
+        _note_change(state.session)
     return value
 
 
 def _on_remove(state: InstanceState[Any], value: Any, *_: object, **__: object) -> None:
     if active_transaction() is not None:
-        _note_use(state.session, removed=value)
+        _note_change(state.session, removed=value)
+
+
+def _note_change(session: Session | None, *_: object, removed: object = None) -> None:
+    """Like `_note_use`. The flush may run in another task, so the change itself is the write."""
+    _note_use(session, removed=removed)
+    if (transaction := get_write_tracker()) is not None and is_enlisted(session):
+        record_write(transaction)
 
 
 def _note_use(session: Session | None, *_: object, removed: object = None) -> None:

@@ -21,7 +21,7 @@ from typing import (
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.aliases import alias_attribute
-from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.context import active_transaction, note_write
 
 from ..django_connections import warn_if_in_atomic
 from ..handles import BlockingHandle, BlockingHandleAdapter, Handle
@@ -127,6 +127,7 @@ class SagaInvocation(Generic[P, R, H]):
         start = self._bind_start(args, kwargs)
         if self._saga._is_async:
             return start()  # type: ignore[return-value]
+        note_write()  # here too, because the rest does not run in this thread
         wait = self._starter.wait
         return BlockingHandleAdapter(wait(start()), wait)  # type: ignore[return-value]
 

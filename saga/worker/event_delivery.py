@@ -30,7 +30,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, Journal, SagaRun
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
-from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.context import active_transaction, note_write
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -74,6 +74,7 @@ async def send(
 ) -> None:
     """Implement `Sagas.send`. `exact` means that `saga_id` is already the id in the log."""
     check_can_send(event, key)
+    note_write()
     sent = store.create_event(event, value, key, runtime.registry.services.name)
     engine = runtime.engine()
     service = "" if exact else runtime.registry.services.name

@@ -17,6 +17,7 @@ from syncpoint.coordinator.transaction.context import (
     active_transaction,
     ensure_no_running_loop,
     ensure_no_snapshot,
+    note_write,
 )
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -161,6 +162,7 @@ class SagaStarter:
         remote: RemoteSaga | None = None,
     ) -> Handle[Any]:
         ensure_no_snapshot(f"saga {name} was started")
+        note_write()
         transaction = active_transaction()
         if saga_id is None and transaction is None:
             step_context.reject_unnamed_saga_in_step(name)

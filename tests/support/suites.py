@@ -44,13 +44,15 @@ MAIN = (
     "faults/crash/test_saga_crash.py",
     "faults/crash/test_shared_log_crash.py",
     # The latest release
-    "released/test_data_0_5_0.py",
+    "released/test_data_0_6_0.py",
     # Interfaces
     "integration/conformance/test_freeze.py",
     "integration/conformance/test_journal.py",
     "integration/conformance/test_log.py",
     "integration/conformance/test_members.py",
     "integration/conformance/test_participant.py",
+    "integration/overlaps/test_postgresql_overlaps.py::test_every_pair_of_write_paths",
+    "integration/overlaps/test_postgresql_overlaps.py::test_overlap_equals*decision",
     # PostgreSQL and the ORMs
     "integration/backup/test_restore.py",
     "integration/differential/",
@@ -69,6 +71,7 @@ MAIN = (
     "integration/postgres/transaction/test_round_trips.py",
     "integration/postgres/transaction/test_snapshot_totals.py",
     "integration/postgres/twophase/test_postgres_votes.py",
+    "integration/tasks/test_table.py::test_sample",
     # Kafka
     "integration/kafka/test_consumer.py",
     "integration/kafka/test_modes.py",
@@ -97,8 +100,7 @@ SLOW = (
     "integration/differential/test_engines_and_drivers.py::test_matrix",
     "models/exhaustive/test_exhaustive.py::test_no_state*forgetting",
     "models/exhaustive/test_exhaustive.py::test_no_state*two branches",
-    "released/test_data_0_5_0.py::test_backup",
-    "released/test_data_0_5_0.py::test_finish_detects",
+    "released/test_data_0_6_0.py::test_sealed",
     "unit/coordinator/engine/test_limiter_adaptation.py",
     "unit/coordinator/engine/test_logging_protocol.py",
     "unit/coordinator/members/test_election.py",
@@ -174,6 +176,7 @@ LONG_PARTS = {
     "torture": ("faults/",),
     "released": ("released/",),
     "conformance": ("integration/conformance/",),
+    "overlaps": ("integration/overlaps/",),
     "postgres": ("integration/postgres/",),
     "orm": ("integration/differential/", "integration/django/", "integration/orm/"),
     "kafka": ("integration/kafka/",),

@@ -43,6 +43,7 @@ from syncpoint.coordinator.runtime.temporary_errors import (
 )
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
+from ...orm import note_statement
 from ..connection import psycopg_compat
 from ..connection.channel import ExchangeTimeout, run_blocking, send_cancel_request
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange, UserStatement
@@ -404,6 +405,7 @@ class BaseManagedConnection(BaseConnection[Row]):
             return True
         if self.has_raw_end:
             return False
+        note_statement(query, "postgresql", searchable_text)
         if not self._session.statement_cache.record(query, parameters):
             return True
         self.has_changed_modes |= may_set_modes(query)

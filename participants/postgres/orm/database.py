@@ -34,7 +34,7 @@ from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.context import required, suspend_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ...orm import is_from_package
+from ...orm import is_from_package, note_statement
 from ...orm.interface import ORMBranch, open_transaction_error, run_coroutine
 from ...sql_scanner import scan
 from ..connection.driver import ConnectionState
@@ -586,6 +586,7 @@ class _DriverBranch(ORMBranch):
         if session.driver.is_async and session.is_running_own_statement:
             run_coroutine(self._transaction, session.wait_for_own_statements())
         session.check_usable()
+        note_statement(statement, "postgresql")
         session.statement = statement
         session.statement_number += 1
         session._has_unpreparable_statement |= prevents_prepare(statement)

@@ -193,7 +193,7 @@ def test_out_of_range_duration_is_rejected(value: float) -> None:
     fix = "give at most 946080000 seconds" if value > 1 else "give seconds above 0"
     standard_names = {former: name for name, former in FORMER_SETTING_NAMES.items()}
     for field in (*Settings.__struct_fields__, *FORMER_SETTING_NAMES):
-        if field in ("unenlisted_work", "detect_missing_await", "detect_saga_io"):
+        if field in ("unenlisted_work", "own_tasks", "detect_missing_await", "detect_saga_io"):
             continue
         if (field, value) == ("deadlock_timeout", 0):
             continue

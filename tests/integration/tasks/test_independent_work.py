@@ -1,0 +1,250 @@
+"""Work that only inherits the context of a transaction keeps working after its end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from contextlib import suppress
+
+import httpx
+import pytest
+from fastapi import BackgroundTasks, Depends, HTTPException, Request, Response
+
+from syncpoint import TransactionAborted, TransactionError
+from syncpoint.coordinator.transaction.context import current
+from tests.integration.tasks.shop import open_shop
+from tests.integration.tasks.table import Failure
+from tests.support.waiting import until
+
+
+@pytest.fixture
+def own_tasks():
+    return False
+
+
+@pytest.fixture
+async def shop(own_tasks, postgres_server):
+    async with open_shop(postgres_server, own_tasks=own_tasks) as shop:
+        yield shop
+
+
+both_settings = pytest.mark.parametrize("own_tasks", [False, True])
+
+
+async def outlive(shop, work, *, before=None, fails=True, context=None):
+    """Start a task in a transaction that has written, and let it `work` after the end."""
+    is_waiting = asyncio.Event()
+    has_ended = asyncio.Event()
+
+    async def run_task():
+        if before is not None:
+            await before()
+        is_waiting.set()
+        await has_ended.wait()
+        await work()
+
+    @shop.coordinator.transactional
+    async def request():
+        await shop.write_in_session("request")
+        started.append(asyncio.create_task(run_task(), context=context))
+        await is_waiting.wait()
+        if fails:
+            raise Failure
+
+    started = []
+    with suppress(Failure):
+        await request()
+    has_ended.set()
+    await started[0]
+
+
+@both_settings
+async def test_task_continues_after_a_commit(shop, take_warnings):
+    before = lambda: shop.write_in_session("before")  # noqa: E731
+    await outlive(shop, lambda: shop.write_in_session("after"), before=before, fails=False)
+    assert await shop.count() == {"request": 1, "before": 1, "after": 1}
+    assert take_warnings() == []
+
+
+async def test_task_that_has_only_read_records_the_failure_with_one_warning(shop, take_warnings):
+    async def read():
+        await shop.read_in_session()
+        await (await shop.raw.connection()).execute("SELECT count(*) FROM note")
+
+    await outlive(shop, shop.read_in_session)
+    assert take_warnings() == []
+    for _ in range(2):
+        await outlive(shop, lambda: shop.write_in_session("failure"), before=read)
+    assert await shop.count() == {"failure": 2}
+    (warning,) = take_warnings()
+    assert "request" in warning.function
+    assert all(remedy in warning.message for remedy in ("TaskGroup", "await", "propagation"))
+
+
+async def test_worker_continues_beside_a_function_that_is_refused(shop):
+    has_joined = asyncio.Event()
+    has_ended = asyncio.Event()
+
+    @shop.coordinator.transactional
+    async def joined():
+        has_joined.set()
+        await until(worker.done)
+        await asyncio.gather(shop.write_in_session("joined"))
+
+    async def work():
+        await has_ended.wait()
+        await shop.write_async["nested"]("worker")
+
+    with suppress(Failure):
+        async with shop.coordinator.transaction():
+            refused = asyncio.create_task(joined())
+            worker = asyncio.create_task(work())
+            await has_joined.wait()
+            raise Failure
+    has_ended.set()
+    with pytest.raises(TransactionError, match="is in a function that had joined it"):
+        await refused
+    assert await shop.count() == {"worker": 1}
+
+
+@both_settings
+@pytest.mark.parametrize("propagation", ["requires_new", "not_supported"])
+async def test_propagation_opts_out(propagation, shop, take_warnings):
+    audit = shop.coordinator.transactional(propagation=propagation)(shop.write_in_session)
+    await outlive(shop, lambda: audit("audit"), before=lambda: shop.write_in_session("before"))
+    assert await shop.count() == {"audit": 1}
+    assert take_warnings() == []
+
+
+@both_settings
+async def test_fresh_context_opts_out(shop, take_warnings):
+    await outlive(shop, lambda: shop.write_in_session("audit"), context=contextvars.Context())
+    assert await shop.count() == {"audit": 1}
+    assert take_warnings() == []
+
+
+@pytest.mark.parametrize("own_tasks", [True])
+async def test_own_tasks_refuses_subtasks_that_start_after_the_abort(shop):
+    with pytest.raises(TransactionError, match="was started in it"):
+        await outlive(shop, lambda: asyncio.gather(shop.write_in_session("subtask")))
+    assert await shop.count() == {}
+
+
+@both_settings
+async def test_abort_hook_writes(shop, take_warnings):
+    with suppress(Failure):
+        async with shop.coordinator.transaction() as transaction:
+            await shop.write_in_session("request")
+            transaction.after_end(lambda _: shop.write_in_session("hook"))
+            raise Failure
+    assert await shop.count() == {"hook": 1}
+    assert take_warnings() == []
+
+
+@both_settings
+async def test_return_while_a_joined_function_runs(own_tasks, shop, take_warnings):
+    is_halfway = asyncio.Event()
+    has_returned = asyncio.Event()
+    transfers = []
+
+    @shop.coordinator.transactional
+    async def transfer():
+        await shop.write_in_session("debit")
+        is_halfway.set()
+        await has_returned.wait()
+        await shop.write_in_session("credit")
+
+    @shop.coordinator.transactional
+    async def request():
+        transfers.append(asyncio.create_task(transfer()))
+        await is_halfway.wait()
+
+    (returned,) = await asyncio.gather(request(), return_exceptions=True)
+    has_returned.set()
+    await asyncio.gather(*transfers, return_exceptions=True)
+    if own_tasks:
+        assert isinstance(returned, TransactionAborted)
+        assert await shop.count() == {}
+        message = str(returned)
+    else:
+        assert await shop.count() == {"debit": 1, "credit": 1}
+        (message,) = [warning.message for warning in take_warnings()]
+    assert "transfer(), which had joined" in message
+    assert "TaskGroup" in message
+
+
+def add_passing_middleware(app):
+    """Make Starlette run each endpoint in another task than its request."""
+
+    @app.middleware("http")
+    async def pass_on(request, call_next):
+        return await call_next(request)
+
+    app.user_middleware.reverse()  # inside the transaction's
+
+
+@both_settings
+@pytest.mark.parametrize("status", [200, 422])
+@pytest.mark.parametrize("has_middleware", [False, True])
+async def test_background_tasks_of_a_called_service(status, has_middleware, shop, take_warnings):
+    async def join():
+        async with shop.coordinator.transaction():
+            yield
+
+    async def write_later():
+        await until(has_answered.is_set)
+        await shop.write_in_session("background")
+
+    @shop.app.post("/order", dependencies=[Depends(join)])
+    async def order(background: BackgroundTasks):
+        await shop.write_in_session("order")
+        background.add_task(write_later)
+        return Response(status_code=status)
+
+    has_answered = asyncio.Event()
+    if has_middleware:
+        add_passing_middleware(shop.app)
+    with suppress(TransactionAborted):
+        async with shop.coordinator.transaction():
+            await shop.client.post("/order")
+    has_answered.set()
+
+    async def count_after_background():
+        counts = await shop.count()
+        return counts["background"] and counts
+
+    assert (await until(count_after_background))["order"] == (status == 200)
+    assert take_warnings() == []
+
+
+@both_settings
+@pytest.mark.parametrize("has_middleware", [False, True])
+async def test_next_request_on_a_uvicorn_connection(has_middleware, shop):
+    inherited = []
+    received = bytearray()
+
+    async def send_body():
+        yield bytes(500_000)
+        await until(lambda: len(received) == 500_000)
+        yield b"too short to pause the socket again"
+
+    @shop.app.post("/upload")
+    @shop.coordinator.transactional
+    async def upload(request: Request):
+        async for chunk in request.stream():  # resumes reading, in the transaction's context
+            received.extend(chunk)
+        raise HTTPException(422)
+
+    @shop.app.post("/next")
+    async def write():
+        inherited.append(current())
+        await asyncio.gather(shop.write_in_session("session"), shop.write_async["nested"]("nested"))
+
+    shop.app.user_middleware.clear()
+    if has_middleware:
+        add_passing_middleware(shop.app)
+    async with httpx.AsyncClient(base_url=shop.url) as client:
+        await client.post("/upload", content=send_body())
+        (await client.post("/next")).raise_for_status()
+    assert inherited != [None]
+    assert await shop.count() == {"session": 1, "nested": 1}

@@ -1,0 +1,161 @@
+"""No task or thread stores a part of an aborted transaction, or else a warning says so."""
+
+from __future__ import annotations
+
+import secrets
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from syncpoint.coordinator.transaction import tasks
+from syncpoint.kafka import Consumer, Kafka
+from syncpoint.mysql import MySQL
+from tests.integration.tasks.shop import INSERT, open_shop
+from tests.integration.tasks.table import (
+    CANCELLING_WAYS,
+    ENDS,
+    TASK_WAYS,
+    THREAD_WAYS,
+    Cell,
+    Table,
+    list_cells,
+)
+from tests.support.marks import long_except
+from tests.support.participants.kafka.billing import publish, running
+from tests.support.waiting import until
+
+SHARED_WRITES = ("connection", "session", "outbox", "saga", "nested", "http")
+ASYNC_WRITES = (*SHARED_WRITES, "object", "asyncpg")
+
+both_settings = pytest.mark.parametrize("own_tasks", [False, True])
+
+
+async def find_wrong_cells(table, cells, take_warnings, count=None):
+    """Run the cells, and describe each whose data, error or warning is not as promised."""
+    own_tasks = table.shop.coordinator.settings.own_tasks
+    cells = list(cells)
+    warned = set()
+    for cell in cells:
+        await table.run(cell)
+        if take_warnings():
+            warned.add(cell)
+    counts = await (count or table.shop.count)()
+    wrong = []
+    for cell in cells:
+        expected = cell.get_expected()
+        if cell.is_protected(own_tasks=own_tasks):
+            has_remedy = cell.is_always_stopped or "TaskGroup" in str(cell.error)
+            is_explained = has_remedy and cell not in warned
+        else:
+            expected[-1] += 1
+            is_explained = cell in warned
+        if cell.get_stored(counts) != expected or not is_explained:
+            wrong.append(f"{cell.name} stored {cell.get_stored(counts)}, raised {cell.error!r}")
+    assert cells
+    return wrong
+
+
+@both_settings
+async def test_sample_of_table(own_tasks, postgres_server, take_warnings):
+    cells = [
+        *list_cells(["create_task", "gather decorated"], ENDS, "session"),
+        *list_cells([*TASK_WAYS, *CANCELLING_WAYS], ["raise"], "object"),
+        *list_cells(THREAD_WAYS, ["retry"], "session"),
+        *(each for late in SHARED_WRITES for each in list_cells(["executor"], ["raise"], late)),
+        *(each for late in ASYNC_WRITES for each in list_cells(["shield"], ["caught"], late)),
+    ]
+    table = Table()
+    async with open_shop(postgres_server, own_tasks=own_tasks, define=table.define):
+        assert await find_wrong_cells(table, cells, take_warnings) == []
+
+
+@both_settings
+@pytest.mark.parametrize("late", long_except(ASYNC_WRITES))
+async def test_table(late, own_tasks, postgres_server, take_warnings):
+    ways = [*TASK_WAYS, *CANCELLING_WAYS, *(THREAD_WAYS if late in SHARED_WRITES else ())]
+    table = Table()
+    async with open_shop(postgres_server, own_tasks=own_tasks, define=table.define):
+        assert await find_wrong_cells(table, list_cells(ways, ENDS, late), take_warnings) == []
+
+
+async def test_any_earlier_write_keeps_a_task_in_its_transaction(postgres_server, take_warnings):
+    cells = [Cell("gather", "raise", early, "session") for early in ASYNC_WRITES]
+    cells += [Cell("executor", "raise", early, "session") for early in SHARED_WRITES]
+    table = Table()
+    async with open_shop(postgres_server, own_tasks=False, define=table.define):
+        assert await find_wrong_cells(table, cells, take_warnings) == []
+
+
+@both_settings
+@pytest.mark.parametrize(
+    "ends", long_except([("raise", "step retry"), ENDS], ("raise", "step retry"))
+)
+async def test_table_on_mysql(ends, own_tasks, postgres_server, mysql_database, take_warnings):
+    mysql_database.query("CREATE TABLE note (text text)")
+    engine = create_async_engine(mysql_database.engine_url("asyncmy"))
+    stock = MySQL("stock", engine, auto_enlist="strict")
+
+    async def write(note):
+        async with engine.begin() as connection:
+            await connection.execute(text("INSERT INTO note VALUES (:note)"), {"note": note})
+
+    async def write_on_connection(note):
+        async with (await stock.connection()).cursor() as cursor:
+            await cursor.execute(INSERT, (note,))
+
+    async def count():
+        counts = await shop.count()
+        counts.update(note for (note,) in mysql_database.query("SELECT text FROM note"))
+        return counts
+
+    cells = [
+        *list_cells(TASK_WAYS, ends, "mysql"),
+        *list_cells(["gather"], ends, "mysql connection"),
+        Cell("gather", "raise", "mysql connection", "session"),
+    ]
+    table = Table()
+    options = {"own_tasks": own_tasks, "others": [stock], "define": table.define}
+    async with open_shop(postgres_server, **options) as shop:
+        shop.write_async |= {"mysql": write, "mysql connection": write_on_connection}
+        assert await find_wrong_cells(table, cells, take_warnings, count) == []
+    await engine.dispose()
+
+
+@both_settings
+async def test_table_in_kafka_handler(own_tasks, postgres_server, broker, topic, take_warnings):
+    orders = Kafka("orders", broker.bootstrap_servers)
+    handled = []
+
+    async def handle(record):
+        await table.run_body(record.value.decode())
+        handled.append(record.value.decode())
+
+    async def deliver(name):
+        await publish(broker.bootstrap_servers, topic, [name])
+        await until(lambda: name in handled)
+
+    async def count():
+        async def count_bodies():
+            return sum(note.endswith(":body") for note in await shop.count()) == len(handled)
+
+        await until(count_bodies)
+        return await shop.count()
+
+    table = Table()
+    table.deliver = deliver
+    cells = list_cells(["gather", "gather decorated"], ["handler"], "session")
+    options = {"own_tasks": own_tasks, "others": [orders], "define": table.define}
+    async with open_shop(postgres_server, **options) as shop:
+        consumer = Consumer(shop.coordinator, orders, topic, secrets.token_hex(4))
+        async with running(consumer, handle):
+            assert await find_wrong_cells(table, cells, take_warnings, count) == []
+
+
+@pytest.mark.parametrize("rule", ["reject_remaining_work", "record_write"])
+async def test_planted_missing_rule_is_detected(rule, postgres_server, take_warnings, monkeypatch):
+    monkeypatch.setattr(tasks, rule, lambda transaction: None)
+    cells = [Cell("gather", "raise", "saga", "saga"), Cell("gather", "retry", "saga", "saga")]
+    table = Table()
+    async with open_shop(postgres_server, own_tasks=False, define=table.define):
+        assert len(await find_wrong_cells(table, cells, take_warnings)) == len(cells)
