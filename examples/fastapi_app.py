@@ -20,6 +20,7 @@ from syncpoint import (
     IdempotencyKeyConflict,
     LogUnavailable,
     OutcomeUnknown,
+    Settings,
     TransactionAborted,
     TransactionError,
 )
@@ -32,6 +33,7 @@ coordinator = Coordinator(
     os.environ["SYNCPOINT_LOG"],
     cluster="shop",
     participants=[accounts, ledger],
+    settings=Settings(own_tasks=True),
 )
 
 

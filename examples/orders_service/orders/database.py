@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from syncpoint import Coordinator
+from syncpoint import Coordinator, Settings
 from syncpoint.postgres import PostgreSQL
 
 from .settings import settings
@@ -13,5 +13,9 @@ engine = create_async_engine(str(settings.database_url))
 create_session = async_sessionmaker(engine)
 database = PostgreSQL("orders", engine, auto_enlist="strict")
 coordinator = Coordinator(
-    settings.database_url, cluster="orders", service="orders", participants=[database]
+    settings.database_url,
+    cluster="orders",
+    service="orders",
+    participants=[database],
+    settings=Settings(own_tasks=True),
 )

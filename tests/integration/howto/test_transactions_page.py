@@ -112,6 +112,14 @@ async def test_audit_record_survives_abort(names: dict[str, Any], second_databas
     assert query(second_database, "SELECT note FROM entry") == [("alice requested 500",)]
 
 
+async def test_task_group_example_is_atomic(names: dict[str, Any], database: str) -> None:
+    async with names["coordinator"]:
+        await names["withdraw_from_each"]({"alice": 1, "bob": 2})
+        with pytest.raises(ExceptionGroup):
+            await names["withdraw_from_each"]({"alice": 1, "bob": 500})
+    assert query(database, BALANCES) == [("alice", 99), ("bob", 98)]
+
+
 async def test_labels_reach_the_log(names: dict[str, Any]) -> None:
     async with names["coordinator"] as coordinator:
         async with coordinator.transaction() as transaction:
