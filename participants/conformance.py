@@ -128,9 +128,9 @@ class TrialTransaction:
 
     blocking = False
     _outer = None
-    _has_failed = _tracks_all_writes = False
+    _has_failed = _untracked_runner = False
     _aborted_predecessor = None
-    _runner = 0
+    _get_runner = staticmethod(asyncio.current_task)
     _slot = None
     _fencing_locks = ()
     has_external_connection = False

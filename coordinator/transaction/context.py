@@ -11,7 +11,6 @@ import asyncio
 import inspect
 import logging
 import sys
-import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from contextvars import ContextVar, Token
@@ -83,11 +82,13 @@ def note_write() -> None:
 
 def get_write_tracker() -> GlobalTransaction | None:
     """Return the current transaction, if `tasks` must know that the caller writes."""
-    transaction = _current.get()
-    if transaction is None or transaction._tracks_all_writes:
-        return transaction
-    runner = id(asyncio.current_task()) if asyncio_compat.running_loop() else threading.get_ident()
-    return None if runner == transaction._runner else transaction
+    transaction = get_current()
+    try:
+        if transaction is None or transaction._get_runner() == transaction._untracked_runner:
+            return None
+    except RuntimeError:  # a thread has no current task
+        pass
+    return transaction
 
 
 def claim_tasks(transaction: GlobalTransaction) -> None:
@@ -127,6 +128,8 @@ def suspend_transaction() -> Iterator[None]:
         _suspended.reset(suspended)
 
 
+get_current = _current.get
+"""The same as `current`, but cheaper, for code that runs in every transaction."""
 set_current = _current.set
 """Set or clear the current transaction of the calling task or thread."""
 
@@ -377,8 +380,11 @@ def resolve_propagation(
 ) -> PropagationAction:
     """Return the action for a call in `outer`. Raises `TransactionError` if the mode forbids it."""
     inside = outer is not None
-    if _current.get() is not None and propagation not in _INDEPENDENT:
-        check_remaining_work()
+    if get_current() is not None:
+        if propagation not in _INDEPENDENT:
+            check_remaining_work()
+        elif (suspended := get_write_tracker()) is not None:
+            tasks.record_suspension(suspended)
     match propagation:
         case Propagation.REQUIRES_NEW:
             return PropagationAction.BEGIN

@@ -12,7 +12,7 @@ import functools
 import inspect
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from typing import Any, TypeVar
 
 import msgspec
@@ -31,6 +31,7 @@ from .context import (
     Propagation,
     PropagationAction,
     active_transaction,
+    current,
     ensure_no_running_loop,
     register_decorated,
     resolve_propagation,
@@ -189,7 +190,7 @@ def _wrap_async(
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
         action = resolve_propagation(body.config.propagation, body.name, active_transaction())
         if action is PropagationAction.NO_TRANSACTION:
-            with suspend_transaction():
+            with _suspend_for(body.config.propagation):
                 return await function(*args, **kwargs)
         options = body.constant_options or body.options_for_call(args, kwargs)
         if action in body.plain_actions:
@@ -249,7 +250,7 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         action = resolve_propagation(body.config.propagation, body.name, active_transaction())
         if action is PropagationAction.NO_TRANSACTION:
-            with suspend_transaction():
+            with _suspend_for(body.config.propagation):
                 return call(args, kwargs)
         ensure_no_running_loop(operation, hint)
         options = body.constant_options or body.options_for_call(args, kwargs)
@@ -276,6 +277,14 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
             attempt += 1
 
     return wrapper  # type: ignore[return-value]
+
+
+def _suspend_for(propagation: Propagation) -> AbstractContextManager[None]:
+    """Suspend the current transaction, unless that would hide a write that has outlived it."""
+    inherited = current()
+    if propagation is Propagation.SUPPORTS and inherited is not None and inherited._has_failed:
+        return nullcontext()
+    return suspend_transaction()
 
 
 @contextmanager

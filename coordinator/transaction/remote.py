@@ -104,7 +104,6 @@ class CalleeTransaction(GlobalTransaction):
     handled_error: BaseException | None = None
     """The exception that the web framework has turned into a response, if it is known."""
     _is_callee = True
-    _tracks_all_writes = True  # `_runner` may be a task that the handler has started
     _unclaimed_downstream: tuple[BranchId, ...] | None = None
 
     def __init__(

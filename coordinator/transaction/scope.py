@@ -33,10 +33,10 @@ from .context import (
     PropagationAction,
     active_transaction,
     claim_tasks,
-    current,
     ensure_no_running_loop,
     ensure_no_snapshot,
     enter_blocking,
+    get_current,
     get_joinable_transaction,
     reset_current,
     resolve_propagation,
@@ -177,8 +177,10 @@ class TransactionScope(_BaseScope):
             engine, options, outer=outer or suspended_transaction(), blocking=False
         )
         self._transaction = transaction
+        transaction._untracked_runner = self._body_task = task
+        if get_current() is not None:
+            _note_predecessor(transaction, options)
         self._token = set_current(transaction)
-        self._body_task = task
         self._earlier_cancellations = task.cancelling()
         transaction._runner = id(task)
         transaction._cancel_body = self._cancel_body
@@ -289,6 +291,10 @@ class BlockingTransactionScope(_BaseScope):
             lambda begun: begun._conclude(TransactionAborted("the caller was interrupted")),
         )
         transaction._runner = transaction._thread_id = threading.get_ident()
+        transaction._get_runner = threading.get_ident
+        transaction._untracked_runner = transaction._runner
+        if get_current() is not None:
+            _note_predecessor(transaction, options)
         self._token = enter_blocking(transaction)
         return transaction
 
@@ -384,10 +390,6 @@ async def begin_transaction(
     else:
         driver = await idempotency.begin_with_key(engine, options.key, options.timeout, named)
     transaction = GlobalTransaction(engine, driver, options.timeout, blocking=blocking, outer=outer)
-    inherited = current()
-    if inherited and inherited._has_failed and options.propagation is Propagation.REQUIRED:
-        transaction._aborted_predecessor = inherited
-        transaction._tracks_all_writes = True
     if options.first_started:
         transaction._started = options.first_started
     if options.fingerprint is not None:
@@ -395,6 +397,15 @@ async def begin_transaction(
     for lock in locks:
         transaction._depend_on_lock(lock)
     return transaction
+
+
+def _note_predecessor(transaction: GlobalTransaction, options: TransactionOptions) -> None:
+    """Track all writes of a transaction that would have joined one that has aborted."""
+    inherited = get_current()
+    if inherited and inherited._has_failed and options.propagation is Propagation.REQUIRED:
+        transaction._aborted_predecessor = inherited
+        inherited._aborted_predecessor = None  # or a task that restarts itself would keep them all
+        transaction._untracked_runner = False
 
 
 def _leave_body(

@@ -13,13 +13,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 import weakref
+from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 from ..errors import TransactionAborted, TransactionError
+from ..model import Outcome
 from ..runtime import frames
 from ..runtime.asyncio_compat import get_task_context, running_loop
 from ..runtime.log_setup import log_transaction
@@ -40,6 +43,9 @@ _joined: ContextVar[tuple[JoinedBlock, ...]] = ContextVar("syncpoint_joined", de
 _writer: ContextVar[tuple[GlobalTransaction, weakref.ref[Any]] | None]
 _writer = ContextVar("syncpoint_writer", default=None)
 """A transaction, and the task or thread that has written in it. Its subtasks inherit the value."""
+_suspender: ContextVar[tuple[GlobalTransaction, weakref.ref[Any]] | None]
+_suspender = ContextVar("syncpoint_suspender", default=None)
+"""A transaction, and the task that has suspended it for independent work."""
 _owner: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_owner", default=None)
 """The aborted transaction that owns this task; see `claim_tasks`."""
 _released: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_released", default=None)
@@ -47,6 +53,7 @@ _released: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_released
 
 _unclaimed: dict[asyncio.AbstractEventLoop, set[GlobalTransaction]] = {}
 _warned: set[tuple[str, str]] = set()
+_written_during_commit: weakref.WeakSet[GlobalTransaction] = weakref.WeakSet()
 
 
 class JoinedBlock:
@@ -57,12 +64,15 @@ class JoinedBlock:
         self.is_function = is_function
         self._open_blocks = transaction._hooks.joined_blocks
         self._open_blocks.add(self)
-        self._token = _joined.set((*_joined.get(), self))
+        # A task that restarts itself inherits the blocks of all its predecessors.
+        enclosing = [block for block in _joined.get() if block in block._open_blocks]
+        self._token = _joined.set((*enclosing, self))
 
     def leave(self) -> None:
         self._open_blocks.remove(self)
         with suppress(ValueError):  # see `context.reset_current`
             _joined.reset(self._token)
+        del self._token  # it refers to the context, which this block's tasks must not keep
 
 
 def check_running_functions(transaction: GlobalTransaction) -> None:
@@ -96,25 +106,53 @@ def record_write(transaction: GlobalTransaction) -> None:
     """Remember that the calling task or thread writes, or warn if that follows an abort."""
     aborted = transaction if transaction._has_failed else transaction._aborted_predecessor
     if aborted is not None and not _is_released(aborted):
-        place = _find_place()
-        if _is_first_warning("outlived", _get_name(aborted) or place):
-            log_transaction(
-                logger,
-                logging.WARNING,
-                aborted.id_in_logs,
-                "task-outlived-abort",
-                "{function} has aborted, but a task that it started writes at {place}, and that "
-                f"work commits on its own. {REMEDIES}. The setting own_tasks refuses such work",
-                function=_describe(aborted),
-                place=place,
-            )
+        _warn_of_write(aborted, _find_place())
     if not transaction.is_left:
         _writer.set((transaction, weakref.ref(_get_runner())))
+    elif aborted is None and transaction.outcome is not Outcome.COMMITTED:
+        _warn_if_commit_fails(transaction)
+
+
+def _warn_if_commit_fails(transaction: GlobalTransaction) -> None:
+    """Report a write that could neither join the transaction nor wait for its outcome."""
+    if transaction in _written_during_commit or _is_released(transaction):
+        return
+    place = _find_place()
+    if transaction.outcome is Outcome.ABORTED:
+        _warn_of_write(transaction, place)
+        return
+
+    def check(outcome: Outcome) -> None:
+        if transaction._has_failed:
+            _warn_of_write(transaction, place)
+
+    if not transaction._has_ended:
+        _written_during_commit.add(transaction)
+        transaction.after_end(check)
+
+
+def _warn_of_write(aborted: GlobalTransaction, place: str) -> None:
+    if _is_first_warning("outlived", _get_name(aborted) or place):
+        log_transaction(
+            logger,
+            logging.WARNING,
+            aborted.id_in_logs,
+            "task-outlived-abort",
+            "{function} has aborted, but a task that it started writes at {place}, and that work "
+            f"commits on its own. {REMEDIES}. The setting own_tasks refuses work after an abort",
+            function=_describe(aborted),
+            place=place,
+        )
+
+
+def record_suspension(transaction: GlobalTransaction) -> None:
+    """Let `claim_tasks` find the calling task while another transaction, or none, is current."""
+    _suspender.set((transaction, weakref.ref(_get_runner())))
 
 
 def reject_remaining_work(transaction: GlobalTransaction) -> None:
     """Raise `TransactionError` if the caller's work belongs to this aborted transaction."""
-    if not transaction._hooks.joined_blocks.isdisjoint(_joined.get()):
+    if _is_in_joined_block(transaction):
         reason = "is in a function that had joined it"
     elif _has_written(transaction):
         reason = "had written in it"
@@ -144,8 +182,13 @@ def claim_tasks(
 
     def mark_tasks() -> None:
         aborted = _unclaimed.pop(loop)
-        for context in map(get_task_context, asyncio.all_tasks(loop)):
-            if (owner := context.get(current)) in aborted:
+        for task in asyncio.all_tasks(loop):
+            context = get_task_context(task)
+            owner = context.get(current)
+            suspender = context.get(_suspender)
+            if suspender is not None and suspender[0] in aborted and suspender[1]() is task:
+                owner = suspender[0]
+            if owner in aborted:
                 context.run(_owner.set, owner)
         for each in aborted:
             each._has_claimed_tasks = True
@@ -164,9 +207,42 @@ def release_context(transaction: GlobalTransaction) -> None:
 def _is_released(transaction: GlobalTransaction) -> bool:
     if _released.get() is transaction:
         return True
+    if not transaction._is_callee:
+        return False
     # Behind Starlette's BaseHTTPMiddleware, background tasks do not run in the request's own task.
-    modules = (frame.f_globals.get("__name__") for frame in frames.iter_frames())
-    return transaction._is_callee and "starlette.background" in modules
+    modules = {frame.f_globals.get("__name__") for frame in frames.iter_frames()}
+    is_in_thread_pool = running_loop() is None and "anyio._backends._asyncio" in modules
+    if "starlette.background" in modules or (is_in_thread_pool and _find_background(transaction)):
+        release_context(transaction)
+        return True
+    return False
+
+
+def _find_background(transaction: GlobalTransaction) -> asyncio.Task[Any] | None:
+    """Return the task of a `BaseHTTPMiddleware` that is running the request's background tasks."""
+    if not transaction._is_callee or "starlette.background" not in sys.modules:
+        return None
+    for task in asyncio.all_tasks(transaction.loop):
+        if any(value is transaction for value in get_task_context(task).values()):
+            modules = set(_iter_awaiting_modules(task))
+            if modules >= {"starlette.middleware.base", "starlette.background"}:
+                return task
+    return None
+
+
+def _iter_awaiting_modules(task: asyncio.Task[Any]) -> Iterator[str]:
+    coroutine: Any = task.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame.f_globals.get("__name__")
+        coroutine = coroutine.cr_await
+
+
+def _is_in_joined_block(transaction: GlobalTransaction) -> bool:
+    blocks = transaction._hooks.joined_blocks.intersection(_joined.get())
+    # A dependency's block stays open around the background tasks, and so around their subtasks.
+    if blocks and (background := _find_background(transaction)):
+        blocks.difference_update(get_task_context(background).get(_joined, ()))
+    return bool(blocks)
 
 
 def _is_owned(transaction: GlobalTransaction) -> bool:

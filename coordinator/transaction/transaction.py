@@ -114,8 +114,9 @@ class GlobalTransaction:
     _has_claimed_tasks = False
     _aborted_predecessor: GlobalTransaction | None = None
     """The aborted transaction that this one would have joined, had it begun earlier."""
-    _tracks_all_writes = False
-    """True if `tasks` must also know of writes in the task or thread of the body."""
+    _get_runner: Callable[[], object] = staticmethod(asyncio.current_task)
+    _untracked_runner: object = False
+    """The result of `_get_runner` in the body, unless `tasks` must know of its writes too."""
 
     def __init__(
         self,
@@ -651,8 +652,8 @@ class GlobalTransaction:
         The caller must re-raise `error`. A passed deadline raises `TransactionAborted`.
         """
         self.is_left = True
-        if error is not None or self._abort_cause is not None:
-            self._mark_failed()
+        self._untracked_runner = False
+        self._has_failed = error is not None or self._abort_cause is not None
         self._driver.timer.clear(self)
         now = self.loop.time()
         if self._slot is not None:
@@ -670,7 +671,7 @@ class GlobalTransaction:
             if now >= self.deadline and isinstance(error, Exception | None):
                 self._is_expired = True
             if self._is_expired and isinstance(error, Exception | asyncio.CancelledError | None):
-                self._mark_failed()
+                self._has_failed = True
                 if self._diagnosis_task is None:  # the body ended before the loop saw the deadline
                     self._diagnosed_waits = describe_blocked_loop(self.deadline)
                 await self._roll_back(self._deadline_message)
@@ -694,7 +695,7 @@ class GlobalTransaction:
                     self._note_outcome(error)
         except BaseException as raised:
             if self.outcome is Outcome.ABORTED:
-                self._mark_failed()
+                self._has_failed = True
             self._driver.event_logger.caller_result(raised)
             raise
         else:
@@ -706,9 +707,6 @@ class GlobalTransaction:
                 self._slot.idle()
                 if self._owns_slot:
                     self._slot.release()
-
-    def _mark_failed(self) -> None:
-        self._has_failed = self._tracks_all_writes = True
 
     async def _commit(self) -> None:
         """Commit the transaction.

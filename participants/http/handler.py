@@ -197,13 +197,13 @@ class CallHandler:
             reason = str(error) or type(error).__name__
             error = TransactionAborted(reason + hint, retryable=retryable or is_temporary)
         if error is not None or status >= 400:
-            transaction._mark_failed()
+            transaction._has_failed = True
         try:
             votes = await transaction.vote(error)
         finally:
             del self._running[call]
         if votes.refusal:
-            transaction._mark_failed()
+            transaction._has_failed = True
         if transaction._has_failed:
             claim_tasks(transaction)
         if is_temporary and not votes.refusal:

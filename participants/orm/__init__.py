@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from syncpoint.adapter import ConfigurationError
-from syncpoint.coordinator.transaction.context import get_write_tracker
+from syncpoint.coordinator.transaction.context import get_current
 from syncpoint.coordinator.transaction.retries import is_retryable
 from syncpoint.coordinator.transaction.tasks import record_write
 
@@ -33,7 +33,12 @@ def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = No
 
 def note_statement(statement: object, dialect: str, to_text: Callable[[Any], str] = str) -> None:
     """Tell the current transaction if one of its tasks or threads sends a statement that writes."""
-    transaction = get_write_tracker()
+    transaction = get_current()
+    try:  # `get_write_tracker`, inlined because this runs for every statement
+        if transaction is None or transaction._get_runner() == transaction._untracked_runner:
+            return
+    except RuntimeError:
+        pass
     if transaction is not None and may_write(to_text(statement), dialect):
         record_write(transaction)
 

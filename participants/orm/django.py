@@ -308,7 +308,7 @@ class _ConnectionHooks:
                 f"Django's connection {alias!r} belongs to a suspended transaction: under "
                 "requires_new or not_supported, use an alias that is not a participant"
             )
-        inherited = context.current()
+        inherited = context.get_current()
         if inherited is not None and alias in _find_participants(inherited):
             context.check_remaining_work()
         if transaction is not None and alias in _find_participants(transaction):
@@ -381,9 +381,8 @@ class _ConnectionHooks:
             return self.test_writes.execute(execute, statement, params, many, call)
         elif not self.connection.autocommit:
             self._record(statement, None if many else params)
-        if block is None and context.current() is not None:
-            note_statement(statement, self.connection.vendor)
         if block is None or block.branch is None:
+            note_statement(statement, self.connection.vendor)
             return execute(statement, params, many, call)
         self.connection.validate_no_broken_transaction()
         with self.connection.wrap_database_errors:

@@ -24,7 +24,7 @@ from syncpoint.coordinator.runtime.frames import find_call_site
 from syncpoint.coordinator.transaction.context import (
     active_transaction,
     active_transaction_for,
-    current,
+    get_current,
     get_write_tracker,
     report_unenlisted_write,
 )
@@ -195,7 +195,7 @@ def _before_execute(
         # A batched INSERT ... RETURNING reports `many` with a single set of parameters.
         is_list = many and isinstance(parameters, list)
         history.record(statement, parameters if is_list else [parameters])
-    if is_enlisted(connection) or current() is None:
+    if is_enlisted(connection) or get_current() is None:
         return
     if connection.dialect in participants:  # the transaction has ended
         note_statement(statement, connection.dialect.name)
