@@ -40,7 +40,8 @@ from syncpoint.adapter import (
     Xid,
 )
 
-from ..orm import is_retryable, note_statement
+from ..orm import is_retryable
+from ..orm.interface import note_statement
 from .database import MySQLDatabase
 from .deadlines import GRACE_SECONDS, DeadlineLocks
 from .drivers import AsyncServerSession, BlockingServerSession, Rows, ServerSession

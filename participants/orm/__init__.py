@@ -3,23 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from typing import Any
 
 from syncpoint.adapter import ConfigurationError
-from syncpoint.coordinator.transaction.context import get_current
 from syncpoint.coordinator.transaction.retries import is_retryable
-from syncpoint.coordinator.transaction.tasks import record_write
 
-from ..sql_scanner import may_write
-
-__all__ = [
-    "check_flush_option",
-    "enlist_django",
-    "is_from_package",
-    "is_retryable",
-    "note_statement",
-]
+__all__ = ["check_flush_option", "enlist_django", "is_from_package", "is_retryable"]
 
 
 def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = None) -> bool:
@@ -29,18 +18,6 @@ def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = No
     from .django import enlist
 
     return enlist(participant, transaction, given, lock)
-
-
-def note_statement(statement: object, dialect: str, to_text: Callable[[Any], str] = str) -> None:
-    """Tell the current transaction if one of its tasks or threads sends a statement that writes."""
-    transaction = get_current()
-    try:  # `get_write_tracker`, inlined because this runs for every statement
-        if transaction is None or transaction._get_runner() == transaction._untracked_runner:
-            return
-    except RuntimeError:
-        pass
-    if transaction is not None and may_write(to_text(statement), dialect):
-        record_write(transaction)
 
 
 def is_from_package(value: object, *packages: str) -> bool:

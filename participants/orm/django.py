@@ -36,7 +36,6 @@ from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from . import note_statement
 from .django_testing import (
     SurroundingWrites,
     has_test_database,
@@ -53,6 +52,7 @@ from .interface import (
     get_django_alias,
     is_branch_over,
     list_readers,
+    note_statement,
     reject_omitted,
 )
 from .statement_hook import StatementHook

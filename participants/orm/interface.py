@@ -17,10 +17,14 @@ from syncpoint.adapter import ConfigurationError, Participant, Transaction, Tran
 from syncpoint.coordinator.transaction.context import (
     SnapshotBlock,
     current_snapshot,
+    get_current,
     snapshot_block,
 )
+from syncpoint.coordinator.transaction.tasks import record_write
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker, EnlistmentHandle
+
+from ..sql_scanner import may_write
 
 if TYPE_CHECKING:
     from .django import DjangoAlias
@@ -263,6 +267,18 @@ def is_branch_over(transaction: Transaction, participant: Participant) -> bool:
     if not isinstance(transaction, GlobalTransaction) or not transaction.is_over:
         return False
     return any(each.participant == participant.name for each in transaction._driver.core.branches)
+
+
+def note_statement(statement: object, dialect: str, to_text: Callable[[Any], str] = str) -> None:
+    """Tell the current transaction if one of its tasks or threads sends a statement that writes."""
+    transaction = get_current()
+    try:  # `get_write_tracker`, inlined because this runs for every statement
+        if transaction is None or transaction._get_runner() == transaction._untracked_runner:
+            return
+    except RuntimeError:
+        pass
+    if transaction is not None and may_write(to_text(statement), dialect):
+        record_write(transaction)
 
 
 def reject_autocommit(value: bool) -> None:

@@ -43,7 +43,7 @@ from syncpoint.coordinator.runtime.temporary_errors import (
 )
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
-from ...orm import note_statement
+from ...orm.interface import note_statement
 from ..connection import psycopg_compat
 from ..connection.channel import ExchangeTimeout, run_blocking, send_cancel_request
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange, UserStatement

@@ -34,8 +34,8 @@ from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.context import required, suspend_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ...orm import is_from_package, note_statement
-from ...orm.interface import ORMBranch, open_transaction_error, run_coroutine
+from ...orm import is_from_package
+from ...orm.interface import ORMBranch, note_statement, open_transaction_error, run_coroutine
 from ...sql_scanner import scan
 from ..connection.driver import ConnectionState
 from ..connection.driver_session import (
