@@ -211,11 +211,15 @@ def _is_released(transaction: GlobalTransaction) -> bool:
         return False
     # Behind Starlette's BaseHTTPMiddleware, background tasks do not run in the request's own task.
     modules = {frame.f_globals.get("__name__") for frame in frames.iter_frames()}
-    is_in_thread_pool = running_loop() is None and "anyio._backends._asyncio" in modules
-    if "starlette.background" in modules or (is_in_thread_pool and _find_background(transaction)):
-        release_context(transaction)
-        return True
-    return False
+    if "starlette.background" not in modules:
+        # A synchronous one runs in anyio's pool, as may a helper that has joined or written.
+        is_in_pool = running_loop() is None and "anyio._backends._asyncio" in modules
+        if not is_in_pool or _has_written(transaction) or _is_in_joined_block(transaction):
+            return False
+        if _find_background(transaction) is None:
+            return False
+    release_context(transaction)
+    return True
 
 
 def _find_background(transaction: GlobalTransaction) -> asyncio.Task[Any] | None:

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from contextlib import suppress
+import gc
+import weakref
+from collections import Counter
+from contextlib import nullcontext, suppress
 
 import httpx
+import psycopg
 import pytest
 from fastapi import BackgroundTasks, Depends, HTTPException, Request, Response
 
 from syncpoint import TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
-from tests.integration.tasks.shop import open_shop
+from tests.integration.tasks.shop import INSERT, open_shop
 from tests.integration.tasks.table import Failure
-from tests.support.waiting import until
+from tests.support.servers.postgres import query
+from tests.support.waiting import until, until_blocking
 
 
 @pytest.fixture
@@ -130,6 +135,99 @@ async def test_own_tasks_refuses_subtasks_that_start_after_the_abort(shop):
     assert await shop.count() == {}
 
 
+@pytest.mark.parametrize("own_tasks", [True])
+@pytest.mark.parametrize("propagation", ["requires_new", "not_supported"])
+async def test_own_tasks_refuses_a_task_that_was_independent_during_the_abort(propagation, shop):
+    is_independent = asyncio.Event()
+    has_ended = asyncio.Event()
+
+    @shop.coordinator.transactional(propagation=propagation)
+    async def audit():
+        is_independent.set()
+        await has_ended.wait()
+        await shop.write_in_session("audit")
+
+    async def credit():
+        await audit()
+        await shop.write_in_session("credit")
+
+    with suppress(Failure):
+        async with shop.coordinator.transaction():
+            task = asyncio.create_task(credit())
+            await is_independent.wait()
+            raise Failure
+    has_ended.set()
+    with pytest.raises(TransactionError, match="was started in it"):
+        await task
+    assert await shop.count() == {"audit": 1}
+
+
+async def test_supports_does_not_hide_a_write_after_the_abort(shop, take_warnings):
+    write = shop.coordinator.transactional(propagation="supports")(shop.write_in_session)
+    await outlive(shop, lambda: write("late"))
+    assert await shop.count() == {"late": 1}
+    assert [warning.what for warning in take_warnings()] == ["task-outlived-abort"]
+
+
+@both_settings
+@pytest.mark.parametrize("fails", [False, True])
+async def test_write_during_the_commit_warns_if_that_fails(own_tasks, fails, shop, take_warnings):
+    url = shop.urls["raw"]
+    query(url, "ALTER TABLE note ADD UNIQUE (text) DEFERRABLE INITIALLY DEFERRED")
+
+    async def write_during_and_after_prepare(transaction):
+        await shop.write_in_session("before")
+        has_written.set()
+        await until(lambda: transaction.is_over)
+        await shop.write_in_session("during")
+        await (rival.commit() if fails else rival.rollback())
+        await has_ended.wait()
+        await shop.write_in_session("after")
+
+    has_written = asyncio.Event()
+    has_ended = asyncio.Event()
+    async with await psycopg.AsyncConnection.connect(url) as rival:
+        await rival.execute(INSERT, ("same",))  # the check of the constraint waits for it
+        with suppress(TransactionAborted):
+            async with shop.coordinator.transaction() as transaction:
+                await shop.write_on_connection("same")
+                task = asyncio.create_task(write_during_and_after_prepare(transaction))
+                await has_written.wait()
+        has_ended.set()
+        with pytest.raises(TransactionError, match="had written") if fails else nullcontext():
+            await task
+    assert await shop.count() == Counter(same=1, during=1, before=not fails, after=not fails)
+    assert [warning.what for warning in take_warnings()] == ["task-outlived-abort"] * fails
+
+
+async def test_task_that_restarts_itself_does_not_keep_earlier_transactions(shop):
+    transactions = weakref.WeakSet()
+    sizes = []
+
+    @shop.coordinator.transactional
+    async def schedule():
+        latest[:] = [asyncio.create_task(tick(asyncio.current_task()))]
+
+    async def tick(previous=None):
+        if previous is not None:
+            await previous
+        with suppress(Failure):
+            async with shop.coordinator.transaction() as transaction:
+                transactions.add(transaction)
+                if next(remaining, False):
+                    await schedule()
+                    raise Failure
+                gc.collect()
+                sizes.append(len(transactions))
+
+    latest = []
+    remaining = iter([True] * 30)
+    await asyncio.create_task(tick())
+    await until(lambda: sizes)
+    await latest[0]
+    assert sizes[0] < 10
+
+
 @both_settings
 async def test_abort_hook_writes(shop, take_warnings):
     with suppress(Failure):
@@ -186,7 +284,10 @@ def add_passing_middleware(app):
 @both_settings
 @pytest.mark.parametrize("status", [200, 422])
 @pytest.mark.parametrize("has_middleware", [False, True])
-async def test_background_tasks_of_a_called_service(status, has_middleware, shop, take_warnings):
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_background_tasks_of_a_called_service(
+    is_sync, status, has_middleware, shop, take_warnings
+):
     async def join():
         async with shop.coordinator.transaction():
             yield
@@ -195,10 +296,14 @@ async def test_background_tasks_of_a_called_service(status, has_middleware, shop
         await until(has_answered.is_set)
         await shop.write_in_session("background")
 
+    def write_later_in_thread():
+        until_blocking(has_answered.is_set)
+        shop.write_in_sync_session("background")
+
     @shop.app.post("/order", dependencies=[Depends(join)])
     async def order(background: BackgroundTasks):
         await shop.write_in_session("order")
-        background.add_task(write_later)
+        background.add_task(write_later_in_thread if is_sync else write_later)
         return Response(status_code=status)
 
     has_answered = asyncio.Event()
@@ -215,6 +320,30 @@ async def test_background_tasks_of_a_called_service(status, has_middleware, shop
 
     assert (await until(count_after_background))["order"] == (status == 200)
     assert take_warnings() == []
+
+
+async def test_subtask_of_a_background_task_is_not_in_the_block_of_a_dependency(shop):
+    async def join():
+        async with shop.coordinator.transaction():
+            yield
+
+    async def write_later():
+        await has_answered.wait()
+        errors.extend(await asyncio.gather(shop.write_in_session("sub"), return_exceptions=True))
+
+    @shop.app.post("/order", dependencies=[Depends(join)])
+    async def order(background: BackgroundTasks):
+        background.add_task(write_later)
+        return Response(status_code=422)
+
+    errors = []
+    has_answered = asyncio.Event()
+    add_passing_middleware(shop.app)
+    async with shop.coordinator.transaction():
+        await shop.client.post("/order")
+    has_answered.set()
+    assert await until(lambda: errors) == [None]
+    assert await shop.count() == {"sub": 1}
 
 
 @both_settings
