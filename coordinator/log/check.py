@@ -16,7 +16,7 @@ from ..stores.paxos.url import PaxosURL
 from ..stores.postgresql.url import PostgresURL
 from ..time_format import format_hms
 from .base import Incident
-from .incidents import acknowledge_command, incident_kind, is_server_incident
+from .incidents import acknowledge_command, incident_kind, is_repaired, is_server_incident
 
 
 def must_change(subject: str, message: str, fix: str) -> Finding:
@@ -56,7 +56,12 @@ def check_unfinished(
     for incident in server_incidents:
         fix = f"acknowledge it with `{acknowledge_command(incident)}`"
         yield Finding(incident_kind(incident), Level.NOTE, incident.evidence, fix)
-    if branches := len(incidents) - len(server_incidents):
+    repaired = sum(map(is_repaired, incidents))
+    if repaired:
+        message = "recovery wrote end markers that Kafka had lost, and their data needs no repair"
+        fix = "acknowledge them with the commands that `syncpoint recover` prints"
+        yield Finding("end markers", Level.NOTE, message, fix)
+    if branches := len(incidents) - len(server_incidents) - repaired:
         yield Finding(
             "incidents",
             Level.NOTE,

@@ -24,6 +24,9 @@ from .base import Incident, Log
 
 DECISION_LOG = "decision log"
 """The `participant` of an incident about the log itself."""
+LOST_MARKER = "Kafka lost the end marker"
+MARKER_WRITTEN = "Recovery wrote the marker, so no data needs repair"
+"""Stored incidents have these phrases in their evidence, once for each marker."""
 
 _RESTORE = "restore-"
 _PROMOTION = "promotion-"
@@ -45,6 +48,11 @@ def is_server_incident(gid: str) -> bool:
 def is_restore(incident: Incident) -> bool:
     """Return whether the incident records that the log lost decisions."""
     return incident.gid.startswith(_RESTORE)
+
+
+def is_repaired(incident: Incident) -> bool:
+    """Return whether the incident is only about lost markers that recovery has written."""
+    return 0 < incident.evidence.count(MARKER_WRITTEN) == incident.evidence.count(LOST_MARKER)
 
 
 def incident_kind(incident: Incident) -> str:

@@ -57,6 +57,7 @@ _LACKS_LOG = Finding(
     # Being a member of a Paxos log is not enough.
     f"raise max_prepared_transactions, or {MOVE_LOG}, with a postgresql:// URL",
 )
+_SEVERE_NOTES = ("other outboxes", "consumer offsets")
 _MAX_LISTED = 5
 
 
@@ -85,7 +86,13 @@ class CheckReport(msgspec.Struct, frozen=True):
     def warnings(self) -> list[str]:
         """Limits that suit some applications, but are too severe to leave among the notes."""
         limited = (each.name for each in self.participants if _LACKS_LOG in each.findings)
-        return [format_prepare_warning(name) for name in limited]
+        severe = (
+            f"Warning: {each.name}: {finding.message}."
+            for each in self.participants
+            for finding in each.findings
+            if finding.subject in _SEVERE_NOTES
+        )
+        return [*map(format_prepare_warning, limited), *severe]
 
 
 def format_prepare_warning(name: str) -> str:

@@ -12,6 +12,7 @@ import msgspec
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.base import DecisionRecord, Incident, OperatorDecision
+from syncpoint.coordinator.log.incidents import is_repaired
 from syncpoint.coordinator.model import MemberId, TransactionId, Verdict, Xid
 
 from .snapshot import (
@@ -164,7 +165,9 @@ def _next_for_incidents(view: TransactionView, snapshot: ClusterSnapshot) -> Nex
     for incident in incidents:
         gone = incident.gid not in held and snapshot.was_scanned(incident)
         where = f"branch {incident.gid.rpartition(':')[2]} of {incident.participant}"
-        if incident.kind is not None:
+        if is_repaired(incident):
+            parts.append(f"{where} lost its end marker, which recovery wrote: acknowledge it")
+        elif incident.kind is not None:
             parts.append(
                 f"{where} may have ended against the decision: compare the databases, repair them "
                 "manually, then acknowledge it"

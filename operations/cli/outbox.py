@@ -75,22 +75,28 @@ def create(
 def status(name: NameArgument, options: CommonOptions) -> int:
     """Show the number of unpublished rows and the age of the oldest, by topic.
 
-    Changes nothing; safe to run at any time.
+    Also names outbox tables in other schemas that have old rows. Changes nothing; safe to run at
+    any time.
     """
+    from syncpoint.participants.kafka.outbox import OTHER_TABLES_FIX, describe_other_tables
+
     _, outbox = _find_outbox(options.load_coordinator(), name)
     waiting = asyncio.run(outbox.backlog())
+    others = asyncio.run(outbox._list_other_tables())
     rows = sum(backlog.rows for backlog in waiting)
     oldest = max((backlog.oldest_seconds for backlog in waiting), default=None)
     if options.json:
         topics = msgspec.to_builtins(waiting)
-        print_json({"rows": rows, "oldest_seconds": oldest, "topics": topics})
+        result = {"rows": rows, "oldest_seconds": oldest, "topics": topics}
+        print_json(result | {"other_tables": others} if others else result)
         return ExitCode.OK
-    if not waiting:
+    if waiting:
+        print_table(stdout_console(), _build_table(waiting))
+        print_line(f"{_format_row_count(rows)}; the oldest has waited for {oldest:.1f} s.")
+    else:
         print_line(f"No rows are pending in the outbox of {name}.")
-        return ExitCode.OK
-    print_table(stdout_console(), _build_table(waiting))
-    summary = f"{_format_row_count(rows)}; the oldest has waited for {oldest:.1f} s."
-    print_line(summary)
+    if others:
+        print_line(f"Warning: {describe_other_tables(others)}. Fix: {OTHER_TABLES_FIX}.")
     return ExitCode.OK
 
 

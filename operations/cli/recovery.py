@@ -30,7 +30,12 @@ from syncpoint.coordinator.engine.recovery import SweepResult
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
 from syncpoint.coordinator.errors import LogUnavailable, one_line
 from syncpoint.coordinator.log.base import Incident
-from syncpoint.coordinator.log.incidents import is_restore, is_server_incident, pending_promotions
+from syncpoint.coordinator.log.incidents import (
+    is_repaired,
+    is_restore,
+    is_server_incident,
+    pending_promotions,
+)
 from syncpoint.coordinator.model import Status, TransactionId, Xid
 
 from ..admin.collect import strip_unreachable_prefix
@@ -326,7 +331,13 @@ def _describe_remaining(report: RecoveryReport) -> list[str]:
             "the decision log was restored and may lack decisions: compare the databases for the "
             "time shown above, then acknowledge the incident"
         )
-    if branches := len(report.last.incidents) - restores:
+    repaired = sum(map(is_repaired, report.last.incidents))
+    if repaired:
+        lines.append(
+            "recovery wrote end markers that Kafka had lost, and their data needs no repair: "
+            "acknowledge each with the command shown above"
+        )
+    if branches := len(report.last.incidents) - restores - repaired:
         lines.append(
             f"{_format_branch_count(branches)} attention: compare the databases, repair "
             "them manually, and "

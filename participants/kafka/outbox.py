@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 import msgspec
@@ -49,6 +49,11 @@ from .producer.records import (
 
 BACKLOG_WARNING_SECONDS = 60.0
 """The threshold of `Outbox.check` for a caller that has no settings."""
+OTHER_TABLE_AGE_SECONDS = 2.0
+"""A running relay has normally published a row by this age."""
+OTHER_TABLE_SEARCH_SECONDS = 5.0
+"""The search for other tables stops after this time, since it delays a relay's first round."""
+MAX_OTHER_TABLES = 5
 
 _UNDEFINED_TABLE = "42P01"
 _UNDEFINED_COLUMN = "42703"
@@ -150,6 +155,27 @@ SELECT count(*) AS count,
        greatest(extract(epoch FROM clock_timestamp() - min(created_at)), 0) AS seconds
   FROM (SELECT created_at FROM {TABLE} WHERE participant = {{}} ORDER BY id LIMIT {{}}) AS head
 """
+
+# The outbox tables that the search path does not lead to, if they are readable and may have rows.
+OTHER_TABLES = f"""
+SELECT format('%%I.%%I', nspname, relname)
+  FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+ WHERE relname = '{TABLE}' AND NOT pg_table_is_visible(pg_class.oid)
+   AND relkind IN ('r', 'p') AND relpersistence <> 't' AND NOT relrowsecurity
+   AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(pg_class.oid, 'SELECT')
+   AND (relkind = 'p' OR pg_relation_size(pg_class.oid) > 0)
+ ORDER BY nspname
+"""
+
+FIRST_ROW_AGE = """
+SELECT extract(epoch FROM clock_timestamp() - created_at)::float8
+  FROM {table} WHERE participant = %(participant)s ORDER BY id LIMIT 1
+"""
+
+OTHER_TABLES_FIX = (
+    "run a relay whose search_path leads to each of them; or publish their rows, drop them, and "
+    "keep the schema of the one outbox table on every search_path"
+)
 
 
 class Outbox:
@@ -299,7 +325,8 @@ class Outbox:
             if state == _UNDEFINED_TABLE:
                 raise ConfigurationError(
                     f"{self.name}: there is no table {TABLE} in {database}. Fix: create it with "
-                    f"`syncpoint outbox create {self.name}`{WITHOUT_CREATE_FIX}"
+                    f"`syncpoint outbox create {self.name}`{WITHOUT_CREATE_FIX}. If it exists, "
+                    "keep its schema on the transaction's search_path"
                 ) from error
             if state == _UNDEFINED_COLUMN:
                 raise ConfigurationError(
@@ -352,6 +379,34 @@ class Outbox:
                 rows = await fetch_rows(connection, COUNT, {"participant": self.name})
             return [TopicBacklog(*row) for row in rows]
 
+    async def _list_other_tables(self) -> list[str]:
+        """Like `_find_other_tables`, opening the database."""
+        async with self._admin_connection() as connection:
+            return await self._find_other_tables(connection)
+
+    async def _find_other_tables(self, connection: Any) -> list[str]:
+        """Return a few outbox tables in other schemas that have old rows of this participant.
+
+        Transactions with another search path write there, and this outbox's relay never reads them.
+        """
+        from psycopg import DatabaseError
+
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + OTHER_TABLE_SEARCH_SECONDS
+        parameters = {"participant": self.name}
+        found: list[str] = []
+        for (table,) in await fetch_rows(connection, OTHER_TABLES, parameters):
+            if len(found) == MAX_OTHER_TABLES or clock() > deadline:
+                break
+            # The rollback releases the table's lock. A migration may hold or have dropped it.
+            with suppress(DatabaseError):
+                async with connection.transaction(force_rollback=True):
+                    await connection.execute("SET LOCAL lock_timeout = '100ms'")
+                    query = FIRST_ROW_AGE.format(table=table.replace("%", "%%"))
+                    ages = await fetch_rows(connection, query, parameters)
+                    found += [table for (age,) in ages if age > OTHER_TABLE_AGE_SECONDS]
+        return found
+
     async def _count_first_rows(self, limit: int) -> tuple[int, float]:
         """Return the number of unpublished rows up to `limit`, and the age of the oldest.
 
@@ -375,6 +430,7 @@ class Outbox:
         """Return the outbox findings for `syncpoint check`, opening the database if needed."""
         try:
             backlog = await self.backlog()
+            others = await self._list_other_tables()
         except TransactionError as error:
             message, _, fix = one_line(error).partition(" Fix: ")
             fix = fix or f"bring {self.database.name} back"
@@ -382,16 +438,19 @@ class Outbox:
         rows = sum(topic.rows for topic in backlog)
         oldest = max((topic.oldest_seconds for topic in backlog), default=0.0)
         summary = f"{TABLE} of {self.database.name} has {rows} waiting"
-        if oldest <= overdue_after:
-            return [Finding("outbox", Level.OK, summary)]
-        return [
-            Finding(
-                "outbox",
-                Level.NOTE,
-                f"{summary}, the oldest for {oldest:.0f} s",
-                f"run a relay, `syncpoint outbox relay {self.name}`; its log shows what blocks it",
-            )
-        ]
+        findings = [Finding("outbox", Level.OK, summary)]
+        if oldest > overdue_after:
+            fix = f"run a relay, `syncpoint outbox relay {self.name}`; its log shows what blocks it"
+            message = f"{summary}, the oldest for {oldest:.0f} s"
+            findings = [Finding("outbox", Level.NOTE, message, fix)]
+        if others:
+            message = describe_other_tables(others)
+            findings.append(Finding("other outboxes", Level.NOTE, message, OTHER_TABLES_FIX))
+        return findings
+
+    def _connect(self) -> Awaitable[Any]:
+        """Return the current transaction's connection, for statements of Syncpoint's own."""
+        return self.database._connect_for_own_statements()
 
     @asynccontextmanager
     async def _admin_connection(self) -> AsyncIterator[Any]:
@@ -405,7 +464,7 @@ class Outbox:
             await coordinator.open(sweep=False)
             try:
                 async with coordinator.transaction():
-                    yield await database.connection()
+                    yield await self._connect()
             finally:
                 await coordinator.close()
         finally:
@@ -420,8 +479,8 @@ class OutboxDatabase(Participant, Protocol):
     def _outbox_drivers(self) -> OutboxDrivers:
         """Runs the inserts of rows."""
 
-    def connection(self) -> Awaitable[Any]:
-        """Return the current transaction's connection, which has psycopg's `execute`."""
+    def _connect_for_own_statements(self) -> Awaitable[Any]:
+        """Return the current transaction's psycopg connection."""
 
 
 class OutboxDrivers(Protocol):
@@ -468,6 +527,15 @@ class TopicBacklog(msgspec.Struct, frozen=True):
     rows: int
     first_id: int
     oldest_seconds: float
+
+
+def describe_other_tables(tables: Sequence[str]) -> str:
+    """Return the problem with a result of `Outbox._find_other_tables`."""
+    more = " and possibly others" if len(tables) == MAX_OTHER_TABLES else ""
+    return (
+        f"rows are waiting in {', '.join(tables)}{more}, which a relay with this search_path does "
+        "not publish"
+    )
 
 
 def build_insert(

@@ -38,9 +38,11 @@ from .client.failures import is_record_error, topic_error
 from .outbox import (
     DELETE_BY_ID,
     LOCK,
+    OTHER_TABLES_FIX,
     PEEK,
     SELECT_BY_ID,
     OutboxRow,
+    describe_other_tables,
     fetch_rows,
     parse_rows,
 )
@@ -124,6 +126,7 @@ class Relay:
         self._batches = BatchPublisher(coordinator, events._outbox)
         self._floor = OutboxFloor(events.name)
         self._is_polling = False
+        self._has_searched_other_tables = False
         self._max_rows = rows_max
         self._progress = progress
         self._blocked: dict[str, BlockedTopic] = {}
@@ -231,10 +234,12 @@ class Relay:
         database = self._outbox.database
         while True:
             async with self._coordinator.transaction(propagation="requires_new"):
-                connection = await database.connection()
+                connection = await self._outbox._connect()
                 with self._outbox.translate_errors():
                     if not await self._try_lock(connection):
                         return []
+                    if not self._has_searched_other_tables:
+                        await self._warn_of_other_tables(connection)
                     # An unfinished batch comes first, since its rows may already have been sent.
                     batch = await self._batches.find(connection)
                     if batch is not None:
@@ -258,6 +263,18 @@ class Relay:
         await connection.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
         ((has_lock,),) = await fetch_rows(connection, LOCK, {"participant": self._kafka.name})
         return bool(has_lock)
+
+    async def _warn_of_other_tables(self, connection: Any) -> None:
+        self._has_searched_other_tables = True
+        if tables := await self._outbox._find_other_tables(connection):
+            emit(
+                logger,
+                logging.WARNING,
+                "other-outboxes",
+                "{participant}: {reason}",
+                participant=self._kafka.name,
+                reason=f"{describe_other_tables(tables)}. Fix: {OTHER_TABLES_FIX}",
+            )
 
     async def _run_by_id(self, connection: Any, statement: str, ids: list[int]) -> list[Any]:
         parameters = {"participant": self._kafka.name, "ids": ids}
@@ -420,7 +437,10 @@ class Relay:
         reason = (
             one_line(error) if isinstance(error, TransactionError) else describe_error_type(error)
         )
-        message = "{participant}: nothing could be published, retrying: {reason}"
+        message = (
+            "{participant}: nothing could be published, retrying: {reason}. If this lasts, run "
+            "`syncpoint check`"
+        )
         level = retry_level(failures)
         emit(logger, level, "not-relayed", message, participant=self._kafka.name, reason=reason)
 

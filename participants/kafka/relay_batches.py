@@ -173,7 +173,7 @@ class BatchPublisher:
     async def _remove(self, batch: RelayBatch, *, is_sent: bool) -> None:
         ids = [row.id for row in batch.rows] if is_sent else []
         async with self._coordinator.transaction(propagation="requires_new"):
-            connection = await self._outbox.database.connection()
+            connection = await self._outbox._connect()
             with self._outbox.translate_errors():
                 parameters = {**self._names, "key": batch.key, "ids": ids}
                 await fetch_rows(connection, _DELETE_INTENT, parameters)

@@ -239,6 +239,12 @@ class PostgreSQL(OutageProbe):
         acquire = partial(self._database.connection, transaction, lock)
         return EnlistmentHandle(method, acquire, transaction._hooks.await_tracker)
 
+    def _connect_for_own_statements(self) -> Coroutine[Any, Any, Any]:
+        """Like `connection`, without advice about the engine that is meant for applications."""
+        transaction = required(f"{self._name}.connection()", blocking=False)
+        self._require_open()
+        return self._database.connection(transaction, None, warns=False)
+
     def session(self, *, lock: LockHandle | None = None) -> EnlistmentHandle[AsyncSession]:
         """Return the current transaction's SQLAlchemy session for this database.
 

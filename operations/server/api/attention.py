@@ -11,7 +11,8 @@ from hashlib import blake2s
 
 import msgspec
 
-from syncpoint.coordinator.log.incidents import acknowledge_command, incident_kind
+from syncpoint.coordinator.log.base import Incident
+from syncpoint.coordinator.log.incidents import acknowledge_command, incident_kind, is_repaired
 from syncpoint.coordinator.model import Xid, id_time_ms
 from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
 from syncpoint.saga.journal.monitor import StuckSaga
@@ -23,10 +24,6 @@ from ...admin.snapshot import ClusterSnapshot
 from ..monitor.poller import PollResult
 from .schemas import AttentionGroup, AttentionItem, AttentionList
 
-_NEXT_STEPS = {
-    None: "Compare the databases, then give the branch the same outcome as the others.",
-    "heuristic": "Compare the databases, repair them manually, then acknowledge the incident.",
-}
 _PARKED_NEXT_STEP = "Fix the cause and resume the saga, or choose another action on its page."
 _SAGA_NEXT_STEPS = {
     "failing step": (
@@ -105,7 +102,7 @@ def _transaction_items(snapshot: ClusterSnapshot) -> Iterator[AttentionItem]:
                 where=incident.participant,
                 since_ms=incident.noticed_ms,
                 evidence=incident.evidence,
-                next=_NEXT_STEPS[None if incident.kind is None else "heuristic"],
+                next=_choose_next_step(incident),
                 page=f"/transactions/{transaction}",
                 description=None if view is None else view.description,
             )
@@ -121,6 +118,14 @@ def _transaction_items(snapshot: ClusterSnapshot) -> Iterator[AttentionItem]:
                 page=f"/transactions/{view.transaction}",
                 description=view.description,
             )
+
+
+def _choose_next_step(incident: Incident) -> str:
+    if incident.kind is None:
+        return "Compare the databases, then give the branch the same outcome as the others."
+    if is_repaired(incident):
+        return "Acknowledge the incident."
+    return "Compare the databases, repair them manually, then acknowledge the incident."
 
 
 def _saga_item(saga: StuckSaga, poll: PollResult) -> AttentionItem:

@@ -78,6 +78,7 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
         yield from self._check_acls()
         yield from self._check_max_timeout()
         yield from self._check_transaction_log()
+        yield from self._check_offsets_topic()
         yield from self._check_replication()
         yield from self._check_unclean_elections()
         yield from self._check_id_expiration()
@@ -206,6 +207,16 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
 
     def _check_transaction_log(self) -> Iterator[Finding]:
         """Check the replication of `__transaction_state`, which holds every prepared branch."""
+        setting = "transaction.state.log.replication.factor"
+        if problem := self._explain_failed_creation(TRANSACTION_LOG, setting):
+            count = len(self.info.brokers)
+            yield _must_change(
+                "transaction log",
+                f"{problem}, so nothing can be published",
+                f"start more brokers; or set {setting}={count} and transaction.state.log.min.isr=1 "
+                "in server.properties, and restart the brokers",
+            )
+            return
         topic = next((item for item in self.info.topics if item.name == TRANSACTION_LOG), None)
         if topic is not None and topic.settings is not None:
             replicas = topic.replicas
@@ -230,6 +241,28 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
         if topic is not None:
             fix += f"; it is there already, so also: {self._replication_fix(topic.name, replicas)}"
         yield Finding("transaction log", Level.NOTE, f"{message}: {risk}", fix)
+
+    def _check_offsets_topic(self) -> Iterator[Finding]:
+        """Check `__consumer_offsets`. It is only a note, since a service may only publish."""
+        setting = "offsets.topic.replication.factor"
+        if problem := self._explain_failed_creation(OFFSETS_TOPIC, setting):
+            yield Finding(
+                "consumer offsets",
+                Level.NOTE,
+                f"{problem}, so no consumer group can work",
+                "start more brokers; or " + server_properties_hint(setting, len(self.info.brokers)),
+            )
+
+    def _explain_failed_creation(self, topic: str, setting: str) -> str:
+        """Return why Kafka cannot create an internal topic on first use, or ""."""
+        replicas = min(map(int, self.info.values(setting).values()), default=0)
+        brokers = len(self.info.brokers)
+        if replicas <= brokers or any(item.name == topic for item in self.info.topics):
+            return ""
+        return (
+            f"{topic} cannot be created: {setting} is {replicas}, and the cluster has "
+            f"{pluralize(brokers, 'broker')}"
+        )
 
     def _check_replication(self) -> Iterator[Finding]:
         by_replication: dict[tuple[int, int], list[str]] = {}

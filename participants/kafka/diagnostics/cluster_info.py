@@ -30,6 +30,7 @@ BROKER_SETTINGS = (
     "default.replication.factor",
     "min.insync.replicas",
     "offsets.retention.minutes",
+    "offsets.topic.replication.factor",
     "transaction.max.timeout.ms",
     "transaction.state.log.min.isr",
     "transaction.state.log.replication.factor",

@@ -26,6 +26,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from syncpoint.coordinator.log.base import DecisionRecord, Log, scan_all_records
+from syncpoint.coordinator.log.incidents import LOST_MARKER, MARKER_WRITTEN
 from syncpoint.coordinator.model import Verdict, Xid
 from syncpoint.coordinator.participant import Finding, Level
 
@@ -185,7 +186,7 @@ class MarkerRepairer:
                     verdict = decided if is_named or decided is Verdict.ABORT else None
             result = await self._repair_partition(lost, verdict, config, dry_run)
             found.setdefault(xid, []).append(
-                f"Kafka lost the end marker of {lost.transactional_id} ({lost.producer}) in "
+                f"{LOST_MARKER} of {lost.transactional_id} ({lost.producer}) in "
                 f"{lost.topic}/{lost.partition} at offset {lost.start_offset}. {result}"
             )
         return {xid: ". ".join(texts) for xid, texts in found.items()}
@@ -231,7 +232,7 @@ class MarkerRepairer:
         request = KafkaRequest("WriteTxnMarkers", schemas.WRITE_TXN_MARKERS, [marker])
         ((_, ((_, ((_, code),)),)),) = (await self._cluster.request(leader, request)).markers
         if not code:
-            return f"{outcome}. Recovery wrote the marker, so no data needs repair"
+            return f"{outcome}. {MARKER_WRITTEN}"
         if code == KafkaErrorCode.INVALID_PRODUCER_EPOCH:
             return f"{outcome}, but its records there end with a later transaction: verify them"
         fix = "Run `syncpoint recover`"

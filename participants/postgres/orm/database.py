@@ -204,11 +204,16 @@ class PostgresDatabase:
     # The participant's `connection()` and `session()`.
 
     def connection(
-        self, transaction: GlobalTransaction, lock: LockHandle | None
+        self, transaction: GlobalTransaction, lock: LockHandle | None, *, warns: bool = True
     ) -> Coroutine[Any, Any, Any]:
-        """Return the managed psycopg connection of an asynchronous transaction."""
+        """Return the managed psycopg connection of an asynchronous transaction.
+
+        Unless it `warns`, nothing is logged if that connection cannot be from the engine.
+        """
         manager = self._get_manager()
         if self.engine is None or (manager.find_open(transaction) and not self._runs_listeners):
+            return manager.get_connection(transaction, lock)
+        if not warns and self.engine.driver in OTHER_DRIVERS and not self._runs_listeners:
             return manager.get_connection(transaction, lock)
         return self._spawn(transaction, self.get_connection, lock)
 

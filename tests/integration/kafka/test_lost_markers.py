@@ -296,7 +296,7 @@ async def test_recover_command_names_missing_acl_and_then_repairs(tmp_path: Path
         async def run(*arguments: str) -> tuple[int, str]:
             command = [sys.executable, "-m", "syncpoint", *arguments, "--config", str(config)]
             done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
-            return done.returncode, done.stdout
+            return done.returncode, done.stdout + done.stderr
 
         code, output = await run("recover", "--wait", str(PATIENCE))
         assert code == 4 and transaction in output and "committed, but writing" in output, output
@@ -310,6 +310,9 @@ async def test_recover_command_names_missing_acl_and_then_repairs(tmp_path: Path
 
         await until(is_repaired)
         assert await shop.committed() == {"lost"}
-        assert "Recovery wrote the marker" in (await run("recover"))[1], "the stored incident"
+        assert "manually" in output
+        code, output = await run("recover")
+        assert code == 4 and "Recovery wrote the marker" in output, "the stored incident"
+        assert "manually" not in output + (await run("check"))[1]
         assert (await run("forget", transaction, "--reason", "repaired"))[0] == 0
         assert (await run("recover"))[0] == 0

@@ -12,9 +12,14 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from sqlalchemy.ext.asyncio import create_async_engine
 
+from syncpoint import ConfigurationError, Coordinator
+from syncpoint._operations.admin.check import run_checks
 from syncpoint.coordinator.cli import main
+from syncpoint.kafka import Kafka, Relay
 from syncpoint.participants.kafka.embedded import Brokers
+from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long
 from tests.support.participants.kafka.outbox import (
     TABLE,
@@ -171,3 +176,86 @@ def test_outbox_relay_serves_metrics_and_health_checks(
     with listening("outbox", "relay", "events", "--config", str(config)) as client:
         asyncio.run(send(Shop(database), topic))
         until_blocking(lambda: committed.search(client.get("/metrics").text))
+
+
+@pytest.fixture
+def tenant(database: str):
+    """The URL of a tenant whose schema has a copy of the outbox table."""
+    create_outbox_table(database)
+    query(database, 'CREATE SCHEMA "birch 5%"')
+    url = f"{database}?options=-csearch_path%3D%22birch%5C%205%25%22"
+    yield create_outbox_table(url)
+    query(database, 'DROP SCHEMA "birch 5%" CASCADE')
+
+
+def test_old_rows_in_a_tenants_outbox_are_named_until_its_relay_runs(
+    database, tenant, broker, topic, tmp_path, capsys, caplog
+):
+    config = write_config(tmp_path, database, broker.bootstrap_servers)
+    name = f'"birch 5%".{TABLE}'
+
+    def count_reports():
+        outputs = []
+        for command in (
+            ["outbox", "status", "events"],
+            ["outbox", "status", "events", "--json"],
+            ["check"],
+            ["outbox", "relay", "events", "--once"],
+        ):
+            caplog.clear()
+            assert main([*command, "--config", str(config)]) == 0
+            outputs.append("".join(capsys.readouterr()).replace("\\", "") + caplog.text)
+        return sum(name in output for output in outputs)
+
+    asyncio.run(send(Shop(tenant), topic))
+    query(tenant, f"UPDATE {TABLE} SET created_at = now() + interval '1 hour'")
+    assert count_reports() == 0
+    query(tenant, f"UPDATE {TABLE} SET created_at = now() - interval '1 hour'")
+    assert count_reports() == 4
+
+    (tmp_path / "tenant").mkdir()
+    tenant_config = write_config(tmp_path / "tenant", tenant, broker.bootstrap_servers)
+    assert outbox(tenant_config, "relay", "events", "--once") == 0
+    assert "Published 2 rows" in capsys.readouterr().out
+    assert count_reports() == 0
+
+
+async def test_missing_outbox_table_names_the_search_path(database):
+    shop = Shop(create_outbox_table(database))
+    with pytest.raises(
+        ConfigurationError, match="schema on the transaction's search_path"
+    ):
+        async with shop.coordinator, shop.coordinator.transaction():
+            await (await shop.ledger.connection()).execute("SET LOCAL search_path = birch")
+            await shop.events.send("orders", b"chair")
+
+
+async def test_relay_and_check_give_no_advice_about_an_asyncpg_engine(
+    database, broker, topic, caplog
+):
+    engine = create_async_engine(create_outbox_table(database).replace("://", "+asyncpg://"))
+    ledger = PostgreSQL("ledger", engine, auto_enlist="strict")
+    events = Kafka("events", broker.bootstrap_servers, mode="outbox", outbox=ledger)
+    coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
+    await run_checks(coordinator)
+    async with coordinator:
+        async with coordinator.transaction():
+            await events.send(topic, b"chair")
+        assert await Relay(coordinator, events).once() == 1
+        assert "Use session()" not in caplog.text
+        async with coordinator.transaction():
+            await ledger.connection()
+        assert "Use session()" in caplog.text
+    await engine.dispose()
+
+
+def test_check_reports_internal_topics_that_one_broker_cannot_create(
+    database, new_brokers, tmp_path, capsys
+):
+    names = "transaction.state.log.replication.factor", "offsets.topic.replication.factor"
+    brokers = new_brokers(1, dict.fromkeys(names, "3"))
+    config = write_config(tmp_path, create_outbox_table(database), brokers.bootstrap_servers)
+    assert main(["check", "--config", str(config)]) == 2
+    output = capsys.readouterr().out
+    assert all(name in output for name in names)
+    assert "Warning: events: __consumer_offsets cannot be created" in output

@@ -51,6 +51,17 @@ async def test_step_runs_once_and_repeats_get_its_result(
     assert await accounts.barriers.close(UNDO) == b"took -10"
 
 
+async def test_step_with_a_tenants_search_path_uses_the_participants_table(accounts, database):
+    query(database, f"CREATE SCHEMA birch CREATE TABLE {TABLE} (LIKE public.{TABLE} INCLUDING ALL)")
+    try:
+        tenant = f"{database}?options=-csearch_path%3Dbirch,public"
+        assert await take(accounts, tenant, amount=10) == b"took 10"
+        assert await accounts.barriers.close(ROW) == b"took 10"
+        assert query(database, f"TABLE birch.{TABLE}") == []
+    finally:
+        query(database, "DROP SCHEMA birch CASCADE")
+
+
 async def test_failed_step_leaves_nothing_and_can_be_retried(
     accounts: PostgreSQL, database: str
 ) -> None:

@@ -185,11 +185,19 @@ def test_insufficient_replication_is_reported(
 
 def test_missing_transaction_log_is_checked_from_settings() -> None:
     assert run_checks(with_topics())["transaction log"].level is OK
-    weak = broker(2, transaction_state_log_min_isr="1")
-    findings = run_checks(msgspec.structs.replace(with_brokers(broker(1), weak), topics=()))
+    brokers = with_brokers(broker(1), broker(2, transaction_state_log_min_isr="1"), broker(3))
+    findings = run_checks(msgspec.structs.replace(brokers, topics=()))
     assert findings["transaction log"].level is NOTE
     assert "transaction.state.log.min.isr=2" in findings["transaction log"].fix
     assert "--entity-name" not in findings["transaction log"].fix
+
+
+def test_internal_topics_need_enough_brokers_only_until_they_exist() -> None:
+    existing = with_brokers(broker(1, offsets_topic_replication_factor="3"))
+    assert run_checks(existing)["transaction log"].level is OK
+    findings = run_checks(msgspec.structs.replace(existing, topics=[topic("__consumer_offsets")]))
+    assert "transaction.state.log.replication.factor=1" in findings["transaction log"].fix
+    assert "consumer offsets" not in findings
 
 
 def test_unclean_leader_election_is_reported() -> None:
