@@ -61,6 +61,9 @@ def did_you_mean(word: str, known: Collection[str]) -> str:
 class TransactionError(Exception):
     """Base class of all Syncpoint exceptions. Raised directly for a call outside a transaction.
 
+    Do not send the message to a client. It can name servers and quote SQL with its values, even
+    that of another user's session. Respond with fixed text instead.
+
     Args:
         *args: The message. Secrets in it are masked, except in the failure of a saga or a step.
         **kwargs: Passed to the base class.
@@ -86,6 +89,9 @@ class TransactionAborted(TransactionError):
 
     Effects outside the transaction are not undone, such as an email, or statements that the
     function committed itself by executing `COMMIT`.
+
+    Do not send the message to a client: after a timeout or a deadlock, it can quote the SQL of
+    another user's session, with its values.
 
     `transaction_id` and `retryable` are also attributes.
 

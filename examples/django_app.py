@@ -120,11 +120,11 @@ class ErrorMiddleware(MiddlewareMixin):
                 return JsonResponse({"error": "this key was used before"}, status=422)
             case OutcomeUnknown():
                 return JsonResponse({"transaction": error.transaction_id}, status=202)
-            case TransactionAborted(retryable=True) | LogUnavailable():
+            case TransactionAborted(retryable=True) | LogUnavailable():  # may quote others' SQL
                 headers = {"Retry-After": "1"}
-                return JsonResponse({"error": str(error)}, status=503, headers=headers)
+                return JsonResponse({"error": "try again"}, status=503, headers=headers)
             case TransactionAborted():
-                return JsonResponse({"error": str(error)}, status=409)
+                return JsonResponse({"error": "rolled back"}, status=409)
         return None
 
 

@@ -133,10 +133,10 @@ async def handle_error(request: Request, error: TransactionError) -> JSONRespons
         case OutcomeUnknown():
             headers = {"Location": f"/transactions/{error.transaction_id}"}
             return JSONResponse({"transaction": error.transaction_id}, 202, headers)
-        case TransactionAborted(retryable=True) | LogUnavailable():
-            return JSONResponse({"error": str(error)}, 503, {"Retry-After": "1"})
+        case TransactionAborted(retryable=True) | LogUnavailable():  # may quote other users' SQL
+            return JSONResponse({"error": "try again"}, 503, {"Retry-After": "1"})
         case TransactionAborted():
-            return JSONResponse({"error": str(error)}, 409)
+            return JSONResponse({"error": "rolled back"}, 409)
     raise error
 
 
@@ -145,4 +145,4 @@ async def status(transaction_id: str) -> dict[str, str]:
     try:
         return {"status": await coordinator.status(transaction_id)}
     except ValueError as error:
-        raise HTTPException(404, str(error)) from error
+        raise HTTPException(404, "no such transaction") from error

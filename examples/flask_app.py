@@ -53,8 +53,8 @@ def transfer(key: str, source: str, target: str, amount: int) -> int:
 def status(transaction_id: str) -> ResponseReturnValue:
     try:
         return {"status": coordinator.blocking.status(transaction_id)}
-    except ValueError as error:
-        abort(404, str(error))
+    except ValueError:
+        abort(404, "no such transaction")
 
 
 @app.errorhandler(IdempotencyKeyConflict)
@@ -70,11 +70,11 @@ def unknown(error: OutcomeUnknown) -> ResponseReturnValue:
 
 @app.errorhandler(TransactionAborted)
 def aborted(error: TransactionAborted) -> ResponseReturnValue:
-    if error.retryable:
-        return {"error": str(error)}, 503, {"Retry-After": "1"}
-    return {"error": str(error)}, 409
+    if error.retryable:  # the message may quote other users' SQL, so it is not for the client
+        return {"error": "try again"}, 503, {"Retry-After": "1"}
+    return {"error": "rolled back"}, 409
 
 
 @app.errorhandler(LogUnavailable)
 def unavailable(error: LogUnavailable) -> ResponseReturnValue:
-    return {"error": str(error)}, 503, {"Retry-After": "1"}
+    return {"error": "try again"}, 503, {"Retry-After": "1"}

@@ -124,7 +124,7 @@ class Declined(Exception):
 async def reserve(order_id: str, item: str) -> Reservation: ...
 
 
-@sagas.remote("stock")
+@sagas.remote("stock", idempotency_key=lambda reservation_id, *_, **__: reservation_id)
 async def release(reservation_id: str) -> None: ...
 
 
@@ -192,4 +192,5 @@ async def handle_error(request: Request, error: Exception) -> JSONResponse:
     if isinstance(error, NoSuchSaga):
         return JSONResponse({"detail": "no such order"}, 404)
     busy = isinstance(error, LogUnavailable | httpx.HTTPError) or getattr(error, "retryable", False)
-    return JSONResponse({"detail": str(error)}, 503 if busy else 409)
+    # The error's message may quote other customers' SQL, so it is not for the client.
+    return JSONResponse({"detail": "try again" if busy else "failed"}, 503 if busy else 409)

@@ -105,6 +105,7 @@ async def test_fastapi_retryable_abort_is_503(
     with refuse(example.ledger, "too many locks", retryable=True, times=3):
         response = await post(client, "/transfers", "k", "a1", "bob", 1)
     assert response.status_code == 503 and response.headers["Retry-After"] == "1", response.text
+    assert response.json() == {"error": "try again"}
     with unreachable(example.coordinator):
         response = await post(client, "/transfers", "k", "a1", "bob", 1)
     assert response.status_code == 503 and response.headers["Retry-After"] == "1", response.text
@@ -167,7 +168,7 @@ async def test_fastapi_non_retryable_abort_is_409(
 ) -> None:
     with refuse(example.ledger, "a deferred constraint"):
         response = await post(client, "/transfers", "k", "a1", "bob", 1)
-    assert response.status_code == 409 and "a deferred constraint" in response.json()["error"]
+    assert (response.status_code, response.json()) == (409, {"error": "rolled back"})
     assert "Retry-After" not in response.headers
     assert shop.balance("a1") == BALANCE and shop.entries() == {}
 

@@ -71,14 +71,16 @@ def test_flask_maps_outcomes_to_responses(
         with refuse(example.ledger, "too many locks", retryable=True):
             response = post()
         assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
+        assert response.json == {"error": "try again"}
         monkeypatch.setattr(example, "transfer", hurried)
         with unreachable(example.coordinator):
             response = post()
         assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
+        assert response.json == {"error": "try again"}
         monkeypatch.setattr(example, "transfer", patient)
         with refuse(example.ledger, "a deferred constraint"):
             response = post()
-        assert (response.status_code, response.json) == (409, {"error": "a deferred constraint"})
+        assert (response.status_code, response.json) == (409, {"error": "rolled back"})
         monkeypatch.setattr(example, "transfer", hurried)
         with (
             lose_answer(example.coordinator, "propose", times=10_000) as fault,

@@ -77,7 +77,7 @@ async def test_called_service_failure_aborts_transaction(shop: Shop) -> None:
         async with shop.coordinator.transaction():
             await shop.take()
             response = await shop.call(-1000)
-            assert response.status_code == 500
+    assert (response.status_code, response.json()) == (500, {"error": "internal error"})
     assert await shop.settled() == (100, 100)
 
 

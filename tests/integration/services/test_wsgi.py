@@ -91,7 +91,8 @@ def test_called_service_failure_aborts_transaction(shop: Shop) -> None:
     with pytest.raises(TransactionAborted, match="account_balance_check"):  # noqa: SIM117
         with shop.coordinator.blocking.transaction():
             shop.take_blocking(30)
-            assert shop.blocking_client.post("/give", params={"amount": -500}).status_code == 500
+            response = shop.blocking_client.post("/give", params={"amount": -500})
+    assert response.status_code == 500 and "account_balance_check" not in response.text
     assert shop.settled_blocking() == (100, 100)
 
 
