@@ -6,28 +6,41 @@ state of those connections belongs to the application.
 The server may have room for only one of the pools. So when a pool and its copies together are at
 the engine's limit, each closes an idle connection of another before it opens one. If none is idle,
 it exceeds the limit, because waiting could deadlock.
+
+Under steady load on both pools, that would cost a login for most checkouts. So the rate of these
+evictions is limited, until the server refuses a login.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
+from collections import deque
 from collections.abc import Callable
 from functools import partial
+from time import monotonic
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Engine, Pool, QueuePool, event
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
+from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.posix import get_start_time, register_at_fork
+from syncpoint.coordinator.runtime.retry import is_resource_exhaustion
 
 from . import sqlalchemy_compat
 from .shared_connection import DISCARD_IF_CHANGED, get_own_pool
 
+logger = logging.getLogger("syncpoint.transactional")
+
+MAX_EVICTIONS_PER_CONNECTION = 4
+"""In `EVICTION_PERIOD`, which lets a few bursts move all connections from one pool to another."""
+EVICTION_PERIOD = 60.0
 _SAVED_INFO = "syncpoint.saved_info"
 
 _open_pools: WeakSet[ParticipantPool] = WeakSet()
-_limited_pools: WeakSet[QueuePool] = WeakSet()
+_limited_pools: WeakKeyDictionary[QueuePool, _SharedLimit] = WeakKeyDictionary()
 """The pools and copies that `_share_limit` has set up."""
 _inherited: list[Pool | None] = []
 """Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
@@ -38,15 +51,17 @@ class ParticipantPool:
     """The copy, which is replaced whenever the engine's pool or its listeners change.
 
     Args:
+        name: The participant's name.
         size: The number of connections that it allows even if the engine has a lower limit.
         enable_reset: Receives each new connection of the driver before the engine's listeners do.
             Without it, a branch must discard a connection whose session it may have changed.
     """
 
     def __init__(
-        self, engine: Engine, size: int, enable_reset: Callable[[Any], None] | None
+        self, engine: Engine, name: str, size: int, enable_reset: Callable[[Any], None] | None
     ) -> None:
         self.engine = engine
+        self._name = name
         self._size = size
         self._enable_reset = enable_reset
         self._pool: Pool | None = None
@@ -72,8 +87,8 @@ class ParticipantPool:
     def _copy(self, original: Pool) -> Pool:
         pool = _recreate(original, self._size)
         if isinstance(original, QueuePool) and isinstance(pool, QueuePool) and original.size() > 0:
-            _share_limit(original, original)
-            _share_limit(pool, original)
+            _share_limit(original, original, self._name)
+            _share_limit(pool, original, self._name)
 
         def on_connect(_: object, entry: Any) -> None:
             if self._enable_reset is not None:
@@ -134,34 +149,93 @@ def _recreate(pool: Pool, size: int) -> Pool:
     return sqlalchemy_compat.recreate_pool(pool, create)
 
 
-def _share_limit(pool: QueuePool, original: QueuePool) -> None:
+def _share_limit(pool: QueuePool, original: QueuePool, participant: str) -> None:
     """Make an engine's pool, or a copy of it, count the others' connections before it connects."""
     if pool not in _limited_pools:
-        _limited_pools.add(pool)
-        sqlalchemy_compat.call_before_connect(pool, partial(_make_room, pool, original))
+        shared = _limited_pools.get(original) or _SharedLimit(original, participant)
+        _limited_pools[pool] = shared
+        sqlalchemy_compat.wrap_connect(pool, partial(shared.connect, pool, original))
         # Otherwise the pools would keep closing each other's connections, even under light load.
         sqlalchemy_compat.prefer_open_connections(pool)
 
 
-def _make_room(pool: QueuePool, original: QueuePool) -> None:
-    """Close an idle connection of another pool if the one that `pool` opens exceeds the limit."""
-    limit = original.size() + max(sqlalchemy_compat.get_max_overflow(original), 0)
-    with _lock:
-        copies = [each._pool for each in _open_pools if each.engine.pool is original]
-        counts = {
-            each: sqlalchemy_compat.count_connections(each)
-            for each in (original, *copies)
-            if isinstance(each, QueuePool)
-        }
-        if pool not in counts or sum(counts.values()) <= limit:
-            return
-        del counts[pool]
-        for other in sorted(counts, key=counts.__getitem__, reverse=True):
-            if (entry := sqlalchemy_compat.take_idle_connection(other)) is not None:
-                break
-        else:
-            return
-    sqlalchemy_compat.close_idle_connection(entry)
+class _SharedLimit:
+    """The connection limit of an engine's pool and its copies. It keeps none of them alive."""
+
+    def __init__(self, original: QueuePool, participant: str) -> None:
+        self._participant = participant
+        self._limit = original.size() + max(sqlalchemy_compat.get_max_overflow(original), 0)
+        self._evictions: deque[float] = deque(maxlen=MAX_EVICTIONS_PER_CONNECTION * self._limit)
+        """The times at which the pools last closed each other's connections."""
+        self._was_refused = False
+        self._has_warned = False
+
+    def connect(self, pool: QueuePool, original: QueuePool, create: Callable[[], Any]) -> Any:
+        """Open a connection for `pool` with `create`, after making room for it."""
+        self._evict(pool, original)
+        try:
+            return create()
+        except Exception as error:
+            if not (is_resource_exhaustion(error) or "max_user_connections" in str(error)):
+                raise
+            self._was_refused = True
+            if not self._evict(pool, original):
+                raise
+        while self._evict(pool, original):  # other processes need room too
+            pass
+        return create()
+
+    def _evict(self, pool: QueuePool, original: QueuePool) -> bool:
+        """Close an idle connection of another pool if the one that `pool` opens exceeds the limit.
+
+        Returns:
+            True if a connection was closed.
+        """
+        with _lock:
+            copies = [each._pool for each in _open_pools if each.engine.pool is original]
+            counts = {
+                each: sqlalchemy_compat.count_connections(each)
+                for each in (original, *copies)
+                if isinstance(each, QueuePool)
+            }
+            if pool not in counts or sum(counts.values()) <= self._limit:
+                return False
+            del counts[pool]
+            is_frequent = self._evicts_frequently
+            warns = is_frequent and not self._has_warned
+            self._has_warned |= warns
+            entry = None
+            if self._was_refused or not is_frequent:
+                others = sorted(counts, key=counts.__getitem__, reverse=True)
+                idle = map(sqlalchemy_compat.take_idle_connection, others)
+                if (entry := next(filter(None, idle), None)) is not None:
+                    self._evictions.append(monotonic())
+        if warns:
+            self._warn()
+        if entry is not None:
+            sqlalchemy_compat.close_idle_connection(entry)
+        return entry is not None
+
+    @property
+    def _evicts_frequently(self) -> bool:
+        times = self._evictions
+        return len(times) == times.maxlen and monotonic() - times[0] < EVICTION_PERIOD
+
+    def _warn(self) -> None:
+        message = (
+            "the engine of {participant} and the participant's pool keep closing each other's "
+            "connections to share a limit of {limit}, so they will exceed it unless the server "
+            "refuses a login. Fix: raise max_overflow of the engine, and max_connections with it, "
+            "or use auto_enlist, which needs only one pool"
+        )
+        emit(
+            logger,
+            logging.WARNING,
+            "pool-limit-exceeded",
+            message,
+            participant=self._participant,
+            limit=self._limit,
+        )
 
 
 def _list_contents(value: Any) -> list[object]:

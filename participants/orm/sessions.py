@@ -121,7 +121,7 @@ class SQLAlchemyIntegration:
         Not for `auto_enlist`, under which the application's sessions share the connection.
         """
         if self.engine is not None and isinstance(self.engine.pool, QueuePool | NullPool):
-            self.pool = ParticipantPool(self.engine, size, enable_reset)
+            self.pool = ParticipantPool(self.engine, self._name, size, enable_reset)
 
     async def close(self) -> None:
         """Close the connections that are not in the engine's own pool."""

@@ -302,16 +302,22 @@ def get_max_overflow(pool: QueuePool) -> int:
     return pool._max_overflow
 
 
-def call_before_connect(pool: Pool, function: Callable[[], None]) -> None:
-    """Call a function before this pool, but no copy of it, opens a connection.
+def is_exhausted(pool: Pool) -> bool:
+    """Return True if a checkout would have to wait for a connection to be returned."""
+    if not isinstance(pool, QueuePool):
+        return False
+    return 0 <= pool._max_overflow <= pool.overflow() and pool.checkedin() == 0
+
+
+def wrap_connect(pool: Pool, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
+    """Make this pool, but no copy of it, pass the function that opens a connection to `wrapper`.
 
     The only public event at that time, `do_connect`, does not fire for an engine with a `creator`.
     """
     create = pool._invoke_creator
 
     def connect(entry: ConnectionPoolEntry) -> Any:
-        function()
-        return create(entry)
+        return wrapper(partial(create, entry))
 
     vars(pool)["_invoke_creator"] = connect
 
