@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import sys
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from types import FrameType
+from typing import Any
 
 from ..model import (
     TransactionId,
@@ -24,6 +25,14 @@ DIAGNOSIS_TIMEOUT = 0.5
 """The longest that the diagnosis may delay the caller's timeout error, in seconds."""
 BLOCKED_LOOP_SECONDS = 0.1
 """An event loop that reaches a deadline this late counts as having been blocked."""
+
+pool_reporters: list[Callable[[Any], Iterable[str]]] = []
+"""Functions that describe a transaction's waits for the application's own connection pools."""
+
+
+def describe_pool_waits(transaction: object) -> Sequence[str]:
+    """Return one sentence for each of the application's pools that the transaction waits for."""
+    return [wait for report in pool_reporters for wait in report(transaction)]
 
 
 async def collect_waits(

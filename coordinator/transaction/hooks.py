@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property
 from typing import Protocol
 
@@ -50,6 +50,8 @@ class TransactionHooks:
     """Set by the test kit. Without it, a block with an idempotency key cannot join."""
     before_retry: RetryCallbacks | None = None
     """Awaited at the start of an asynchronous function's next attempt, in its transaction."""
+    pool_waits: Sequence[str] = ()
+    """The waits for the application's pools at the deadline, for the timeout's message."""
 
     def __init__(self) -> None:
         self.joined_blocks: set[JoinedBlock] = set()

@@ -65,7 +65,13 @@ from ..runtime.outages import (
 )
 from ..runtime.scheduling import Mutex
 from ..sanitize import get_error_message
-from .diagnosis import collect_waits, describe_blocked_loop, describe_thread, describe_traceback
+from .diagnosis import (
+    collect_waits,
+    describe_blocked_loop,
+    describe_pool_waits,
+    describe_thread,
+    describe_traceback,
+)
 from .hooks import AfterCompletionCallback, BeforeCommitCallback, TransactionHooks
 from .labels import check_labels
 
@@ -637,6 +643,7 @@ class GlobalTransaction:
         """Start a short task that stores the waits at the deadline in `_diagnosed_waits`."""
         if self._diagnosis_task is None:
             self._diagnosed_waits = describe_blocked_loop(self.deadline)
+            self._hooks.pool_waits = describe_pool_waits(self)
             thread_location = describe_thread(self._thread_id) if self._thread_id else ()
             self._diagnosis_task = self.loop.create_task(self._diagnose_timeout(thread_location))
         return self._diagnosis_task
@@ -860,7 +867,10 @@ class GlobalTransaction:
     @property
     def _timeout_message(self) -> str:
         """The timeout message, including what the transaction was waiting for, if known."""
-        return ": ".join(filter(None, (self._deadline_message, "; ".join(self._diagnosed_waits))))
+        known = "; ".join(self._diagnosed_waits)
+        pool_waits = (wait for wait in self._hooks.pool_waits if wait not in known)
+        waits = "; ".join((*self._diagnosed_waits, *pool_waits))
+        return ": ".join(filter(None, (self._deadline_message, waits)))
 
     def _raise_if_heuristic(self, cause: Exception | None = None) -> None:
         core = self._driver.core

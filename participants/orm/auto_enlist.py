@@ -4,7 +4,8 @@ In a transaction, the engine's pool provides handles of the branch's one connect
 predates the transaction joins through SQLAlchemy's events, or through a method that fires none.
 `unenlisted` notices the changes of objects, and calls `join_session`.
 
-A session joins without I/O, because `AsyncSession.add` cannot wait; its connections join later.
+A session joins without I/O, because `AsyncSession.add` cannot wait; its connections join later, at
+their next use or in place of a checkout.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from weakref import WeakKeyDictionary, WeakMethod, WeakSet
 
 from sqlalchemy import Connection, Dialect, Engine, Pool, Result, event
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.orm import (
     InstanceState,
     ORMExecuteState,
@@ -41,6 +43,7 @@ from syncpoint.coordinator.transaction.context import (
     check_remaining_work,
     current,
 )
+from syncpoint.coordinator.transaction.diagnosis import pool_reporters
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
 from . import sqlalchemy_compat
@@ -51,6 +54,7 @@ from .guard import (
     EnlistMode,
     Guard,
     Scope,
+    find_scope,
     get_scope,
     guards,
     other_transaction_error,
@@ -70,6 +74,7 @@ from .shared_connection import (
     MODES,
     ConnectionHandle,
     SharedConnection,
+    TransactionLock,
     end_locally,
     get_own_pool,
     is_autocommit,
@@ -86,6 +91,8 @@ _wants_savepoint: WeakSet[Connection] = WeakSet()
 """The connections that sessions with "create_savepoint" have opened outside a transaction."""
 _strict: WeakSet[object] = WeakSet()
 """The participants with `auto_enlist="strict"`."""
+_joining: dict[Connection, TransactionLock] = {}
+"""The connections that `_join_held_connection` is enlisting, and the lock that it holds."""
 _lock = threading.Lock()
 
 
@@ -107,6 +114,7 @@ def register(engine: Engine, get_database: Callable[[], SQLDatabase], mode: obje
             event.listen(Engine, "engine_connect", _on_connect)
             event.listen(Engine, "before_execute", _on_execute, retval=True)
             event.listen(Engine, "engine_disposed", _override_pool)
+            pool_reporters.append(_report_pool_waits)
         dialect = engine.dialect
         if dialect not in participants:
             for method, option in _SETTERS.items():
@@ -193,15 +201,21 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
         raise
     scope = _require_api(transaction, participant, dialect)
     with scope.lock(database, "checkout"):
+        if scope.has_earlier_connections and database not in scope.shared:
+            _join_held_connection(scope, database, dialect)
         shared = scope.shared.get(database)
         if shared is None and database.find_connection(transaction) is None:
             admit(transaction)  # or two full pools could deadlock
             transaction.has_external_connection = True
-            pool = get_own_pool(engine)
+            pool = scope.pools[database] = get_own_pool(engine)
             note_use(database.participant.name)
-            # The pool may be held by those who wait for a slot.
-            with lend_slot(transaction), mark_database_outage():
-                proxy = type(pool).connect(pool)
+            try:
+                # The pool may be held by those who wait for a slot.
+                with lend_slot(transaction), mark_database_outage():
+                    proxy = type(pool).connect(pool)
+            except PoolTimeout as error:
+                error.args = ("; ".join((*map(str, error.args), _describe_pool_wait(database))),)
+                raise
             shared = SharedConnection(transaction, database, dialect, proxy)
             scope.cleanup.callback(_release, shared)
             shared.end_listeners_work(pool)
@@ -214,6 +228,48 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     if database.participant not in _strict:
         shared.abort_if_work = scope.abort_if_work
     return ConnectionHandle(shared, check_out=engine.raw_connection)
+
+
+def _join_held_connection(scope: Scope, database: SQLDatabase, dialect: Dialect) -> None:
+    """Begin the branch on a connection that a joined session holds, under the checkout lock.
+
+    Requests that each hold one connection and wait for another would deadlock a full pool.
+    """
+    for session in [guard.session for guard in scope.sessions]:
+        for held in (*list_session_connections(session), session.bind):
+            if not isinstance(held, Connection) or held.dialect is not dialect:
+                continue
+            if held.closed or held in guards:
+                continue
+            if held.invalidated and held.in_transaction():  # the session could not commit
+                reason = f"the connection to {database.participant.name} was lost"
+                raise TransactionAborted(reason, retryable=True)
+            if held.invalidated or isinstance(proxy := _get_proxy(held), ConnectionHandle):
+                continue
+            _joining[held] = scope.lock(database, "checkout")
+            try:
+                # If it has done more than read, its own next use reports that.
+                with suppress(ConfigurationError):
+                    _join_earlier_connection(scope, database, held, proxy, None)
+                    return
+            finally:
+                del _joining[held]
+
+
+def _report_pool_waits(transaction: Transaction) -> Iterator[str]:
+    if (scope := find_scope(transaction)) is not None:
+        for database, pool in scope.pools.copy().items():
+            if database not in scope.shared and sqlalchemy_compat.is_exhausted(pool):
+                yield _describe_pool_wait(database)
+
+
+def _describe_pool_wait(database: SQLDatabase) -> str:
+    return (
+        f"all connections of the engine of {database.participant.name} are in use. Requests that "
+        "already hold one, as in a session that has loaded the user, block each other when they "
+        "need a second. Fix: in the transactional function, use that session first, for example "
+        "with session.connection(), or close it before the call. Otherwise raise pool_size"
+    )
 
 
 def _release(shared: SharedConnection) -> None:
@@ -272,7 +328,10 @@ def _on_execute(
 
 def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard | None:
     """Enlist a connection if its engine's work must join a transaction, and return its guard."""
-    known = cast("ConnectionGuard | None", guards.get(connection))
+    known: ConnectionGuard | None = guards.get(connection)  # type: ignore[assignment]
+    if _joining and (checkout := _joining.get(connection)) is not None:
+        with checkout:  # its guard exists before its local settings are restored
+            known = cast("ConnectionGuard | None", guards.get(connection))
     found = None
     if _may_join(known):
         reject_interrupted(connection)
@@ -283,25 +342,30 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
     transaction, participant = found
     database: SQLDatabase = participant._sql_database()
     scope = _require_api(transaction, participant, connection.dialect)
-    proxy: Any = connection.connection
-    while isinstance(proxy, ConnectionHandle) and proxy.shared.is_over:
-        proxy = proxy.target
-    if isinstance(proxy, ConnectionHandle):
+    proxy = _get_proxy(connection)
+    if isinstance(proxy, ConnectionHandle) and connection not in guards:
         if proxy.shared.transaction is not transaction:
             raise other_transaction_error(connection)
         _begin_lent(scope, proxy.shared, lock)
-        guard = ConnectionGuard(scope, connection, proxy)
-    else:
-        sqlalchemy_compat.replace_proxy(connection, proxy)
-        guard = _join_earlier_connection(scope, database, connection, lock)
-        guard.handle.forget_work()  # it has only read
-        if database.participant not in _strict:
-            guard.shared.abort_if_work = scope.abort_if_work
-    guard.handle.is_strict = database.participant in _strict
-    guard.mode = EnlistMode.STRICT if guard.handle.is_strict else EnlistMode.LENIENT
+        return _set_enlist_mode(ConnectionGuard(scope, connection, proxy), database)
+    with scope.lock(database, "checkout"):
+        if connection in guards:  # a checkout in another task or thread has enlisted it
+            return cast(ConnectionGuard, guards[connection])
+        return _join_earlier_connection(scope, database, connection, proxy, lock)
+
+
+def _get_proxy(connection: Connection) -> Any:
+    """Return a connection's proxy, without the handles of transactions that are over."""
+    proxy: Any = connection.connection
+    while isinstance(proxy, ConnectionHandle) and proxy.shared.is_over:
+        proxy = proxy.target
+    return proxy
+
+
+def _set_enlist_mode(guard: ConnectionGuard, database: SQLDatabase) -> ConnectionGuard:
+    guard.handle.is_strict = is_strict = database.participant in _strict
+    guard.mode = EnlistMode.STRICT if is_strict else EnlistMode.LENIENT
     guard.handle.allows_commit = True
-    if guard.has_session and connection in _wants_savepoint:
-        guard.use_savepoint()
     return guard
 
 
@@ -317,37 +381,47 @@ def _begin_lent(scope: Scope, shared: SharedConnection, lock: Any) -> None:
 
 
 def _join_earlier_connection(
-    scope: Scope, database: SQLDatabase, connection: Connection, lock: Any
+    scope: Scope, database: SQLDatabase, connection: Connection, proxy: Any, lock: Any
 ) -> ConnectionGuard:
-    """Enlist a connection that was checked out before the transaction, and may have read."""
+    """Enlist a connection that was checked out before the transaction, and may have read.
+
+    The caller holds the checkout lock, so that no other work precedes the local settings.
+    """
+    sqlalchemy_compat.replace_proxy(connection, proxy)
     reject_autocommit(is_autocommit(connection))
-    checkpoint = _checkpoints.pop(connection, None)
-    with scope.lock(database, "checkout"):
-        settings = hand_over_connection(connection, database, keeps_settings=checkpoint is not None)
-        if checkpoint is not None:
-            checkpoint.settings = settings
-        options = connection.get_execution_options()
-        modes = {key: options[key] for key in MODES if key in options}
-        try:
-            if (shared := scope.shared.get(database)) is None or (
-                shared.dialect is not connection.dialect
-            ):
-                is_new = not connection.in_transaction()
-                guard = begin_guarded(scope, database, connection, lock, is_new=is_new)
-                guard.shared.modes.update(modes)
-                lent[id(guard.shared.dbapi_connection)] = guard.shared
-            else:
-                _begin_lent(scope, shared, lock)
-                shared.require_modes(modes)
-                handle = ConnectionHandle(shared, connection.connection)
-                guard = ConnectionGuard(scope, connection, handle)
-        except Exception:
-            if not connection.invalidated:
-                with suppress(DBAPIError):  # must not hide the reason for the failure
-                    apply_settings(connection, settings)
-            raise
+    checkpoint = _checkpoints.get(connection)
+    settings = hand_over_connection(connection, database, keeps_settings=checkpoint is not None)
+    if checkpoint is not None:
+        del _checkpoints[connection]
+        checkpoint.settings = settings
+    options = connection.get_execution_options()
+    modes = {key: options[key] for key in MODES if key in options}
+    try:
+        if (shared := scope.shared.get(database)) is None or (
+            shared.dialect is not connection.dialect
+        ):
+            is_new = not connection.in_transaction()
+            guard = begin_guarded(scope, database, connection, lock, is_new=is_new)
+            guard.shared.modes.update(modes)
+            lent[id(guard.shared.dbapi_connection)] = guard.shared
+        else:
+            _begin_lent(scope, shared, lock)
+            shared.require_modes(modes)
+            handle = ConnectionHandle(shared, connection.connection)
+            guard = ConnectionGuard(scope, connection, handle)
+    except Exception:
+        if not connection.invalidated:
+            with suppress(DBAPIError):  # must not hide the reason for the failure
+                apply_settings(connection, settings)
+        raise
     apply_settings(connection, settings)
     guard.has_session = checkpoint is not None
+    guard.handle.forget_work()  # it has only read
+    if database.participant not in _strict:
+        guard.shared.abort_if_work = scope.abort_if_work
+    _set_enlist_mode(guard, database)
+    if guard.has_session and connection in _wants_savepoint:
+        guard.use_savepoint()
     return guard
 
 
@@ -381,7 +455,7 @@ def join_session(
     Returns:
         The session's guard, or None if it is not enlisted.
     """
-    known = cast("SessionGuard | None", guards.get(session))
+    known: SessionGuard | None = guards.get(session)  # type: ignore[assignment]
     if not _may_join(known):
         return known
     reject_interrupted(session)
@@ -404,6 +478,8 @@ def join_session(
     scope = _require_api(*found, candidate)
     connections = [each for each in list_session_connections(session) if each not in guards]
     scope.transaction.has_external_connection |= bool(connections)
+    if connections or isinstance(bind, Connection):
+        scope.has_earlier_connections = True
     checkpoint = SessionCheckpoint(session, candidate, has_read=bool(connections), removed=removed)
     for connection in connections:
         _checkpoints[connection] = checkpoint

@@ -19,7 +19,7 @@ from itertools import starmap
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary, WeakMethod, ref
 
-from sqlalchemy import Connection, Dialect
+from sqlalchemy import Connection, Dialect, Pool
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.util import greenlet_spawn
@@ -216,9 +216,14 @@ class BeginBlock:
 class Scope:
     """The SQLAlchemy objects of one transaction, in all of its databases."""
 
+    has_earlier_connections = False
+    """True if a session has joined through `auto_enlist` while it held a connection."""
+
     def __init__(self, transaction: Transaction) -> None:
         self.transaction = transaction
         self.shared: dict[SQLDatabase, SharedConnection] = {}
+        self.pools: dict[SQLDatabase, Pool] = {}
+        """The pools that `auto_enlist` has asked for a shared connection."""
         self.provided: dict[SQLDatabase, Any] = {}
         """The results of `session()`."""
         self.sessions: list[SessionGuard] = []
@@ -233,7 +238,7 @@ class Scope:
         """Runs last, to return connections to their pools."""
         self._locks: dict[object, TransactionLock] = {}
         transaction.after_end(partial(self.run, self._end))
-        cast(Any, transaction)._hooks.after_return.append(self._keep_work)
+        transaction._hooks.after_return.append(self._keep_work)  # type: ignore[attr-defined]
 
     def _keep_work(self) -> None:
         """Let a framework close the sessions between the function's return and the commit."""
@@ -368,6 +373,11 @@ def reject_twophase(target: object) -> None:
         raise ConfigurationError(
             "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"
         )
+
+
+def find_scope(transaction: Transaction) -> Scope | None:
+    """Return the transaction's SQLAlchemy objects, or None if it has used none."""
+    return _scopes.get(transaction)
 
 
 def get_scope(transaction: Transaction) -> Scope:

@@ -59,6 +59,7 @@ MAIN = (
     "integration/orm/test_auto_enlist.py",
     "integration/orm/test_auto_rollback.py",
     "integration/orm/test_auto_sessions.py",
+    "integration/orm/test_held_connection.py",
     "integration/postgres/barriers/test_barriers.py",
     "integration/postgres/locks/test_fences.py",
     "integration/postgres/log/test_colocated_commit.py",

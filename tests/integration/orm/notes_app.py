@@ -52,7 +52,9 @@ class Note(Base):
 class App:
     """A participant whose engine has one connection, and a second database that also writes."""
 
-    def __init__(self, server, driver, second_database, *, auto_enlist=True, pool_size=1):
+    def __init__(
+        self, server, driver, second_database, *, auto_enlist=True, pool_size=1, pool_timeout=10
+    ):
         self.is_async, self.is_mysql = driver in ASYNC_DRIVERS, "my" in driver
         if self.is_mysql:
             url, self.query = server.url, server.query
@@ -62,7 +64,7 @@ class App:
         self.query("CREATE TABLE note (id int PRIMARY KEY, body varchar(20))")
         url = f"{'mysql' if self.is_mysql else 'postgresql'}+{driver}://{url.partition('://')[2]}"
         create = create_async_engine if self.is_async else create_engine
-        self.given = create(url, pool_size=pool_size, max_overflow=0, pool_timeout=10)
+        self.given = create(url, pool_size=pool_size, max_overflow=0, pool_timeout=pool_timeout)
         self.engine = getattr(self.given, "sync_engine", self.given)
         self.sessions = sessionmaker(self.engine)
         kind = MySQL if self.is_mysql else PostgreSQL

@@ -1,0 +1,249 @@
+"""A request whose session has read before the transaction needs no second connection.
+
+Each engine has one connection, so a second checkout times out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
+
+import pytest
+from sqlalchemy import exc, insert, text
+from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from syncpoint import ConfigurationError, TransactionAborted
+from syncpoint.coordinator.transaction.context import current
+from syncpoint.participants.orm import auto_enlist
+from tests.integration.orm.notes_app import Note, count, on
+from tests.support.deadlines import expire
+from tests.support.waiting import until, until_blocking
+
+both_modes = pytest.mark.parametrize("mode", [True, "strict"])
+each_kind = on("psycopg", "psycopg_async", "pymysql", "asyncmy")
+FIX = "all connections of the engine of notes are in use.*use that session first"
+INSERT = "INSERT INTO note VALUES ({}, '')"
+
+
+def resolve(app, result):
+    return await_only(result) if app.is_async else result
+
+
+def write_with_helper(app, key):
+    app.add(key)
+
+
+def write_with_session(app, key):
+    session = resolve(app, (app.notes if app.is_async else app.notes.blocking).session())
+    resolve(app, session.execute(insert(Note), {"id": key}))
+
+
+def write_with_connection(app, key):
+    connection = resolve(app, (app.notes if app.is_async else app.notes.blocking).connection())
+    cursor = connection.cursor()
+    if app.is_async and app.is_mysql:
+        cursor = await_only(cursor.__aenter__())
+    resolve(app, cursor.execute(INSERT.format(key)))
+
+
+def write_like_outbox(app, key):
+    drivers = app.notes._outbox_drivers
+    executor = await_only(drivers.executor()) if app.is_async else drivers.blocking_executor()
+    resolve(app, executor.execute(INSERT.format("%s"), [key]))
+
+
+def list_writers(app):
+    writers = [write_with_helper, write_with_session]
+    if app.is_mysql or app.engine.driver == "psycopg":  # the others cannot mix with psycopg
+        writers.append(write_with_connection)
+    return writers if app.is_mysql else [*writers, write_like_outbox]
+
+
+async def serve(app, endpoint, dependency=count, **options):
+    """Run a transactional endpoint with a session on which a dependency has read."""
+
+    def request():
+        with app.sessions() as session:
+            dependency(session)
+            return app.call(partial(endpoint, session), **options)
+
+    return await app.outside(request)
+
+
+@on("psycopg", "psycopg_async", "asyncpg", "pymysql", "asyncmy")
+@both_modes
+async def test_other_work_uses_the_connection_of_a_joined_session(make, mode):
+    app = await make(auto_enlist=mode)
+
+    def endpoint(write, key, session, *, fails=False):
+        session.add(Note(id=key))
+        write(app, key + 1)
+        session.commit()
+        if fails:
+            raise KeyError
+
+    for index, write in enumerate(list_writers(app)):
+        with pytest.raises(KeyError):
+            await serve(app, partial(endpoint, write, 2 * index, fails=True))
+        await serve(app, partial(endpoint, write, 2 * index))
+        assert app.stored == list(range(2 * index + 2))
+
+
+@each_kind
+@both_modes
+async def test_helper_uses_the_connection_to_which_a_joined_session_is_bound(make, mode):
+    app = await make(auto_enlist=mode)
+
+    def endpoint(session):
+        session.add(Note(id=1))
+        app.add(2)
+        session.commit()
+
+    def request():
+        with app.engine.connect() as connection, Session(connection) as session:
+            app.call(partial(endpoint, session))
+
+    await app.outside(request)
+    assert app.stored == [1, 2]
+
+
+@each_kind
+async def test_strict_session_discards_its_unsent_changes_after_a_helper_wrote(make):
+    app = await make(auto_enlist="strict")
+
+    def endpoint(session):
+        session.add(Note(id=1))
+        app.add(2)
+        session.rollback()
+
+    await serve(app, endpoint)
+    assert app.stored == [2]
+
+
+@on("psycopg", "psycopg_async", among=["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
+async def test_helper_chooses_the_isolation_level_of_a_held_connection(app):
+    def endpoint(session):
+        session.add(Note(id=1))
+        with app.engine.execution_options(isolation_level="SERIALIZABLE").connect() as connection:
+            return connection.scalar(text("SHOW transaction_isolation"))
+
+    assert await serve(app, endpoint) == "serializable"
+
+
+@on("psycopg", "psycopg_async", among=["psycopg", "psycopg_async"])
+@pytest.mark.parametrize("pause", ["hand_over_connection", "apply_settings"])
+async def test_session_waits_while_a_concurrent_helper_enlists_its_connection(
+    make, monkeypatch, pause
+):
+    app = await make(auto_enlist="strict")
+    original = getattr(auto_enlist, pause)
+    steps = []
+
+    def wait_for(step):
+        resolve(app, (until if app.is_async else until_blocking)(lambda: step in steps))
+
+    def let_session_run(*args, **options):
+        steps.append("helper")
+        wait_for("session")
+        return original(*args, **options)
+
+    def read_tenant(session):
+        wait_for("helper")
+        steps.append("session")
+        return session.scalar(text("SHOW app.tenant"))
+
+    def endpoint(session):
+        session.add(Note(id=1))
+        calls = partial(app.add, 2), partial(read_tenant, session)
+        if app.is_async:
+            _, tenant = await_only(asyncio.gather(*map(greenlet_spawn, calls)))
+        else:
+            with ThreadPoolExecutor(2) as threads:
+                futures = [threads.submit(copy_context().run, call) for call in calls]
+            _, tenant = (future.result() for future in futures)
+        session.commit()
+        return tenant
+
+    monkeypatch.setattr(auto_enlist, pause, let_session_run)
+    set_tenant = text("SET LOCAL app.tenant = 'a'")
+    assert await serve(app, endpoint, lambda session: session.execute(set_tenant)) == "a"
+    assert app.stored == [1, 2] and steps.count("helper") == 1
+
+
+@each_kind
+async def test_lost_held_connection_aborts_as_retryable(make):
+    app = await make(auto_enlist="strict")
+
+    def lose_connection(session):
+        if app.is_mysql:
+            app.query(f"KILL {session.scalar(text('SELECT connection_id()'))}")
+        else:
+            pid = session.scalar(text("SELECT pg_backend_pid()"))
+            app.query(f"SELECT pg_terminate_backend({pid}, 10000)")
+
+    def endpoint(session):
+        session.add(Note(id=1))
+        write_with_connection(app, 2)
+        session.commit()
+
+    await serve(app, endpoint, lose_connection, attempts=2)
+    assert app.stored == [1, 2]
+
+
+@each_kind
+async def test_held_connection_that_has_written_is_not_shared(make):
+    app = await make(auto_enlist="strict", pool_size=2)
+
+    def endpoint(session):
+        session.add(Note(id=2))
+        with app.sessions() as helper:
+            assert count(helper) == 0
+        session.commit()
+
+    with pytest.raises(ConfigurationError, match="transaction"):
+        await serve(app, endpoint, lambda session: session.execute(insert(Note), {"id": 1}))
+    assert app.stored == []
+
+
+@each_kind
+@both_modes
+async def test_pool_timeout_names_the_session_that_has_not_joined(make, mode):
+    app = await make(auto_enlist=mode, pool_timeout=0.01)  # timing: no connection is returned
+    with pytest.raises(exc.TimeoutError, match=f"QueuePool limit.*{FIX}"):
+        await serve(app, lambda _: write_with_helper(app, 1))
+    with pytest.raises(TransactionAborted, match=FIX) as raised:
+        await serve(app, lambda _: write_with_connection(app, 1))
+    assert raised.value.retryable
+
+    def endpoint(session):
+        session.connection()
+        write_with_connection(app, 1)
+
+    await serve(app, endpoint)
+    assert app.stored == [1]
+
+
+@each_kind
+@pytest.mark.parametrize("write", [write_with_helper, write_with_connection])
+async def test_deadline_names_the_session_that_has_not_joined(make, write):
+    app = await make(auto_enlist="strict", pool_timeout=None)
+    held = await app.outside(app.engine.connect)
+    transactions = []
+
+    def endpoint():
+        transactions.append(current())
+        write(app, 1)
+
+    request = asyncio.create_task(app.run(endpoint, timeout=60))
+    try:
+        [transaction] = await until(lambda: transactions)
+        await until(lambda: list(auto_enlist._report_pool_waits(transaction)))
+        expire(transaction)
+        await until(lambda: transaction.is_over)
+    finally:
+        await app.outside(held.close)  # a thread cannot be cancelled
+    with pytest.raises(TransactionAborted, match=f"deadline.*{FIX}"):
+        await request
