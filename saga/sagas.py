@@ -353,6 +353,7 @@ class Sagas(SagaExtension):
         name: str | None = None,
         errors: tuple[type[Exception], ...] = (),
         pivot: bool = False,
+        idempotency_key: Callable[..., str] | None = None,
     ) -> SagaDecorator:
         """Declare a saga of another service that shares the log. The function's body is unused.
 
@@ -368,6 +369,10 @@ class Sagas(SagaExtension):
                 name compensates it, the caller gets this class instead of `SagaCompensated`.
             pivot: The call is its parent's pivot: it is not cancelled, and nothing is undone after
                 it has completed.
+            idempotency_key: A function that gets a call's arguments, and returns the text that
+                identifies the call among those of its step or compensation. A repeated attempt
+                then finds the first saga, even if other arguments have changed. By default all
+                arguments identify the call.
 
         Returns:
             A decorator that creates the saga function.
@@ -381,8 +386,9 @@ class Sagas(SagaExtension):
             )
 
         def decorate(target: Any) -> Any:
+            instances = self._registry.instances
             saga = RemoteSaga(
-                target, self._registry.instances, self._starter, service, name, errors
+                target, instances, self._starter, service, name, errors, idempotency_key
             )
             call = RemoteCall(saga, target, self._starter, pivot=pivot)
             self._registry.add_remote_saga(saga, call)

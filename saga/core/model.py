@@ -566,6 +566,8 @@ class ChildLinked(msgspec.Struct, frozen=True, array_like=True, tag="child linke
     function: str
     start: ChildStart = ChildStart.DIRECT
     detached: bool = False
+    key: str = ""
+    """The digest of a remote call's idempotency key. Releases up to 0.6.0 ignore it."""
 
 
 class ChildBlocked(msgspec.Struct, frozen=True, array_like=True, tag="child blocked", gc=False):

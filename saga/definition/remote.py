@@ -6,12 +6,13 @@ and each side validates the JSON that it receives against its own annotations.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.transaction.idempotency import check_key
 from syncpoint.coordinator.values import stored
 from syncpoint.coordinator.values.errors import CodecError
 from syncpoint.coordinator.values.portable import to_input
@@ -19,8 +20,8 @@ from syncpoint.coordinator.values.portable import to_input
 from ..core.model import SagaFinished, SagaState
 from ..core.service import validate_name
 from ..serialization.exceptions import DeclaredErrorCodec
-from ..serialization.values import ArgumentsCodec, RecordedValueCodec, check_size
-from .saga import SagaFunction
+from ..serialization.values import ArgumentsCodec, RecordedValueCodec, check_size, digest
+from .saga import CallKey, SagaFunction
 from .signature import InstanceRegistry
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
         service: str,
         name: str | None,
         errors: tuple[type[Exception], ...],
+        key: Callable[..., str] | None = None,
     ) -> None:
         """Raise `ConfigurationError` if the function or an option is invalid."""
         super().__init__(function, instances, sagas, name, errors=errors)
@@ -55,6 +57,12 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
             )
         # As for a step: a class such as `Exception` would turn an outage into a refusal.
         self._error_codec = DeclaredErrorCodec(errors, self._display_name)
+        if key is not None and not callable(key):
+            raise ConfigurationError(
+                f"idempotency_key of {self._display_name} is {key!r}: give a function that gets "
+                "the call's arguments and returns the key"
+            )
+        self._key = key
         self.service = validate_name("service", service)
         self.substitute: SagaFunction[..., Any, Any] | None = None
 
@@ -97,6 +105,27 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
         declared = done.cause.value if done.cause and done.state is SagaState.COMPENSATED else b""
         return self._error_codec.find_refusal(declared) if declared else None
 
+    def _compute_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey | None:
+        if self._key is None:
+            return None
+        key = self._key
+        text = check_key(key(*args, **kwargs))
+        codec = self._arguments_codec
+        assert isinstance(codec, RemoteArgumentsCodec)
+
+        def matches(recorded: bytes) -> bool | None:
+            # The key gets its arguments as this call passes them, by position or by keyword.
+            try:
+                given = codec.decode_given(recorded)
+                names = (parameter.name for parameter in codec.parameters)
+                positional = map(given.get, names, args)
+                by_keyword = {name: given.get(name, value) for name, value in kwargs.items()}
+                return key(*positional, **by_keyword) == text
+            except Exception:  # the application's validators and key may raise anything
+                return None
+
+        return CallKey(digest(text), matches)
+
     def _create_codecs(self, hints: Mapping[str, Any]) -> tuple[ArgumentsCodec, RecordedValueCodec]:
         return (
             RemoteArgumentsCodec(self._signature, self._display_name, hints),
@@ -112,13 +141,23 @@ class RemoteArgumentsCodec(ArgumentsCodec):
 
     def encode(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, str]:
         """Return the encoded arguments and their digest; see `ArgumentsCodec.encode`."""
-        data, digest = super().encode(args, kwargs)
+        data, arguments_digest = super().encode(args, kwargs)
         start = data.index(b"{")
         fields = msgspec.json.decode(data[start:], type=dict[str, msgspec.Raw])
         passed = self._signature.bind(*args, **kwargs).arguments
         data = data[:start] + msgspec.json.encode({k: v for k, v in fields.items() if k in passed})
         self.export(data)  # so that the caller gets the error, rather than the step that sends it
-        return data, digest
+        return data, arguments_digest
+
+    def decode_given(self, data: bytes) -> dict[str, Any]:
+        """Return those arguments of an exported call that this declaration has, by name."""
+        prefix = stored.COMPATIBLE if stored.is_exact(data) else b""
+        fields = msgspec.json.decode(data[data.index(b"{") :], type=dict[str, msgspec.Raw])
+        return {
+            name: codec.validate(to_input(prefix + bytes(fields[name]), codec.annotation))
+            for name, codec in self._codecs.items()
+            if name in fields
+        }
 
     def export(self, data: bytes) -> bytes:
         """Convert the result of `encode` to `InputArguments`. Raises `TransactionError`."""

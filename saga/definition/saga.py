@@ -18,6 +18,8 @@ from typing import (
     overload,
 )
 
+import msgspec
+
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.aliases import alias_attribute
@@ -45,6 +47,14 @@ H = TypeVar("H", covariant=True)
 S = TypeVar("S")
 T = TypeVar("T")
 U = TypeVar("U")
+
+
+class CallKey(msgspec.Struct, frozen=True):
+    """The idempotency key of one remote call."""
+
+    digest: str
+    matches: Callable[[bytes], bool | None]
+    """Returns whether another call's recorded arguments have this key, or None if it is unknown."""
 
 
 class SagaInvocation(Generic[P, R, H]):
@@ -151,6 +161,7 @@ class SagaInvocation(Generic[P, R, H]):
             detached=self._detached,
             at=self._at,
             ahead=self._ahead,
+            key=self._saga._compute_key(args, kwargs),
         )
 
 
@@ -205,6 +216,10 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
             The saga's handle.
         """
         return SagaInvocation(self, None, self._starter).start(*args, **kwargs)
+
+    def _compute_key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey | None:
+        """Return the idempotency key of a call. Only a remote saga can declare one."""
+        return None
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> H:
         """Record the saga for any process of the service to run, when that has room for it.

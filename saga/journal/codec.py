@@ -147,13 +147,14 @@ def encode_entry(entry: JournalEntry, *, run: str, number: int) -> bytes:
 def _to_stored_entry(entry: JournalEntry) -> _StoredEntry:
     token = bytes.fromhex(entry.token)
     events: tuple[Any, ...] = tuple(map(to_stored_event, entry.events))
-    if _OPTIONAL_EVENTS.isdisjoint(map(type, events)):
+    if _OPTIONAL_EVENTS.isdisjoint(map(type, entry.events)):
         return _StoredEntry(token, entry.clock_ms, events)
-    required = tuple(event for event in events if type(event) not in _OPTIONAL_EVENTS)
+    is_optional = [type(event) in _OPTIONAL_EVENTS for event in entry.events]
+    required = tuple(event for position, event in enumerate(events) if not is_optional[position])
     optional = tuple(
         (position, msgspec.Raw(_encoder.encode(event)))
         for position, event in enumerate(events)
-        if type(event) in _OPTIONAL_EVENTS
+        if is_optional[position]
     )
     return _StoredEntryWithOptionalEvents(token, entry.clock_ms, required, (), optional)
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from syncpoint.coordinator.values.stored import EXACT
 
-from ..core.model import CHILD_STEP_PREFIX, AttemptFailed, JournalEvent, StepStarted
+from ..core.model import CHILD_STEP_PREFIX, AttemptFailed, ChildLinked, JournalEvent, StepStarted
 
 _MOVED_ARGUMENTS = b'"needs Syncpoint 0.5.0"'
 _MOVED_CHILD_ARGUMENTS = b'{"needs_syncpoint_0_5_0":true}'
@@ -20,7 +20,9 @@ _MOVED_CHILD_ARGUMENTS = b'{"needs_syncpoint_0_5_0":true}'
 
 
 def to_stored_event(event: JournalEvent) -> JournalEvent | tuple[object, ...]:
-    """Omit the unused fields that 0.5.0 lacks, and move the arguments of a step with a key."""
+    """Omit the unused fields that older releases lack, and move a keyed step's arguments."""
+    if isinstance(event, ChildLinked) and not event.key:  # as 0.6.0 stores it
+        return event.__struct_config__.tag, *msgspec.structs.astuple(event)[:-1]
     if isinstance(event, AttemptFailed) and not event.is_outage:  # as 0.5.0 stores it
         return event.__struct_config__.tag, *msgspec.structs.astuple(event)[:-1]
     if not isinstance(event, StepStarted):

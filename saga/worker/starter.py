@@ -24,7 +24,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from ..core.model import REMOTE_ID_SEPARATOR, ChildLinked, ChildStart, OperationKind, ParentLink
 from ..core.service import ServiceIdentity
 from ..definition.remote import RemoteSaga
-from ..definition.saga import SagaFunction
+from ..definition.saga import CallKey, SagaFunction
 from ..handles import Handle
 from ..journal import codec, envelopes, starts
 from ..journal.retention import read_start_record
@@ -60,6 +60,7 @@ class SagaStarter:
         detached: bool = False,
         at: datetime | timedelta | None = None,
         ahead: timedelta | None = None,
+        key: CallKey | None = None,
     ) -> Handle[Any]:
         """Start a saga, or find the existing one with this id. Called by saga functions' wrappers.
 
@@ -71,6 +72,7 @@ class SagaStarter:
             detached: If called in a step, start a child that its parent never cancels or waits for.
             at: Enqueue the saga for this time, instead of running it here.
             ahead: The head start. Default: that of the saga whose step starts this one.
+            key: The idempotency key of a remote call, if it declares one.
 
         Returns:
             The saga's handle.
@@ -85,7 +87,7 @@ class SagaStarter:
         ahead_ms = _choose_ahead_ms(self._coordinator, ahead)
         body = codec.SagaStartRecord(arguments, digest, context=variables, ahead_ms=ahead_ms)
         if isinstance(saga, RemoteSaga):
-            return await self._start_remote(saga, saga_id, body, at_ms, detached=detached)
+            return await self._start_remote(saga, saga_id, body, at_ms, key, detached=detached)
         enqueued = (
             codec.Enqueued(at_ms) if at is not None or not self._registry.runs_sagas else None
         )
@@ -120,17 +122,16 @@ class SagaStarter:
         saga_id: str | None,
         body: codec.SagaStartRecord,
         at_ms: int,
+        key: CallKey | None,
         *,
         detached: bool,
     ) -> Handle[Any]:
         """Enqueue another service's saga, or start the substitute that a test has given it."""
         step = current_step()
+        key_digest = ""
         if saga_id is None and step is not None and active_transaction() is None:
-            call = f"{remote.full_name}:{body.digest}"
-            prefix = (
-                f"{step.key(step.operation)}{REMOTE_ID_SEPARATOR}{call}:{step.number_child(call)}"
-            )
-            saga_id = await choose_remote_id(self.runtime.engine().journal, remote, prefix)
+            saga_id = await self._choose_remote_id(step, remote, body.digest, key)
+            key_digest = key.digest if key else ""
         if (saga := remote.substitute) is not None:
             enqueued = codec.Enqueued(at_ms) if at_ms else None
             body = replace(body, service=self._services.identity_for(saga), enqueued=enqueued)
@@ -144,12 +145,32 @@ class SagaStarter:
                 optional_arguments=remote.optional_parameters,
             )
         name = (saga or remote).name
-        handle = await self._submit(name, saga, saga_id, body, detached=detached, remote=remote)
+        handle = await self._submit(
+            name, saga, saga_id, body, detached=detached, remote=remote, key=key_digest
+        )
         # A client does not poll the queue.
         if saga is not None and at_ms and not self._registry.runs_sagas:
             engine = self.runtime.engine()
             engine.clock.call_at(at_ms, lambda: engine.drive_when_started(handle.id))
         return handle
+
+    async def _choose_remote_id(
+        self, step: StepContext, remote: RemoteSaga, digest: str, key: CallKey | None
+    ) -> str:
+        """Return the id under which every attempt of the step finds this call's saga."""
+        journal = self.runtime.engine().journal
+        base = f"{step.key(step.operation)}{REMOTE_ID_SEPARATOR}{remote.full_name}:"
+        used = step.remote_calls.setdefault(remote.full_name, set())
+        driver = _find_driver(self._coordinator, step.run)
+        history = None if driver is None else driver.children.get_remote_calls(remote, base)
+        if key is not None and history is not None:
+            prefix = await history.choose_prefix(key, digest, used)
+            return await choose_remote_id(journal, remote, prefix)
+        number = step.number_child(f"{remote.full_name}:{digest}")
+        saga_id = await choose_remote_id(journal, remote, f"{base}{digest}:{number}")
+        if driver is not None and history is not None:
+            await history.note_call_without_key(driver.children.parent, saga_id, used)
+        return saga_id
 
     async def _submit(
         self,
@@ -160,6 +181,7 @@ class SagaStarter:
         *,
         detached: bool = False,
         remote: RemoteSaga | None = None,
+        key: str = "",
     ) -> Handle[Any]:
         ensure_no_snapshot(f"saga {name} was started")
         note_write()
@@ -181,7 +203,7 @@ class SagaStarter:
             await engine.engine.retention.record(*SAGA_SETTINGS)
             # The link comes first, so that no child can exist that its parent's journal omits.
             parent = await link_to_parent(
-                self._coordinator, candidate or run, run, name, detached=detached
+                self._coordinator, candidate or run, run, name, detached=detached, key=key
             )
             linked = replace(body, parent=parent, key_base=key_base, trace=trace)
             start = starts.build_start(name, candidate, run, linked)
@@ -199,7 +221,8 @@ class SagaStarter:
             else:
                 foreign = self._services.explain_foreign(read_start_record(recorded).service, saga)
             if not (foreign and service and candidate == requested_id):
-                starts.check_same_saga(recorded, start, foreign)
+                if foreign or not key:
+                    starts.check_same_saga(recorded, start, foreign)
                 break
         if remote is not None:
             return RemoteHandle(
@@ -245,7 +268,13 @@ class SagaStarter:
 
 
 async def link_to_parent(
-    coordinator: Coordinator, saga_id: str, run: RunId, function: str, *, detached: bool
+    coordinator: Coordinator,
+    saga_id: str,
+    run: RunId,
+    function: str,
+    *,
+    detached: bool,
+    key: str = "",
 ) -> ParentLink | None:
     """Record a saga as a child of the running step, before the saga starts.
 
@@ -265,12 +294,19 @@ async def link_to_parent(
         return None
     # Nothing undoes a compensation, so nothing cancels the sagas that it starts.
     detached = detached or step.operation is OperationKind.COMPENSATION
-    link = ChildLinked(step.step, saga_id, run, function, _get_start_mode(step), detached)
+    link = ChildLinked(step.step, saga_id, run, function, _get_start_mode(step), detached, key)
     driver = _find_driver(coordinator, step.run)
     if driver is not None and await driver.children.link(link):
         return ParentLink(driver.children.parent.saga, step.run, step.step, detached)
     # A background task can inherit the context of a step and outlive the whole saga.
-    if detached or (step.has_returned and (driver is None or driver.is_stopped)):
+    if step.has_returned and (driver is None or driver.is_stopped):
+        return None
+    if key:  # without the link, the next attempt would not find the saga
+        raise TransactionError(
+            f"remote saga {function} was not called: {step.name} is being undone, or this process "
+            "no longer runs its saga"
+        )
+    if detached:
         return None
     raise TransactionError(
         f"child saga {saga_id} was not started: {step.name} is being undone, or this process no "

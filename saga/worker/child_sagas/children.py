@@ -44,6 +44,7 @@ from ...journal.relatives import is_child
 from ...journal.retention import read_start_record
 from ...journal.store import catch_up, end_if_unstarted, find_run, get_service, read_entries
 from ..clock import WorkerClock
+from .remote_calls import RemoteCallHistory
 
 if TYPE_CHECKING:
     from ..driver import SagaDriver
@@ -81,11 +82,19 @@ class ChildSupervisor:
         self._on_error = on_error
         self._linking: dict[asyncio.Future[bool], ChildLinked] = {}
         self._stopping: dict[ChildKey, asyncio.Task[None]] = {}
+        self._remote_calls: dict[str, RemoteCallHistory] = {}
 
     @property
     def is_stopping(self) -> bool:
         """True while the parent waits for a child to end."""
         return bool(self._stopping)
+
+    def get_remote_calls(self, remote: RemoteSaga, base: str) -> RemoteCallHistory:
+        """Return the calls of `remote` whose ids begin with `base`."""
+        if base not in self._remote_calls:
+            links = self._driver.machine.journal_state.children.links.values()
+            self._remote_calls[base] = RemoteCallHistory(self._engine.journal, remote, base, links)
+        return self._remote_calls[base]
 
     async def link(self, link: ChildLinked) -> bool:
         """Write a link to the parent's journal, before the child starts.

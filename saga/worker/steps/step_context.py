@@ -89,6 +89,8 @@ class StepContext:
         self.recorded_key = ""
         self._unnamed_children: dict[str, int] = {}
         """The number of children without an id that this attempt has started, by their call."""
+        self.remote_calls: dict[str, set[str]] = {}
+        """For each remote saga, the calls that this attempt has made; see `RemoteCallHistory`."""
         self._loop = asyncio.get_running_loop()
         self._next_heartbeat = -inf
 

@@ -1,0 +1,222 @@
+"""A compensation calls a remote saga with changing arguments, while that service is down."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from itertools import count
+
+import msgspec
+import pytest
+
+from syncpoint import ConfigurationError, Coordinator, Sagas, SagaState, TransactionError
+from syncpoint.saga.core.model import ChildLinked, ChildStart, JournalEntry
+from syncpoint.saga.journal import codec
+from syncpoint.testing import QUICK
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
+
+SETTINGS = msgspec.structs.replace(QUICK, sweep_interval=1.0)
+
+
+def by_order(order, *_, **__):
+    return order
+
+
+class Cancelled(Exception):
+    pass
+
+
+class Shop:
+    """Deploys payments, and versions of orders, on one log."""
+
+    def __init__(self, stack):
+        self.refunds = []
+        self.attempts = 0
+        self._stack = stack
+        self._clock = count()
+        self._orders = None
+
+    def _create_sagas(self, service, **options):
+        coordinator = Coordinator(f"memory:{id(self)}", cluster="shop", settings=SETTINGS)
+        return coordinator, Sagas(coordinator, service=service, **options)
+
+    async def deploy_payments(self):
+        coordinator, sagas = self._create_sagas("payments")
+
+        @sagas.step(pivot=True)
+        async def pay_back(order: str) -> None:
+            self.refunds.append(order)
+
+        @sagas.saga
+        async def refund(order: str, note: str = "", reason: str = "") -> None:
+            await pay_back(order)
+
+        await self._stack.enter_async_context(coordinator)
+
+    def create_note(self):
+        return f"cancelled at {next(self._clock)}"
+
+    async def deploy_orders(self, undo, key=None):
+        """Kill the previous version. `undo` gets the declaration of `refund`."""
+        if self._orders is not None:
+            self.sagas._runtime.abort(TransactionError("killed"))
+            await self._orders.close()
+        is_first = self._orders is None
+        self._orders, self.sagas = self._create_sagas("orders", timeout=2)
+        sagas = self.sagas
+
+        @sagas.remote("payments", idempotency_key=key)
+        async def refund(order: str, note: str = "", reason: str = "") -> None: ...
+
+        @sagas.step
+        async def deposit() -> None:
+            pass
+
+        @deposit.compensation
+        async def undo_deposit(result: object) -> None:
+            self.attempts += 1
+            await undo(refund)
+
+        @sagas.saga(errors=(Cancelled,))
+        async def checkout() -> None:
+            await deposit()
+            raise Cancelled
+
+        await self._stack.enter_async_context(self._orders)
+        if is_first:
+            await checkout.with_id("order").enqueue()
+
+    async def wait_for_attempts(self, number=2):
+        goal = self.attempts + number
+        await until(lambda: self.attempts > goal, timeout=600)
+
+    async def finish(self):
+        """Start payments, and return the refunds once every saga has ended."""
+
+        async def have_ended():
+            sagas = [*await self.sagas.list(), *await self.sagas.list(service="payments")]
+            return all(saga.state in (SagaState.COMPLETED, SagaState.COMPENSATED) for saga in sagas)
+
+        await self.deploy_payments()
+        await until(have_ended, timeout=600)
+        return sorted(self.refunds)
+
+
+@pytest.fixture
+async def shop():
+    async with AsyncExitStack() as stack:
+        yield Shop(stack)
+
+
+def list_warnings(caplog):
+    return [each for each in caplog.records if getattr(each, "what", "") == "remote-call-changed"]
+
+
+async def test_key_finds_the_first_call_across_attempts_and_a_restart(shop, caplog):
+    for _ in range(2):
+        await shop.deploy_orders(lambda refund: refund("a", shop.create_note()), by_order)
+        await shop.wait_for_attempts()
+    assert await shop.finish() == ["a"]
+    assert not list_warnings(caplog)
+
+
+async def test_other_arguments_without_a_key_are_another_call_with_a_warning(shop, caplog):
+    await shop.deploy_orders(lambda refund: refund("a", shop.create_note()))
+    await shop.wait_for_attempts()
+    assert len(await shop.finish()) > 1
+    assert "idempotency_key=" in list_warnings(caplog)[0].message
+
+
+async def test_further_calls_of_an_attempt_cause_no_warning(shop, caplog):
+    async def undo(refund):
+        for order in "abc"[: shop.attempts]:
+            await refund.enqueue(order)
+        if shop.attempts < 3:
+            raise ConnectionError
+
+    await shop.deploy_orders(undo)
+    await until(lambda: shop.attempts == 3)
+    assert await shop.finish() == ["a", "b", "c"]
+    assert not list_warnings(caplog)
+
+
+@pytest.mark.parametrize("key", [by_order, lambda order, **_: order])
+async def test_deploy_that_adds_the_key_and_an_argument_repeats_no_call(key, shop):
+    await shop.deploy_orders(lambda refund: asyncio.gather(refund("a", "old"), refund("b", "old")))
+    await shop.wait_for_attempts()
+
+    def undo(refund):
+        calls = (refund(order, note=shop.create_note(), reason="new") for order in "cba")
+        return asyncio.gather(*calls)
+
+    await shop.deploy_orders(undo, key)
+    await shop.wait_for_attempts()
+    assert await shop.finish() == ["a", "b", "c"]
+
+
+async def test_code_without_the_key_finds_a_call_with_equal_arguments(shop):
+    for key in (by_order, None, by_order):
+        await shop.deploy_orders(lambda refund: refund("a", "fixed"), key)
+        await shop.wait_for_attempts()
+    assert await shop.finish() == ["a"]
+
+
+async def test_calls_with_one_key_are_counted_within_an_attempt(shop):
+    def undo(refund):
+        return asyncio.gather(*(refund("a", shop.create_note()) for _ in range(2)))
+
+    await shop.deploy_orders(undo, by_order)
+    await shop.wait_for_attempts()
+    assert await shop.finish() == ["a", "a"]
+
+
+@pytest.mark.parametrize("earlier_key", [by_order, None])
+async def test_purged_call_is_not_repeated(earlier_key, shop):
+    errors = []
+
+    async def refund_and_fail(refund):
+        await refund("a", "old")
+        raise ConnectionError
+
+    async def refund_again(refund):
+        try:
+            await refund("a", "new")
+        except ConfigurationError as error:
+            errors.append(str(error))
+
+    await shop.deploy_payments()
+    await shop.deploy_orders(refund_and_fail, earlier_key)
+    journal = shop.sagas._runtime.engine().journal
+    await until(lambda: journal.forget_sagas(1, ended_before_ms=2**62, keep=keep_id))
+    await shop.deploy_orders(refund_again, by_order)
+    assert await shop.finish() == ["a"]
+    assert ["were purged" in error for error in errors] == ([] if earlier_key else [True])
+
+
+def keep_id(run, last_entry):
+    body = codec.decode_start(run.start.body, run=run.start.run)
+    purged = msgspec.structs.replace(body, arguments=b"", state=SagaState.COMPLETED)
+    return codec.encode_start(purged, run=run.start.run)
+
+
+def test_link_without_a_key_is_stored_as_in_0_6_0():
+    link = ChildLinked("1", "child", "run", "refund", ChildStart.DIRECT, True)
+    entry = JournalEntry("00" * 8, 5, (link,))
+    stored = bytes.fromhex(
+        "01e71faec395c408000000000000000005909091920097ac6368696c64206c696e6b65"
+        "64a131a56368696c64a372756ea6726566756e64a6646972656374c3"
+    )
+    assert codec.encode_entry(entry, run="run", number=1) == stored
+    assert codec.decode_entry(stored, run="run", number=1) == entry
+
+
+def test_key_must_be_a_function():
+    sagas = Sagas(Coordinator("memory:", cluster="shop"))
+
+    async def refund(order: str) -> None: ...
+
+    with pytest.raises(ConfigurationError, match="give a function that gets the call's arguments"):
+        sagas.remote("payments", idempotency_key="order")(refund)
