@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Container, Iterable
+from itertools import count
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.journal import Journal
@@ -74,9 +75,8 @@ class RemoteCallHistory:
                 "that was this call, and use `syncpoint sagas succeed` or `fail` on the parent"
             )
         if prefix is None:
-            number = 0
-            while (prefix := f"{self._base}{digest}:{number}") in self._prefixes:
-                number += 1
+            numbered = (f"{self._base}{digest}:{number}" for number in count())
+            prefix = next(each for each in numbered if each not in self._prefixes)
             self._prefixes.add(prefix)
             self._by_key[key.digest].append(prefix)
         used.add(prefix)
@@ -94,7 +94,7 @@ class RemoteCallHistory:
             is_match = bool(equal) or await self._has_key(saga, key)
             if is_match is None:
                 unknown = saga
-            elif is_match and calls.pop(prefix, None):  # another task may have taken it
+            elif is_match and calls.pop(prefix, None) is not None:  # another task may have taken it
                 self._by_key[key.digest].append(prefix)
                 break
         return unknown
