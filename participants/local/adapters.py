@@ -12,6 +12,7 @@ from typing import Any
 from syncpoint.coordinator.errors import ConfigurationError
 
 from ..orm import is_from_package
+from ..orm.tracer_proxies import unwrap_proxy
 from .connections import (
     AsyncpgLocalConnection,
     LocalConnection,
@@ -42,6 +43,7 @@ def adapt_async(connection: Any, barrier: str) -> LocalConnection:
     Raises:
         ConfigurationError: The object is synchronous or belongs to another library.
     """
+    connection = unwrap_proxy(connection)
     if is_from_package(connection, "sqlalchemy"):
         from .orm import SQLAlchemyAsyncLocalConnection
 
@@ -56,6 +58,7 @@ def adapt_async(connection: Any, barrier: str) -> LocalConnection:
 
 def adapt_blocking(connection: Any, barrier: str) -> LocalConnection:
     """Adapt a synchronous connection or session; see `adapt_async`."""
+    connection = unwrap_proxy(connection)
     if is_from_package(connection, "sqlalchemy"):
         from .orm import SQLAlchemyLocalConnection
 

@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session, scoped_session
 
 from syncpoint.coordinator.errors import ConfigurationError
 
+from ..orm.tracer_proxies import unwrap_proxy
 from .connections import (
     AsyncpgLocalConnection,
     LocalConnection,
@@ -124,7 +125,7 @@ def _get_driver_connection(connection: Connection) -> Any:
             "a barrier cannot use this connection: it has isolation level AUTOCOMMIT; remove "
             "that setting"
         )
-    return connection.connection.driver_connection
+    return unwrap_proxy(connection.connection.driver_connection)
 
 
 def _wrong_type_error(target: object, requirement: str) -> ConfigurationError:

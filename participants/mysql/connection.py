@@ -64,7 +64,8 @@ class _ConnectionProxy:
     def _create_cursor(self, *classes: Any) -> Any:
         self._branch.ensure_active()
         connection = self._session.connection
-        return connection.cursor(*(_find_cursor_class(connection, cls) for cls in classes))
+        equivalents = (_find_cursor_class(connection, cls) for cls in classes)
+        return self._session.traced_connection.cursor(*equivalents)
 
     def _require_branch(self, method: str) -> MySQLBranch:
         if not isinstance(self._branch, MySQLBranch):

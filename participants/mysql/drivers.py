@@ -21,6 +21,7 @@ from pymysql.constants.COMMAND import COM_QUERY, COM_SET_OPTION
 
 from syncpoint.adapter import TransactionError, one_line, run_in_thread
 
+from ..orm.tracer_proxies import unwrap_proxy
 from .errors import (
     DatabaseUnavailable,
     ReadOnlyServer,
@@ -50,7 +51,9 @@ class ServerSession(ABC):
 
     def __init__(self, name: str, connection: Any) -> None:
         self.name = name
-        self.connection = connection
+        self.connection = unwrap_proxy(connection)
+        self.traced_connection = connection
+        """The connection with any proxy of a tracer, for the statements of the application."""
         self.is_closed = False
         self.is_enlisted = False
         """True if the connection belongs to the application or its ORM."""
@@ -265,7 +268,7 @@ def _acknowledgement(connection: Any) -> Iterator[None]:
 
 def is_unbuffered(cursor: Any) -> bool:
     """Return True if a driver's cursor reads its rows on demand."""
-    return any(base.__name__.startswith("SS") for base in type(cursor).__mro__)
+    return any(base.__name__.startswith("SS") for base in cursor.__class__.__mro__)
 
 
 def execute_on_dbapi(name: str, connection: Any, statement: str) -> Rows:

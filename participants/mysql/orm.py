@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 from syncpoint.adapter import ConfigurationError, Transaction, TransactionError
 
 from ..orm.interface import SQLParticipant, Statement, run_coroutine
+from ..orm.tracer_proxies import unwrap_proxy
 from ..sql_scanner import split_statements
 from .branch import MySQLBranch
 from .connection import BlockingMySQLConnection
@@ -86,7 +87,7 @@ class MySQLORMDatabase:
     def find_connection(self, transaction: Transaction) -> Any:
         """Return the driver's connection on which the branch has begun, or None."""
         branch = self._branches.by_transaction.get(transaction)
-        return None if branch is None else branch.connection
+        return None if branch is None else unwrap_proxy(branch.connection)
 
     def end_read_transaction(
         self, connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True

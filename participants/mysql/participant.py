@@ -46,6 +46,7 @@ from syncpoint.adapter import (
 
 from ..orm import check_flush_option, enlist_django, is_from_package, unenlisted
 from ..orm.interface import SQLDatabase
+from ..orm.tracer_proxies import unwrap_proxy
 from .branch import READ_ONLY_TOKEN, MySQLBranch
 from .check import check_database, format_user_sql
 from .connection import BlockingMySQLConnection, MySQLConnection
@@ -630,7 +631,7 @@ class OpenBranches:
             )
         transaction.has_external_connection = True
         branch = await self._begin(transaction, connection, fix)
-        if branch.connection is not connection:
+        if unwrap_proxy(branch.connection) is not unwrap_proxy(connection):
             raise TransactionError(
                 f"the transaction already has another connection to {branch.name}: call enlist() "
                 "first, and for one connection only"

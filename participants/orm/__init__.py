@@ -22,7 +22,7 @@ def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = No
 
 def is_from_package(value: object, *packages: str) -> bool:
     """Check the packages of an object's classes, so that no optional package need be imported."""
-    return any(base.__module__.partition(".")[0] in packages for base in type(value).__mro__)
+    return any(base.__module__.partition(".")[0] in packages for base in value.__class__.__mro__)
 
 
 def check_flush_option(candidate: object, flush_on_commit: bool) -> None:

@@ -37,6 +37,7 @@ from .shared_connection import (
     end_locally,
     refuse,
 )
+from .tracer_proxies import unwrap_proxy
 
 _listeners_lock = threading.Lock()
 
@@ -337,7 +338,7 @@ def begin_guarded(
             shared.end_listeners_work(connection.engine.pool)
         shared.begin(lock)
     except BaseException as error:
-        if database.find_connection(transaction) is driver:  # the fencing check has failed
+        if database.find_connection(transaction) is unwrap_proxy(driver):  # a fencing check failed
             scope.shared[database] = shared
             ConnectionGuard(scope, connection, ConnectionHandle(shared, proxy))
         elif (

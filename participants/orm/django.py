@@ -56,6 +56,7 @@ from .interface import (
     reject_omitted,
 )
 from .statement_hook import StatementHook
+from .tracer_proxies import unwrap_proxy
 
 _DRIVER_METHODS = ("copy", "stream", "copy_expert", "copy_from", "copy_to")
 """The methods of a driver's cursor that run a statement without Django's `execute_wrappers`."""
@@ -173,8 +174,9 @@ def _close_private(connection: Any) -> None:
 
 def enlist(participant: Any, transaction: Any, given: Any, lock: Any = None) -> bool:
     """Enlist one of this thread's connections; see `enlist_django`."""
+    raw = unwrap_proxy(given)
     for connection in connections.all(initialized_only=True) if settings.configured else ():
-        if given is not None and given is _get_driver_connection(connection):
+        if raw is not None and raw is unwrap_proxy(_get_driver_connection(connection)):
             given = connection
     if not isinstance(given, BaseDatabaseWrapper | ConnectionProxy):
         return False
@@ -537,7 +539,7 @@ class _Block:
 
     def watch_driver(self) -> None:
         """Join before a statement on the driver's connection, or now if the driver cannot tell."""
-        driver_connection = _get_driver_connection(self.connection)
+        driver_connection = unwrap_proxy(_get_driver_connection(self.connection))
         if driver_connection is not None and self._driver_hook is None:
             self._driver_hook = StatementHook.install(driver_connection, self._join_if_active)
             if self._driver_hook is None:

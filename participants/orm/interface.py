@@ -93,7 +93,10 @@ class SQLDatabase(Protocol):
         """
 
     def find_connection(self, transaction: Transaction) -> Any:
-        """Return the driver's connection on which the branch has begun, or None. Sends nothing."""
+        """Return the driver's connection on which the branch has begun, or None. Sends nothing.
+
+        The connection has no proxy of a tracer.
+        """
 
     def connect_borrowed(self, transaction: Transaction, lock: Any = None) -> Any:
         """Return a SQLAlchemy `Connection` on the result of the participant's `connection()`.

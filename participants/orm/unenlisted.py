@@ -33,6 +33,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..sql_scanner import CONTROLS, Effect, scan, uses_row_counts
 from .interface import SQLDatabase, StatementHistory, note_statement
+from .tracer_proxies import unwrap_proxy
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Dialect, Engine
@@ -241,7 +242,9 @@ def _after_execute(
 def _is_in_branch(candidate: _Candidate, connection: Connection) -> bool:
     """Return True if the driver's connection, instead of SQLAlchemy's, was enlisted."""
     enlisted = candidate.database.find_connection(candidate.transaction)
-    return enlisted is not None and enlisted is connection.connection.driver_connection
+    if enlisted is None:
+        return False
+    return enlisted is unwrap_proxy(connection.connection.driver_connection)
 
 
 def _has_written(candidate: _Candidate, connection: Connection) -> bool | None:

@@ -53,6 +53,7 @@ from ..local.connections import (
     run_blocking,
 )
 from ..orm import is_from_package
+from ..orm.tracer_proxies import unwrap_proxy
 from .connection.factory import ConnectionFactory
 from .connection.psycopg_compat import can_reject_commit, rejecting_commit
 from .diagnostics.read_only_session import open_read_only
@@ -238,8 +239,8 @@ class BarrierTransaction:
         self._table = table
         self._row = row
         self._deadline = deadline
-        self._connection = connection
-        self._sends_commit = can_reject_commit(connection)
+        self._connection = unwrap_proxy(connection)
+        self._sends_commit = can_reject_commit(self._connection)
         self._guard = ""
         """The name of the cursor that makes the server reject a commit in the block, if needed."""
         self._canary = f"{next(_canary_numbers):016x}"

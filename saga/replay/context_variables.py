@@ -45,6 +45,7 @@ FRAMEWORK_NAMES = frozenset(
         "_generic_recursion_cache",  # pydantic
         "_warnings_context",  # warnings
         "async_single_thread_context",  # asgiref
+        "client_init_debug",  # Sentry
         "current_allocator",  # NumPy
         "current_async_library_cvar",  # sniffio
         "current_context",  # OpenTelemetry and decimal

@@ -22,6 +22,7 @@ from syncpoint.coordinator.runtime.temporary_errors import is_temporary_in_postg
 from syncpoint.coordinator.urls.sources import URLSource, mark_expanded
 
 from ...orm import is_from_package
+from ...orm.tracer_proxies import unwrap_proxy
 from ..sql.responses import DatabaseUnavailable, is_connection_limit, is_pooler_exhausted
 from . import capacity
 from .driver_session import OTHER_DRIVERS
@@ -89,7 +90,8 @@ class UrlConnectionFactory:
         return await ServerConnection.open(self.dsn.conninfo, set_up)
 
     async def connect_raw(self) -> BaseConnection[Any]:
-        raw = await AsyncConnection.connect(self.dsn.conninfo, autocommit=True)
+        connection = await AsyncConnection.connect(self.dsn.conninfo, autocommit=True)
+        raw: AsyncConnection[Any] = unwrap_proxy(connection)
         try:
             await self._run_configure(raw)
         except BaseException:
@@ -244,13 +246,13 @@ class EngineConnectionFactory:
 
     def _check_out(self) -> BaseConnection[Any]:
         proxied = self._pool.connect()
-        raw: BaseConnection[Any] = proxied.driver_connection
+        raw: BaseConnection[Any] = unwrap_proxy(proxied.driver_connection)
         proxied.detach()
         return raw
 
 
 def _record_setup(connection: Any, record: object) -> None:
-    start_recording(getattr(connection, "driver_connection", connection))
+    start_recording(unwrap_proxy(getattr(connection, "driver_connection", connection)))
 
 
 def create_factory(name: str, target: Any, configure: Configure | None) -> ConnectionFactory:

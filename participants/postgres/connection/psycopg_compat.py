@@ -35,6 +35,8 @@ from psycopg.rows import tuple_row
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.runtime.log_setup import emit
 
+from ...orm.tracer_proxies import unwrap_proxy
+
 logger = logging.getLogger("syncpoint.postgres")
 
 _PROBE = "SELECT 'syncpoint checks psycopg'"
@@ -167,7 +169,7 @@ def rebind_cursor(cursor: Any, connection: Any) -> None:
     kind: Any = psycopg.Cursor if isinstance(cursor, psycopg.Cursor) else psycopg.AsyncCursor
     adapters, connection.adapters = connection.adapters, cursor.adapters
     try:
-        kind.__init__(cursor, connection, row_factory=cursor.row_factory)
+        unwrap_proxy(kind).__init__(cursor, connection, row_factory=cursor.row_factory)
     finally:
         connection.adapters = adapters
     cursor.format, cursor.arraysize = settings

@@ -27,6 +27,7 @@ from psycopg.pq.abc import PGconn, PGresult
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.model import LogLocation
 
+from ...orm.tracer_proxies import unwrap_proxy
 from ..sql import statements, time_limits
 from ..sql.responses import (
     DatabaseUnavailable,
@@ -150,7 +151,7 @@ class ServerConnection:
             psycopg.OperationalError: The server is unreachable or rejects the connection.
             DatabaseUnavailable: The server does not respond to queries.
         """
-        raw = await AsyncConnection.connect(conninfo, autocommit=True)
+        raw = unwrap_proxy(await AsyncConnection.connect(conninfo, autocommit=True))
         session = await cls.from_raw(raw, None if configure is None else partial(configure, raw))
         session.is_customized = configure is not None
         return session

@@ -21,6 +21,7 @@ import asyncpg
 from sqlalchemy.util import greenlet_spawn
 
 from ...orm import sqlalchemy_compat
+from ...orm.tracer_proxies import unwrap_proxy
 from ..connection.asyncpg_driver import AsyncpgDriver
 from ..connection.driver import ConnectionState, StatementHook
 from ..sql.responses import PostgresReply
@@ -59,7 +60,7 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
     """Adapter that begins and ends through SQLAlchemy's DBAPI layer, which tracks both."""
 
     def __init__(self, dbapi_connection: Any) -> None:
-        super().__init__(dbapi_connection.driver_connection)
+        super().__init__(unwrap_proxy(dbapi_connection.driver_connection))
         self._dbapi_connection = dbapi_connection
         self._protocol: Any = None
         self._own_statement: str | None = None

@@ -36,6 +36,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ...orm import is_from_package
 from ...orm.interface import ORMBranch, note_statement, open_transaction_error, run_coroutine
+from ...orm.tracer_proxies import unwrap_proxy
 from ...sql_scanner import scan
 from ..connection.driver import ConnectionState
 from ..connection.driver_session import (
@@ -142,7 +143,7 @@ class PostgresDatabase:
         from sqlalchemy import NullPool
 
         if not isinstance(self.engine.pool, NullPool) or self._get_manager().pool.is_behind_pooler:
-            enable_reset(raw)  # otherwise the session has no next user
+            enable_reset(unwrap_proxy(raw))  # otherwise the session has no next user
 
     async def close(self) -> None:
         if self._sqlalchemy is not None:
@@ -275,7 +276,7 @@ class PostgresDatabase:
         with suspend_transaction():  # so that `auto_enlist` does not apply
             check_out = partial(copy_context().run, sqlalchemy.check_out_idle, transaction)
         connection, settings = run_coroutine(transaction, spawn(check_out))
-        raw = connection.connection.driver_connection
+        raw = unwrap_proxy(connection.connection.driver_connection)
 
         def check_in() -> None:
             if raw.closed:
@@ -359,10 +360,10 @@ class PostgresDatabase:
             from sqlalchemy.util import greenlet_spawn
 
             await greenlet_spawn(self.enlist_blocking, transaction, given, lock, flush)
-        elif (driver := check_candidate(given, blocking=False)) is not None:
+        elif (driver := check_candidate(raw := unwrap_proxy(given), blocking=False)) is not None:
             await self._enlist_driver(transaction, DriverSession(driver), lock)
         else:
-            await self._enlist_async_psycopg(transaction, given, lock)
+            await self._enlist_async_psycopg(transaction, raw, lock)
 
     def enlist_blocking(
         self, transaction: GlobalTransaction, given: Any, lock: LockHandle | None, flush: bool
@@ -370,15 +371,15 @@ class PostgresDatabase:
         """Like `enlist`, in the thread of a synchronous transaction."""
         if is_from_package(given, "sqlalchemy"):
             self.load_sqlalchemy().enlist(transaction, given, lock, flush_on_commit=flush)
-        elif (driver := check_candidate(given, blocking=True)) is not None:
+        elif (driver := check_candidate(raw := unwrap_proxy(given), blocking=True)) is not None:
             transaction.run(self._enlist_driver(transaction, DriverSession(driver), lock))
         else:
-            self._enlist_psycopg(transaction, given, lock)
+            self._enlist_psycopg(transaction, raw, lock)
 
     def begin(self, transaction: Transaction, connection: Any, lock: Any = None) -> ORMBranch:
         """Begin the branch on an ORM's DBAPI connection; see `SQLDatabase.begin`."""
         transaction = cast(GlobalTransaction, transaction)
-        raw = getattr(connection, "driver_connection", connection)
+        raw = unwrap_proxy(getattr(connection, "driver_connection", connection))
         if isinstance(raw, _BorrowedConnection):
             self.get_connection(transaction, lock)
             return raw

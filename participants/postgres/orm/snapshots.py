@@ -26,6 +26,7 @@ from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
 from ...orm.interface import ORMReader
+from ...orm.tracer_proxies import unwrap_proxy
 from ..connection.psycopg_compat import detach_session
 from ..connection.server_connection import ServerConnection
 from ..connection.statement_text import find_transaction_end
@@ -185,7 +186,7 @@ class PostgresReader(ORMReader):
         if proxy is None:
             self._session.needs_reset = True
             return kind(self._session, context)
-        raw = proxy.driver_connection
+        raw = unwrap_proxy(proxy.driver_connection)
         pgconn = raw.pgconn
         self.cleanup.callback(setattr, pgconn, "notice_handler", pgconn.notice_handler)
         self.cleanup.callback(setattr, pgconn, "notify_handler", pgconn.notify_handler)
@@ -253,7 +254,8 @@ def _end(managed: BaseManagedConnection[Any], proxy: Any = None) -> None:
     if not managed.end(_OVER):
         managed.abandon(_OVER)
         if proxy is not None and proxy.is_valid:
-            detach_session(proxy.driver_connection)  # its user may still wait on the socket
+            # Its user may still wait on the socket.
+            detach_session(unwrap_proxy(proxy.driver_connection))
             proxy.invalidate()
 
 

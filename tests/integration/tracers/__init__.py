@@ -1,0 +1,1 @@
+"""Applications under tracers, which wrap the connections of the drivers."""
