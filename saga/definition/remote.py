@@ -6,7 +6,9 @@ and each side validates the JSON that it receives against its own annotations.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import inspect
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -113,14 +115,25 @@ class RemoteSaga(SagaFunction[..., Any, Any]):
         codec = self._arguments_codec
         assert isinstance(codec, RemoteArgumentsCodec)
 
-        def matches(recorded: bytes) -> bool | None:
+        def recompute(recorded: bytes, optional: Collection[str]) -> str:
             # The key gets its arguments as this call passes them, by position or by keyword.
+            # Only a parameter that the earlier declaration lacked takes this call's value.
+            given = codec.decode_given(recorded)
+            earlier = codec.get_defaults(optional) | given
+            names = (parameter.name for parameter in codec.parameters)
+            positional = list(map(earlier.get, names, args))
+            by_keyword = {name: earlier.get(name, value) for name, value in kwargs.items()}
+            for name in given.keys() - self._signature.bind(*args, **kwargs).arguments.keys():
+                with suppress(TypeError, ValueError):  # the key does not take that argument
+                    inspect.signature(key).bind_partial(*positional, **{name: given[name]})
+                    by_keyword[name] = given[name]
+            return key(*positional, **by_keyword)
+
+        def matches(recorded: bytes, optional: Collection[str]) -> bool | None:
             try:
-                given = codec.decode_given(recorded)
-                names = (parameter.name for parameter in codec.parameters)
-                positional = map(given.get, names, args)
-                by_keyword = {name: given.get(name, value) for name, value in kwargs.items()}
-                return key(*positional, **by_keyword) == text
+                # This call is decoded too, because that can change a value, such as 5 to 5.0.
+                own = codec.export(codec.encode(args, kwargs)[0])
+                return recompute(recorded, optional) in (text, recompute(own, ()))
             except Exception:  # the application's validators and key may raise anything
                 return None
 
@@ -148,6 +161,11 @@ class RemoteArgumentsCodec(ArgumentsCodec):
         data = data[:start] + msgspec.json.encode({k: v for k, v in fields.items() if k in passed})
         self.export(data)  # so that the caller gets the error, rather than the step that sends it
         return data, arguments_digest
+
+    def get_defaults(self, names: Collection[str]) -> dict[str, Any]:
+        """Return the defaults of those of the named parameters that have one."""
+        named = (each for each in self.parameters if each.name in names)
+        return {each.name: each.default for each in named if each.default is not each.empty}
 
     def decode_given(self, data: bytes) -> dict[str, Any]:
         """Return those arguments of an exported call that this declaration has, by name."""

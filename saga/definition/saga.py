@@ -53,8 +53,11 @@ class CallKey(msgspec.Struct, frozen=True):
     """The idempotency key of one remote call."""
 
     digest: str
-    matches: Callable[[bytes], bool | None]
-    """Returns whether another call's recorded arguments have this key, or None if it is unknown."""
+    matches: Callable[[bytes, tuple[str, ...]], bool | None]
+    """Returns whether another call has this key, or None if that is unknown.
+
+    It gets that call's recorded arguments, and the optional parameters of its declaration.
+    """
 
 
 class SagaInvocation(Generic[P, R, H]):

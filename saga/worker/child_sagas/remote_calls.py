@@ -88,10 +88,10 @@ class RemoteCallHistory:
     async def _adopt_call_without_key(self, key: CallKey, digest: str) -> str:
         """Give the key to a matching call that has none. Return any saga that may be that call."""
         calls = self._without_key
-        equal = [each for each in calls.items() if each[0].startswith(f"{self._base}{digest}:")]
+        equal = f"{self._base}{digest}:"
         unknown = ""
-        for prefix, saga in equal or list(calls.items()):
-            is_match = bool(equal) or await self._has_key(saga, key)
+        for prefix, saga in sorted(calls.items(), key=lambda call: not call[0].startswith(equal)):
+            is_match = await self._has_key(saga, key, has_digest=prefix.startswith(equal))
             if is_match is None:
                 unknown = saga
             elif is_match and calls.pop(prefix, None) is not None:  # another task may have taken it
@@ -99,11 +99,18 @@ class RemoteCallHistory:
                 break
         return unknown
 
-    async def _has_key(self, saga: str, key: CallKey) -> bool | None:
-        """Return whether a saga's arguments have this key, or None if that cannot be determined."""
+    async def _has_key(self, saga: str, key: CallKey, *, has_digest: bool) -> bool | None:
+        """Return whether a saga's arguments have this key, or None if that cannot be determined.
+
+        An equal digest decides only if the arguments cannot be read, because it omits secrets.
+        """
         if (run := await find_run(self._journal, saga)) is None:
-            return False
-        return None if run.is_forgotten else key.matches(read_start_record(run.start).arguments)
+            return has_digest
+        body = read_start_record(run.start)
+        is_match = (
+            None if run.is_forgotten else key.matches(body.arguments, body.optional_arguments)
+        )
+        return True if is_match is None and has_digest else is_match
 
     async def note_call_without_key(self, parent: SagaStart, saga: str, used: set[str]) -> None:
         """Record a call, and warn if it is new although an earlier attempt's call is unfinished."""

@@ -8,11 +8,12 @@ from itertools import count
 
 import msgspec
 import pytest
+from pydantic import BaseModel, Field, SecretStr
 
 from syncpoint import ConfigurationError, Coordinator, Sagas, SagaState, TransactionError
 from syncpoint.saga.core.model import ChildLinked, ChildStart, JournalEntry
 from syncpoint.saga.journal import codec
-from syncpoint.testing import QUICK
+from syncpoint.testing import QUICK, mock_step
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -25,6 +26,23 @@ def by_order(order, *_, **__):
     return order
 
 
+class Order(BaseModel):
+    id: str = Field(alias="orderId")
+
+
+def describe(order):
+    if isinstance(order, SecretStr):
+        return order.get_secret_value()
+    return order.id if isinstance(order, Order) else str(order)
+
+
+class ReversingCodec:
+    def encode(self, data):
+        return data[::-1]
+
+    decode = encode
+
+
 class Cancelled(Exception):
     pass
 
@@ -35,24 +53,41 @@ class Shop:
     def __init__(self, stack):
         self.refunds = []
         self.attempts = 0
+        self.failures = 0
+        self.payload_codec = None
+        self.order_type = str
         self._stack = stack
         self._clock = count()
         self._orders = None
 
     def _create_sagas(self, service, **options):
-        coordinator = Coordinator(f"memory:{id(self)}", cluster="shop", settings=SETTINGS)
+        coordinator = Coordinator(
+            f"memory:{id(self)}",
+            cluster="shop",
+            settings=SETTINGS,
+            payload_codec=self.payload_codec,
+        )
         return coordinator, Sagas(coordinator, service=service, **options)
 
     async def deploy_payments(self):
         coordinator, sagas = self._create_sagas("payments")
 
+        @sagas.step(harmless=True)
+        async def check() -> None:
+            if self.failures:
+                self.failures -= 1
+                raise KeyError
+
         @sagas.step(pivot=True)
         async def pay_back(order: str) -> None:
             self.refunds.append(order)
 
-        @sagas.saga
-        async def refund(order: str, note: str = "", reason: str = "") -> None:
-            await pay_back(order)
+        async def refund(order, note: str = "", reason: str = "") -> None:
+            await check()
+            await pay_back(describe(order))
+
+        refund.__annotations__["order"] = self.order_type
+        sagas.saga(refund)
 
         await self._stack.enter_async_context(coordinator)
 
@@ -68,8 +103,10 @@ class Shop:
         self._orders, self.sagas = self._create_sagas("orders", timeout=2)
         sagas = self.sagas
 
-        @sagas.remote("payments", idempotency_key=key)
-        async def refund(order: str, note: str = "", reason: str = "") -> None: ...
+        async def refund(order, note: str = "", reason: str = "") -> None: ...
+
+        refund.__annotations__["order"] = self.order_type
+        self.refund = sagas.remote("payments", name="refund", idempotency_key=key)(refund)
 
         @sagas.step
         async def deposit() -> None:
@@ -78,7 +115,7 @@ class Shop:
         @deposit.compensation
         async def undo_deposit(result: object) -> None:
             self.attempts += 1
-            await undo(refund)
+            await undo(self.refund)
 
         @sagas.saga(errors=(Cancelled,))
         async def checkout() -> None:
@@ -155,6 +192,77 @@ async def test_deploy_that_adds_the_key_and_an_argument_repeats_no_call(key, sho
     await shop.deploy_orders(undo, key)
     await shop.wait_for_attempts()
     assert await shop.finish() == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("payload_codec", [None, ReversingCodec()], ids=["plain", "encoded"])
+@pytest.mark.parametrize(
+    "create", [SecretStr, lambda id: Order(orderId=id)], ids=["secret", "model"]
+)
+async def test_key_is_computed_from_recorded_models_and_secrets(create, payload_codec, shop):
+    shop.order_type = type(create("a"))
+    shop.payload_codec = payload_codec
+    await shop.deploy_orders(lambda refund: refund(create("a"), "old"))
+    await shop.wait_for_attempts()
+    await shop.deploy_orders(
+        lambda refund: asyncio.gather(refund(create("b"), "old"), refund(create("a"), "new")),
+        lambda order, *_: describe(order),
+    )
+    await shop.wait_for_attempts()
+    assert await shop.finish() == ["a", "b"]
+
+
+@pytest.mark.parametrize(("old", "new"), [({"reason": "fee"}, {}), ({}, {"reason": "fee"})])
+async def test_optional_argument_that_only_one_call_passes_is_part_of_its_key(old, new, shop):
+    await shop.deploy_orders(lambda refund: refund("a", **old))
+    await shop.wait_for_attempts()
+    await shop.deploy_orders(
+        lambda refund: refund("a", **new), lambda order, reason="", **_: f"{order}:{reason}"
+    )
+    await shop.wait_for_attempts()
+    assert await shop.finish() == ["a", "a"]
+
+
+async def test_key_matches_a_call_whose_argument_was_converted(shop):
+    shop.order_type = float
+    await shop.deploy_orders(lambda refund: refund(5, "old"))
+    await shop.wait_for_attempts()
+    await shop.deploy_orders(lambda refund: refund(5, "new"), lambda order, _: str(order))
+    await shop.wait_for_attempts()
+    assert await shop.finish() == ["5.0"]
+
+
+async def test_deploy_that_adds_the_key_and_drops_an_argument_repeats_no_call(shop):
+    await shop.deploy_orders(lambda refund: refund("a", "old"))
+    await shop.wait_for_attempts()
+    await shop.deploy_orders(lambda refund: refund("a"), lambda order: order)
+    await shop.wait_for_attempts()
+    assert await shop.finish() == ["a"]
+
+
+@pytest.mark.parametrize("earlier_key", [by_order, None])
+async def test_call_that_was_compensated_without_a_refusal_is_repeated_once(earlier_key, shop):
+    async def undo(refund):
+        await (await refund.enqueue("a", shop.create_note())).result()
+        if shop.attempts < 12:
+            raise ConnectionError
+
+    shop.failures = 2
+    await shop.deploy_orders(lambda refund: refund("a", "old"), earlier_key)
+    await shop.wait_for_attempts()
+    await shop.deploy_orders(undo, by_order)
+    assert await shop.finish() == ["a"]
+
+
+async def test_mocked_call_is_found_by_its_key(shop):
+    async def undo(refund):
+        await refund("a", shop.create_note())
+        if shop.attempts < 3:
+            raise ConnectionError
+
+    await shop.deploy_orders(undo, by_order)
+    with mock_step(shop.refund) as refund:
+        assert await shop.finish() == []
+    refund.assert_awaited_once_with("a", "cancelled at 0", "")
 
 
 async def test_code_without_the_key_finds_a_call_with_equal_arguments(shop):
