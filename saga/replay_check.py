@@ -39,6 +39,7 @@ from .core.timers import TimerTracker, to_timeout_ms
 from .journal import codec, envelopes
 from .journal.export import StoredJournal, read_export, read_log
 from .journal.starts import get_arguments, get_started_ms
+from .journal.workers import suggest_declarations
 from .registry import SagaRegistry
 from .replay.context_variables import SagaContext
 from .replay.loop import verify_asyncio
@@ -201,7 +202,7 @@ def _explain_unclaimed(
             )
     missing = {step.started.name for step in state.steps_to_undo()} - registry.steps.keys()
     if missing:
-        return f"no step is named {', '.join(sorted(missing))}"
+        return f"no step is named {', '.join(sorted(missing))}{suggest_declarations(missing)}"
     return explain_newer_step(state, registry.steps)
 
 

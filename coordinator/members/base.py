@@ -112,11 +112,13 @@ class SagaWorker(msgspec.Struct, frozen=True):
         services: The current and former names of its service. Empty if that has no name.
         functions: The hashed names of its saga functions, or None if it does not list them.
         rejected: The hashed ids of the oldest runs that it cannot continue.
+        missing_steps: The hashed names of the steps that it lacks and that a saga has needed.
     """
 
     services: tuple[str, ...] = ()
     functions: frozenset[int] | None = None
     rejected: frozenset[int] = frozenset()
+    missing_steps: frozenset[int] = frozenset()
 
 
 class Heartbeat(msgspec.Struct, frozen=True):

@@ -27,12 +27,13 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.journal import SagaRun, get_run
 from syncpoint.coordinator.model import RunId
-from syncpoint.saga.core.interventions import InterventionResult
+from syncpoint.saga.core.interventions import InterventionResult, RemainingChild
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.listing import SagaSelection, get_service_label
 from syncpoint.saga.journal.text_search import SearchCoverage
 
 from .interventions import Intervention, apply_intervention
+from .saga_children import ParentWaits
 from .sagas import SagaReader, SagaView, build_saga_view, iter_selected_sagas
 
 MAX_CONCURRENCY = 8
@@ -58,6 +59,8 @@ class BulkItemResult(msgspec.Struct, frozen=True):
     needless: bool = False
     label: str = ""
     """The readable name of a child saga with a generated id."""
+    children: Sequence[RemainingChild] = ()
+    is_unawaited: bool = False
 
 
 class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,7 +70,8 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     targets that have changed since the dry run and may still need the action. `planned` has the
     first results, and `skipped` lists every target that is not done, by reason. In a dry run,
     `incomplete` says why the filter may have missed targets. `services` counts the sagas in
-    `done` by service.
+    `done` by service. `unawaited` has the labels, by id, of the child sagas in `done` for which a
+    parent or a higher ancestor no longer waits. `children` are those that it leaves running.
     """
 
     dry_run: bool
@@ -80,6 +84,15 @@ class BulkResult(msgspec.Struct, frozen=True, kw_only=True):
     skipped: Mapping[str, Sequence[str]] = {}
     incomplete: Sequence[str] = ()
     services: Mapping[str, int] = {}
+    unawaited: Mapping[str, str] = {}
+    children: Sequence[RemainingChild] = ()
+
+    def describe_unawaited(self) -> str:
+        """Return the sentences that count the sagas in `unawaited`."""
+        return (
+            f"Child sagas whose parents no longer wait for them: {len(self.unawaited):,}. If their "
+            "work was done manually, a resume or retry does it again: stop them instead."
+        )
 
     def describe_services(self) -> str:
         """Return a sentence such as `By service: 2 in east, 1 in west.`"""
@@ -223,6 +236,7 @@ class BulkAction:
         version = urlsafe_b64encode(compute_digest(self._scope, body) + body).decode().rstrip("=")
         refused = sum(x.refused for x in items)
         needless = sum(x.needless for x in items)
+        done = {item.target for item in items if not (item.refused or item.needless)}
         return BulkResult(
             dry_run=dry_run,
             matching=len(items),
@@ -234,6 +248,8 @@ class BulkAction:
             skipped=skipped,
             incomplete=self._gaps,
             services=dict(services),
+            unawaited={item.target: item.label for item in items if item.is_unawaited},
+            children=[child for item in items for child in item.children if child.saga not in done],
         )
 
 
@@ -245,10 +261,11 @@ async def iter_saga_targets(
 ) -> AsyncIterator[BulkTarget | SearchGap]:
     """Yield the selected sagas that are unfinished; for a retry, only those that have failed."""
     coverage = SearchCoverage()
+    waits = ParentWaits(reader.journal)
     unfinished = replace(selection, include_ended=False)
     async for run, view in iter_selected_sagas(reader, unfinished, coverage):
         if request.verb != "retry" or view.failures:
-            act = partial(_intervene, reader, request, run, view)
+            act = partial(_intervene, reader, waits, request, run, view)
             yield BulkTarget(view.saga, view.run, act, view.service)
     for message in coverage.describe_gaps():
         yield SearchGap(message)
@@ -258,11 +275,12 @@ async def iter_run_targets(
     reader: SagaReader, request: Intervention, runs: Sequence[str]
 ) -> AsyncIterator[BulkTarget]:
     """Yield the sagas with these run ids. One that was purged is named by its run."""
+    waits = ParentWaits(reader.journal)
     for start in range(0, len(runs), MAX_CONCURRENCY):
         ids = runs[start : start + MAX_CONCURRENCY]
         found = await asyncio.gather(*(get_run(reader.journal, RunId(item)) for item in ids))
         for run_id, run in zip(ids, found, strict=True):
-            act = partial(_intervene, reader, request, run or run_id, None)
+            act = partial(_intervene, reader, waits, request, run or run_id, None)
             service = get_service_label(run) if run else ""
             yield BulkTarget(run.start.saga if run else run_id, run_id, act, service)
 
@@ -279,6 +297,7 @@ async def _is_compensated(reader: SagaReader, run: SagaRun | str) -> bool:
 
 async def _intervene(
     reader: SagaReader,
+    waits: ParentWaits,
     request: Intervention,
     run: SagaRun | str,
     view: SagaView | None,
@@ -292,6 +311,7 @@ async def _intervene(
         return BulkItemResult(saga, f"saga {saga} has ended", not needless, needless), digest
     if view is None or previewed is not None:
         view = await build_saga_view(reader, run)
+    is_unawaited = await waits.is_unawaited(run)
 
     def check(result: InterventionResult) -> None:
         nonlocal digest
@@ -315,4 +335,5 @@ async def _intervene(
     result = result or InterventionResult("has ended", is_rejected=True)
     said = f"saga {saga} {result.proposal if result.event and not previewed else result.summary}"
     needless = not (result.event or result.is_rejected)
-    return BulkItemResult(saga, said, result.is_rejected, needless, view.label), digest
+    item = BulkItemResult(saga, said, result.is_rejected, needless, view.label, result.children)
+    return replace(item, is_unawaited=is_unawaited and result.event is not None), digest

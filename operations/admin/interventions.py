@@ -27,6 +27,7 @@ from syncpoint.saga.worker.locks import list_saga_locks
 from ..lra import interventions as lra_interventions
 from ..lra.journal import LRAJournalState, LRAStore
 from ..lra.model import LongRunningAction
+from .saga_children import find_remaining_children
 
 _PROPOSALS = {
     "retry": "would be retried now",
@@ -183,7 +184,16 @@ async def _evaluate(
     locks: list[str] = []
     if state is None or any(call.started.name == LOCK_STEP for call in state.steps.values()):
         locks = await list_saga_locks(cast(Log, without_payload_codec(journal)), run.start.run)
-    return replace(result, consequences=describe_consequences(state, result.event, locks))
+    consequences = describe_consequences(state, result.event, locks)
+    if state is None:
+        return replace(result, consequences=consequences)
+    children = await find_remaining_children(journal, run.start.run, state, result.event)
+    return replace(result, consequences=consequences, children=children)
+
+
+def list_consequences(result: InterventionResult) -> tuple[str, ...]:
+    """Return all consequences for display, beginning with the children that keep running."""
+    return (*marks.describe_remaining_children(result.children), *result.consequences)
 
 
 async def _read_lra(journal: Journal, run: SagaRun) -> LongRunningAction | None:

@@ -19,13 +19,14 @@ from syncpoint.saga.core.timeline import Timeline
 from syncpoint.saga.journal.monitor import create_status
 from syncpoint.saga.journal.relatives import get_parent_link
 from syncpoint.saga.journal.store import BACKLOG_DUE_TIMES
-from syncpoint.saga.journal.workers import WorkerDirectory
+from syncpoint.saga.journal.workers import WorkerDirectory, find_missing_steps
 
 from .saga_labels import apply_labels, label_function, label_steps
 from .saga_summary import (
     SagaExplainer,
     SagaSummary,
     describe_held_events,
+    explain_missing_steps,
     find_last_failure,
     list_held_events,
     name_operation,
@@ -100,6 +101,10 @@ class BlockerSearch:
             severity = "warning"
             service = f" of {status.service}" if status.service else ""
             advice = f"Start a worker{service} that has the function {status.function}."
+            steps = (step.name for step in line.steps)
+            alive = self._reader.alive
+            if missing := find_missing_steps(alive, status.service, status.function, steps):
+                advice = explain_missing_steps(missing)
             action = ""
         else:
             condition = self._describe_activity(status, line)

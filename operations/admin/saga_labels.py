@@ -88,6 +88,7 @@ async def label_intervention(
     """Return the labels for an action's messages. A refusal keeps the ids that it asks for."""
     messages = () if result.is_rejected else (result.proposal, result.message, *result.consequences)
     labels = label_mentioned_steps(messages) | await find_labels(journal, messages)
+    labels |= {child.saga: child.label for child in result.children if child.label}
     if label := await label_saga(journal, run):
         labels[run.start.saga] = f'"{label}"'
     return labels

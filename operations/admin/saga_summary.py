@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.time_format import format_moment, format_span
+from syncpoint.saga.core.marks import PAST_PIVOT_NEXT_STEP
 from syncpoint.saga.core.model import LOCK_STEP, SagaState
 from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
 from syncpoint.saga.core.status import UNOWNED_AFTER_MS
@@ -20,15 +21,11 @@ from syncpoint.saga.core.timeline import (
     Work,
     WorkState,
 )
+from syncpoint.saga.journal.workers import format_declaration
 
 from ..lra.rules import MAX_BACKOFF
 
 MAX_NAMES = 3
-PAST_PIVOT_NEXT_STEP = (
-    "Retry and resume do not repeat a failed step or a compensated child saga, so the same code "
-    "parks it again. Deploy a saga function that catches or avoids the exception, or terminate "
-    "the saga."
-)
 
 
 class SagaSummary(msgspec.Struct, frozen=True):
@@ -55,6 +52,7 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
     owner_alive: bool
     service: str = ""
     is_lra: bool = False
+    missing_steps: Sequence[str] = ()
 
     def summarize(self) -> SagaSummary:
         """Return the summary."""
@@ -77,6 +75,8 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
             or not line.needs_owner(self.now_ms)
         ):
             return summary
+        if self.missing_steps:
+            return SagaSummary(summary.status, explain_missing_steps(self.missing_steps), "warning")
         process = f"a process of service {self.service}" if self.service else "one of its processes"
         process = "a daemon" if self.is_lra else process
         next_step = f"No process is running it: it continues only when {process} takes it over."
@@ -238,6 +238,20 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
                 "Then its own steps are compensated.",
             )
         return SagaSummary(f"It has been sleeping since {since}.", f"It wakes {until}.")
+
+
+def explain_missing_steps(steps: Sequence[str]) -> str:
+    """Return the advice for a saga whose service runs without these recorded steps."""
+    names = [
+        f"the declaration {decorator}"
+        if (decorator := format_declaration(step))
+        else f"step {step}"
+        for step in steps
+    ]
+    return (
+        f"Its service is running, but lacks {_join(names)}. Deploy code that still has the old "
+        "name, and the saga continues."
+    )
 
 
 def list_held_events(timeline: Timeline) -> list[str]:

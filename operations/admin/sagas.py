@@ -73,6 +73,7 @@ from syncpoint.saga.journal.relatives import (
 )
 from syncpoint.saga.journal.store import outline_timeline
 from syncpoint.saga.journal.text_search import SearchCoverage
+from syncpoint.saga.journal.workers import find_missing_steps
 from syncpoint.saga.worker.locks import list_saga_locks
 
 from ..lra.journal import LRAStore
@@ -246,6 +247,8 @@ class SagaDetail(msgspec.Struct, frozen=True):
     labels: dict[str, str] = {}
     blocker: Blocker | None = None
     blocker_choices: list[SagaChoice] = []
+    missing_steps: list[str] = []
+    """While it `waits_for` its service, the steps that a live process of that service lacks."""
 
     @property
     def began_ms(self) -> int:
@@ -260,6 +263,7 @@ class SagaDetail(msgspec.Struct, frozen=True):
             owner_alive=self.owner_alive,
             service=self.waits_for,
             is_lra=is_lra(self.run.start),
+            missing_steps=self.missing_steps,
         ).summarize()
 
     def explain(self) -> SagaSummary:
@@ -394,6 +398,8 @@ async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
     messages = timeline.cause, timeline.parked, *errors
     labels |= await find_labels(reader.journal, (apply_labels(text, labels) for text in messages))
     blocker = await _find_blocker(reader, run, timeline, children)
+    needed = [step.started.name for step in state.steps_to_undo()] if waits_for else []
+    service_name = store.get_service_name(run)
     return SagaDetail(
         run,
         is_alive,
@@ -410,6 +416,7 @@ async def describe_saga(reader: SagaReader, saga: str) -> SagaDetail | None:
         labels=labels,
         blocker=blocker and blocker.mask(masker),
         blocker_choices=await _list_blocker_choices(reader.journal, blocker) if blocker else [],
+        missing_steps=find_missing_steps(reader.alive, service_name, run.start.definition, needed),
     )
 
 

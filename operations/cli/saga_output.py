@@ -242,10 +242,11 @@ def _print_inputs(detail: SagaDetail, console: Console) -> None:
 
 def _describe_missing_service(detail: SagaDetail) -> str:
     """Return a hint if the saga is waiting for a process of its service."""
-    if not detail.waits_for or detail.service is None:
+    if not detail.waits_for or detail.service is None or detail.missing_steps:
         return ""
     return (
-        "a process of its service: start one. If the service was renamed or moved, use "
+        "a process of its service: start one. If one is running, read its warnings. If the "
+        "service was renamed or moved, use "
         f"Sagas(coordinator, formerly=[{detail.service.short_name!r}])"
     )
 
@@ -318,6 +319,7 @@ def _to_json(detail: SagaDetail) -> dict[str, object]:
         "owner_alive": detail.owner_alive,
         "service": detail.service.display_name if detail.service else "",
         "waits_for": detail.waits_for,
+        "missing_steps": detail.missing_steps,
         "parent": msgspec.to_builtins(detail.parent),
         "children": msgspec.to_builtins(detail.children),
         "omitted_children": detail.omitted_children,

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -33,8 +33,8 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, PayloadCodecError, TransactionError
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.saga.core import interventions
-from syncpoint.saga.core.interventions import InterventionResult
-from syncpoint.saga.core.marks import join_names
+from syncpoint.saga.core.interventions import InterventionResult, RemainingChild
+from syncpoint.saga.core.marks import describe_remaining_children, join_names
 from syncpoint.saga.core.model import EventSent
 from syncpoint.saga.journal import store
 from syncpoint.saga.journal.export import read_log, write_export
@@ -51,7 +51,7 @@ from ..admin.bulk import (
     parse_version,
     reject_blank_filters,
 )
-from ..admin.interventions import Intervention, apply_intervention
+from ..admin.interventions import Intervention, apply_intervention, list_consequences
 from ..admin.resolve import parse_reason
 from ..admin.roles import BULK_SAGA_RULES, SAGA_RULES
 from ..admin.saga_labels import apply_labels, label_intervention
@@ -451,7 +451,8 @@ def _report_intervention(
                 "recorded": has_effect and not dry_run,
                 "told": message,
                 "dry_run": dry_run,
-                "consequences": result.consequences,
+                "consequences": list_consequences(result),
+                "children": msgspec.to_builtins(result.children),
                 "exit_code": code,
             }
         )
@@ -461,9 +462,28 @@ def _report_intervention(
         message = apply_labels(message, labels)
         text = f"dry run, nothing was changed: {message}" if dry_run else message
         print_line(f"{text[0].upper()}{text[1:]}.")
+        for line in _format_children(result.children):
+            print_line(line)
         for consequence in result.consequences if dry_run else ():
             print_line(f"- {apply_labels(consequence, labels)}")
     return code
+
+
+def _format_children(children: Sequence[RemainingChild]) -> Iterator[str]:
+    """Yield the warnings about children that keep running, and the commands that stop them."""
+    labels = {child.saga: child.label for child in children if child.label}
+    for sentence in describe_remaining_children(children):
+        yield f"- {apply_labels(sentence, labels)}"
+    for child in children:
+        yield f"    {child.command}"
+
+
+def _format_bulk_warnings(result: BulkResult) -> Iterator[str]:
+    if result.unawaited:
+        yield result.describe_unawaited()
+    for saga, label in result.unawaited.items():
+        yield f"    {label}: {saga}" if label else f"    {saga}"
+    yield from _format_children(result.children)
 
 
 def _intervene_in_bulk(
@@ -484,6 +504,8 @@ def _intervene_in_bulk(
         count = f"{result.done:,} of {result.matching:,} matching sagas"
         if asks and result.services:
             notify(result.describe_services())
+        for line in _format_bulk_warnings(result) if asks else ():
+            notify(line)
         if asks and result.done and not confirm(f"{request.verb.capitalize()} {count}?"):
             set_outcome("refused: not confirmed")
             notify("not confirmed, so nothing was changed")
@@ -512,6 +534,8 @@ def _intervene_in_bulk(
         print_line(f"{text} processed{': ' if done else ''}{processed}.")
         if dry_run and result.services:
             print_line(result.describe_services())
+        for line in _format_bulk_warnings(result):
+            print_line(line)
         for reason, names in result.skipped.items():
             print_line(f"Skipped {len(names):,} ({reason}): {join_names(names)}.")
     return code

@@ -32,6 +32,19 @@ MAX_UNDELIVERED_EVENTS = 1000
 """Limit on the events that a saga has been sent and has not yet received."""
 
 
+class RemainingChild(msgspec.Struct, frozen=True, kw_only=True):
+    """An unfinished child saga that an action on its parent does not stop.
+
+    `action` stops it, and is cancel, compensate or terminate. `command` is that action for the
+    command line. `label` is the child's function and service if its id is generated.
+    """
+
+    saga: str
+    label: str
+    action: str
+    command: str
+
+
 class InterventionResult(msgspec.Struct, frozen=True):
     """The result of validating an operator action or an external event.
 
@@ -46,6 +59,8 @@ class InterventionResult(msgspec.Struct, frozen=True):
         consequences: What follows from the request, in whole sentences.
         proposal: The message for a dry run.
         detail: The end of `message`, after a colon, if that may quote a supplied value.
+        children: The children that the request leaves running. They change independently of the
+            saga, so they are not among the `consequences` that a confirmation is checked against.
     """
 
     message: str
@@ -57,6 +72,7 @@ class InterventionResult(msgspec.Struct, frozen=True):
     consequences: tuple[str, ...] = ()
     proposal: str = ""
     detail: str = ""
+    children: tuple[RemainingChild, ...] = ()
 
     @property
     def summary(self) -> str:

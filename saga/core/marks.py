@@ -24,10 +24,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from ..serialization.event_values import explain_invalid_event
 from ..serialization.exceptions import safe_str
 from ..serialization.values import MAX_VALUE_BYTES
-from .interventions import InterventionResult, describe_end
+from .interventions import InterventionResult, RemainingChild, describe_end
 from .model import (
     LOCK_STEP,
     CancelRequested,
+    ChildLinked,
     CompensationCause,
     CompensationSkipped,
     JournalEvent,
@@ -47,6 +48,7 @@ from .older_readers import (
     build_compensation_fallback,
     build_failure_fallback,
 )
+from .protocol import RAISED_PAST_PIVOT
 from .state import SagaJournalState, StepState
 
 MAX_LISTED_STEPS = 50
@@ -265,6 +267,63 @@ def _rejected(message: str) -> InterventionResult:
     return InterventionResult(message, is_rejected=True)
 
 
+# The children that an action leaves running.
+
+
+def list_affected_children(
+    state: SagaJournalState, event: JournalEvent
+) -> list[tuple[ChildLinked, bool]]:
+    """Return the children whose work an action gives up or replaces.
+
+    Each comes with whether the saga then cancels it, which only stops a child before its pivot.
+    """
+    links = state.children.links
+    attached = state.children.is_attached
+    match event:
+        case SagaFinished():
+            return [(link, False) for link in links.values()]
+        case CancelRequested() | SagaCompensating():
+            return [(link, attached(key)) for key, link in links.items()]
+        case StepMarked(step, OperationKind.STEP, None):
+            may_undo_others = not state.is_past_pivot
+            return [
+                (link, attached(key))
+                for key, link in links.items()
+                if may_undo_others or link.step == step
+            ]
+        case StepMarked(step) | CompensationSkipped(step):
+            return [(link, False) for link in links.values() if link.step == step]
+    return []
+
+
+def waits_for_child(state: SagaJournalState, link: ChildLinked) -> bool:
+    """Return whether a saga may be waiting for this child's result, or for it to be undone."""
+    step = state.steps[link.step]
+    mark = step.current.mark
+    if state.done is not None or step.undone:
+        return False
+    if state.children.is_attached((link.step, link.saga)):
+        if state.cause is not None or step.compensation is not None:
+            return True
+        return not step.has_ended and (mark is None or mark.result is None)
+    return link.detached and mark is None and (step.compensation is not None or not step.has_ended)
+
+
+def describe_remaining_children(children: Sequence[RemainingChild]) -> list[str]:
+    """Return sentences that name these children and the actions that stop them."""
+    sentences = []
+    for action in dict.fromkeys(child.action for child in children):
+        names = [child.saga for child in children if child.action == action]
+        subject, pronoun = ("sagas", "them") if len(names) > 1 else ("saga", "it")
+        limit = ", which undoes no steps" if action == "terminate" else ""
+        sentences.append(
+            f"This does not stop the child {subject} {join_names(names)}, which can still take "
+            f"effect. If you have done that work manually or no longer want it, stop {pronoun} "
+            f"afterwards with `{action}`{limit}."
+        )
+    return sentences
+
+
 # Consequences of an operator action, for its dry run.
 
 MAX_LISTED_NAMES = 20
@@ -272,6 +331,14 @@ MAX_LISTED_NAMES = 20
 _IN_FLIGHT = (
     "An attempt that is in flight, or that starts before the worker reads this request, may still "
     "take effect."
+)
+_CANCELLED_CHILDREN = (
+    "These child sagas are cancelled first, unless they have ended or started their pivot: {}."
+)
+PAST_PIVOT_NEXT_STEP = (
+    "Retry and resume do not repeat a failed step or a compensated child saga, so the same code "
+    "parks it again. Deploy a saga function that catches or avoids the exception, or terminate "
+    "the saga. A remote call is repeated if a step with retriable=True makes it."
 )
 _WAITERS = "Callers that wait for the saga, including a parent saga's step, get SagaTerminated."
 
@@ -326,7 +393,7 @@ def _describe_termination(state: SagaJournalState, locks: Sequence[str]) -> Iter
         yield "No step has left an effect to undo."
     if list_active_steps(state):
         yield _IN_FLIGHT
-    if children := _list_children(state):
+    if children := _list_children(state.steps.values(), state):
         yield f"These child sagas continue on their own, unless they have ended: {children}."
     yield _describe_release(locks)
     yield _WAITERS
@@ -351,6 +418,8 @@ def _describe_release(locks: Sequence[str]) -> str:
 def _describe_resumption(state: SagaJournalState, *, is_retry: bool) -> Iterator[str]:
     if state.parked:
         yield "The saga function continues, and is parked again unless the cause has been fixed."
+    if state.parked.startswith(RAISED_PAST_PIVOT):
+        yield PAST_PIVOT_NEXT_STEP
     steps = [
         step
         for step in list_active_steps(state)
@@ -375,8 +444,8 @@ def _describe_cancellation(state: SagaJournalState) -> Iterator[str]:
 
 
 def _describe_compensations(state: SagaJournalState, steps: Sequence[StepState]) -> Iterator[str]:
-    if children := _list_children(state):
-        yield f"These child sagas are cancelled first: {children}."
+    if children := _list_children(steps, state):
+        yield _CANCELLED_CHILDREN.format(children)
     undone = [step for step in reversed(steps) if step.started.kind.compensatable]
     if undone:
         yield f"These steps are compensated, latest first: {_name_steps(undone)}."
@@ -438,6 +507,8 @@ def _describe_failure(state: SagaJournalState, step: StepState) -> Iterator[str]
         yield f"{name} is not called again. The saga function gets StepFailed with your reason."
     else:
         yield f"The saga stops waiting for {name} and continues to compensate."
+    if children := _list_children([step], state):
+        yield _CANCELLED_CHILDREN.format(children)
     if step.mode is StepMode.PLAIN and is_compensated:
         yield f"The compensation of {name} runs first, since an attempt may have taken effect."
     elif step.mode is StepMode.PLAIN and not step.started.kind.harmless:
@@ -456,8 +527,8 @@ def _list_others(state: SagaJournalState, step: StepState) -> list[StepState]:
     return [other for other in state.steps_to_undo() if other is not step]
 
 
-def _list_children(state: SagaJournalState) -> str:
-    return join_names([saga for links in state.children.attached.values() for saga in links])
+def _list_children(steps: Iterable[StepState], state: SagaJournalState) -> str:
+    return join_names([saga for step in steps for saga in state.children.attached.get(step.id, ())])
 
 
 def _name_operation(step: StepState) -> str:

@@ -14,10 +14,12 @@ from syncpoint.coordinator.members.base import Heartbeat, SagaWorker
 from syncpoint.coordinator.members.releases import Feature, supports
 from syncpoint.coordinator.model import MemberId
 
+from ..core.model import REMOTE_STEP_PREFIX
 from ..core.status import UNOWNED_AFTER_MS, SagaStatus
 from .store import BACKLOG_DUE_TIMES
 
 MAX_FUNCTIONS = 64
+MAX_MISSING_STEPS = 20
 MAX_REJECTED = 100
 """These keep a heartbeat small: PostgreSQL writes all of a value over 2 kB to the WAL each time."""
 
@@ -27,14 +29,51 @@ def _hash(name: str) -> int:
 
 
 def describe_worker(
-    services: Iterable[str], functions: Collection[str], rejected_runs: Iterable[str] = ()
+    services: Iterable[str],
+    functions: Collection[str],
+    rejected_runs: Iterable[str] = (),
+    missing_steps: Iterable[str] = (),
 ) -> SagaWorker:
     """Return the description that a saga engine publishes in heartbeats."""
     return SagaWorker(
         tuple(services),
         frozenset(map(_hash, functions)) if len(functions) <= MAX_FUNCTIONS else None,
         frozenset(map(_hash, nsmallest(MAX_REJECTED, rejected_runs))),
+        frozenset(map(_hash, nsmallest(MAX_MISSING_STEPS, missing_steps))),
     )
+
+
+def find_missing_steps(
+    alive: Mapping[MemberId, Heartbeat], service: str, function: str, steps: Iterable[str]
+) -> list[str]:
+    """Return those of a saga's steps that a live worker with its service and function lacks."""
+    missing = {
+        step
+        for heartbeat in alive.values()
+        for worker in list_workers(heartbeat)
+        if _takes(worker, service, function)
+        for step in worker.missing_steps
+    }
+    return sorted({step for step in steps if _hash(step) in missing})
+
+
+def format_declaration(step: str) -> str:
+    """Return the decorator that defines a remote call's step; empty for any other step."""
+    if not step.startswith(REMOTE_STEP_PREFIX):
+        return ""
+    service, _, function = step.removeprefix(REMOTE_STEP_PREFIX).partition("/")
+    return f'@sagas.remote("{service}", name="{function}")'
+
+
+def suggest_declarations(steps: Iterable[str]) -> str:
+    """Return a clause that names the declarations of these missing steps, if they have any."""
+    declarations = " and ".join(filter(None, map(format_declaration, sorted(steps))))
+    return declarations and f"; keep the declaration {declarations} until its sagas have ended"
+
+
+def _takes(worker: SagaWorker, service: str, function: str) -> bool:
+    is_same_service = not service or not worker.services or service in worker.services
+    return is_same_service and has_function(worker, function)
 
 
 def has_function(worker: SagaWorker, function: str) -> bool:
@@ -97,8 +136,6 @@ class WorkerDirectory:
     def _has_worker(self, status: SagaStatus) -> bool:
         run = _hash(status.run)
         return not status.is_lra and any(
-            (not status.service or not worker.services or status.service in worker.services)
-            and has_function(worker, status.function)
-            and run not in worker.rejected
+            _takes(worker, status.service, status.function) and run not in worker.rejected
             for worker in chain(self._present, self._missed_ms)
         )

@@ -464,7 +464,9 @@ class SagaEngine:
             if (record.block is not None and record.block.reason != PARKED_REASON)
             or (record.inactivity is not None and record.inactivity.has_warned)
         ]
-        return describe_worker(self._services.names, list(self.registry.functions), rejected)
+        missing = self.takeovers.missing_steps - self.registry.steps.keys()
+        functions = list(self.registry.functions)
+        return describe_worker(self._services.names, functions, rejected, missing)
 
     async def _purge(self) -> None:
         result = await self._purge_sagas(self.journal, build_tombstone)

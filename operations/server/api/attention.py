@@ -14,11 +14,11 @@ import msgspec
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import acknowledge_command, incident_kind, is_repaired
 from syncpoint.coordinator.model import Xid, id_time_ms
+from syncpoint.saga.core.marks import PAST_PIVOT_NEXT_STEP
 from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
 from syncpoint.saga.journal.monitor import StuckSaga
 
 from ...admin.find import get_saga_page
-from ...admin.saga_summary import PAST_PIVOT_NEXT_STEP
 from ...admin.sagas import classify_stuck, explain_stuck
 from ...admin.snapshot import ClusterSnapshot
 from ..monitor.poller import PollResult
@@ -37,7 +37,10 @@ _SAGA_NEXT_STEPS = {
     "failing callback": (
         "It is retried automatically. Repair the participant, or skip it if it is permanently gone."
     ),
-    "no worker": "Start a process of its service, which continues it, or terminate the saga.",
+    "no worker": (
+        "Start a process of its service, which continues it, or terminate the saga. If one is "
+        "running, look on the saga's page for a step or remote declaration that it lacks."
+    ),
     "not picked up": (
         "Start a worker that has this function, and check the function's and the service's name. "
         "If one is running, read its warnings. Otherwise terminate the saga."

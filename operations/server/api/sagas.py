@@ -34,7 +34,13 @@ from syncpoint.saga.journal.listing import PARKED, SagaSelection, count_matching
 from syncpoint.saga.journal.text_search import SearchCoverage
 
 from ...admin.bulk import BulkTarget, SearchGap, format_filter, iter_run_targets, iter_saga_targets
-from ...admin.interventions import Intervention, SagaChoice, apply_intervention, list_choices
+from ...admin.interventions import (
+    Intervention,
+    SagaChoice,
+    apply_intervention,
+    list_choices,
+    list_consequences,
+)
 from ...admin.roles import SAGA_RULES
 from ...admin.saga_labels import label_intervention
 from ...admin.saga_summary import list_held_events
@@ -147,6 +153,7 @@ async def show_saga(coordinator: Coordinator, saga: str) -> SagaResponse:
         options=[describe_choice(choice, detail.line) for choice in detail.choices],
         service=detail.service.display_name if detail.service else "",
         waits_for=detail.waits_for,
+        missing_steps=detail.missing_steps,
         parent=detail.parent,
         children=detail.children,
         omitted_children=detail.omitted_children,
@@ -324,7 +331,8 @@ async def intervene(
         dry_run=request.dry_run,
         said=f"saga {saga} {message}",
         needless=needless,
-        consequences=result.consequences,
+        consequences=list_consequences(result),
+        children=result.children,
         labels=labels,
         version=version,
     )

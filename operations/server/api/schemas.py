@@ -21,6 +21,7 @@ from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.members.base import DrainOrder
 from syncpoint.coordinator.participant import Finding
 from syncpoint.saga.core.failing import FailingOperation, FailureKind
+from syncpoint.saga.core.interventions import RemainingChild
 from syncpoint.saga.core.timeline import StepLine, Timeline, Work
 from syncpoint.saga.journal.relatives import Relative
 
@@ -384,7 +385,8 @@ class SagaResponse(msgspec.Struct, frozen=True, kw_only=True):
     """Full details of a saga. `version` changes with every journal entry.
 
     `service` is the owning service. `waits_for` names that service while none of its processes is
-    running the saga. `activity`, `label`, `labels` and `held_events` are as in the list of sagas.
+    running the saga, and `missing_steps` then has the steps that a live one lacks. `activity`,
+    `label`, `labels` and `held_events` are as in the list of sagas.
 
     `explanation` is `summary` as the dashboard shows it, which also covers `blocker` and
     `held_events`. `blocker_options` are the actions on the blocker that can help this saga.
@@ -414,6 +416,7 @@ class SagaResponse(msgspec.Struct, frozen=True, kw_only=True):
     explanation: SagaSummary = SagaSummary()
     blocker: Blocker | None = None
     blocker_options: Sequence[AvailableAction] = ()
+    missing_steps: Sequence[str] = ()
 
 
 class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -422,6 +425,7 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
     `said` describes what was done, and `left` what remains and who will do it. `needless` is true
     if there was nothing to do. An action on a saga states its `consequences`. Send `version` back
     to confirm a dry run. `labels` has readable names for the ids of child sagas in these texts.
+    `children` are the child sagas that the action leaves running.
     """
 
     dry_run: bool
@@ -431,6 +435,7 @@ class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
     consequences: Sequence[str] = ()
     version: str = ""
     labels: Mapping[str, str] = {}
+    children: Sequence[RemainingChild] = ()
 
     @property
     def audit_text(self) -> str:

@@ -32,6 +32,7 @@ from ...journal.store import (
     iter_due_pages,
     read_entries,
 )
+from ...journal.workers import suggest_declarations
 from ...log_records import log_saga
 from ...registry import SagaRegistry
 from ..driver import PARKED_REASON
@@ -88,6 +89,8 @@ class SagaTakeovers:
     def __init__(self, host: SagaEngine, registry: SagaRegistry) -> None:
         self._host = host
         self._registry = registry
+        self.missing_steps: set[str] = set()
+        """The recorded steps for whose lack this process has left a saga."""
         self._engine = host.engine
         self._watched = host.watched
         self._suspects = _suspects.setdefault(host.engine, {})
@@ -163,7 +166,9 @@ class SagaTakeovers:
             # Two workers would otherwise take turns calling the step that parks it.
             self._watched.watch(saga_run.start.run).block = Block(len(entries), PARKED_REASON)
         elif missing:
+            self.missing_steps |= missing
             reason = f"this process has no step {', '.join(sorted(missing))}"
+            reason += suggest_declarations(missing)
             self._host.mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
         elif reason := explain_newer_step(state, self._registry.steps):
             self._host.mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)

@@ -238,7 +238,7 @@ async def test_commands_take_the_listed_id_and_answer_with_labels(shop, capsys):
     options = SimpleNamespace(load_with_existing_log=shop._create_coordinator, json=False)
     for verb, saga in (("cancel", child), ("terminate", "ORD-400"), ("fail", "ORD-400")):
         assert await asyncio.to_thread(commands._intervene, verb, saga, "x", True, options) == 0
-        output = capsys.readouterr().out
+        output = re.sub("syncpoint sagas .*", "", capsys.readouterr().out)
         assert "reserve in stock" in output and not RAW_NAMES.search(output)
 
 
