@@ -157,13 +157,17 @@ SELECT count(*) AS count,
 """
 
 # The outbox tables that the search path does not lead to, if they are readable and may have rows.
+# pg_relation_size() would wait for a table that a migration has locked.
 OTHER_TABLES = f"""
 SELECT format('%%I.%%I', nspname, relname)
   FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
  WHERE relname = '{TABLE}' AND NOT pg_table_is_visible(pg_class.oid)
    AND relkind IN ('r', 'p') AND relpersistence <> 't' AND NOT relrowsecurity
    AND has_schema_privilege(relnamespace, 'USAGE') AND has_table_privilege(pg_class.oid, 'SELECT')
-   AND (relkind = 'p' OR pg_relation_size(pg_class.oid) > 0)
+   AND CASE WHEN pg_class.oid IN (
+                 SELECT relation FROM pg_locks JOIN pg_database ON pg_database.oid = database
+                  WHERE mode = 'AccessExclusiveLock' AND datname = current_database())
+            THEN false ELSE relkind = 'p' OR pg_relation_size(pg_class.oid) > 0 END
  ORDER BY nspname
 """
 
@@ -389,22 +393,16 @@ class Outbox:
 
         Transactions with another search path write there, and this outbox's relay never reads them.
         """
-        from psycopg import DatabaseError
-
         clock = asyncio.get_running_loop().time
         deadline = clock() + OTHER_TABLE_SEARCH_SECONDS
         parameters = {"participant": self.name}
         found: list[str] = []
-        for (table,) in await fetch_rows(connection, OTHER_TABLES, parameters):
+        for (table,) in await _try_fetch_rows(connection, OTHER_TABLES, parameters):
             if len(found) == MAX_OTHER_TABLES or clock() > deadline:
                 break
-            # The rollback releases the table's lock. A migration may hold or have dropped it.
-            with suppress(DatabaseError):
-                async with connection.transaction(force_rollback=True):
-                    await connection.execute("SET LOCAL lock_timeout = '100ms'")
-                    query = FIRST_ROW_AGE.format(table=table.replace("%", "%%"))
-                    ages = await fetch_rows(connection, query, parameters)
-                    found += [table for (age,) in ages if age > OTHER_TABLE_AGE_SECONDS]
+            query = FIRST_ROW_AGE.format(table=table.replace("%", "%%"))
+            ages = await _try_fetch_rows(connection, query, parameters)
+            found += [table for (age,) in ages if age > OTHER_TABLE_AGE_SECONDS]
         return found
 
     async def _count_first_rows(self, limit: int) -> tuple[int, float]:
@@ -527,6 +525,17 @@ class TopicBacklog(msgspec.Struct, frozen=True):
     rows: int
     first_id: int
     oldest_seconds: float
+
+
+async def _try_fetch_rows(connection: Any, query: str, parameters: dict[str, str]) -> list[Any]:
+    """Like `fetch_rows`, but return no rows if a migration has locked or dropped a table."""
+    from psycopg import DatabaseError
+
+    with suppress(DatabaseError):
+        async with connection.transaction(force_rollback=True):  # releases the tables' locks
+            await connection.execute("SET LOCAL lock_timeout = '100ms'")
+            return await fetch_rows(connection, query, parameters)
+    return []
 
 
 def describe_other_tables(tables: Sequence[str]) -> str:

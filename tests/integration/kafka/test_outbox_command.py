@@ -220,11 +220,27 @@ def test_old_rows_in_a_tenants_outbox_are_named_until_its_relay_runs(
     assert count_reports() == 0
 
 
+def test_locked_outbox_of_a_tenant_blocks_neither_status_nor_relay(
+    database, tenant, broker, topic, tmp_path, capsys
+):
+    config = write_config(tmp_path, database, broker.bootstrap_servers)
+    for url in (database, tenant):
+        asyncio.run(send(Shop(url), topic))
+    query(tenant, f"UPDATE {TABLE} SET created_at = now() - interval '1 hour'")
+    with psycopg.connect(tenant) as migration:
+        migration.execute(f"CREATE SCHEMA alder CREATE TABLE {TABLE} (id int)")
+        migration.commit()
+        migration.execute(f"LOCK alder.{TABLE}")
+        assert outbox(config, "status", "events") == 0
+        assert "birch" in capsys.readouterr().out
+        assert outbox(config, "relay", "events", "--once") == 0
+        assert "Published 2 rows" in capsys.readouterr().out
+        migration.execute("DROP SCHEMA alder CASCADE")
+
+
 async def test_missing_outbox_table_names_the_search_path(database):
     shop = Shop(create_outbox_table(database))
-    with pytest.raises(
-        ConfigurationError, match="schema on the transaction's search_path"
-    ):
+    with pytest.raises(ConfigurationError, match="schema on the transaction's search_path"):
         async with shop.coordinator, shop.coordinator.transaction():
             await (await shop.ledger.connection()).execute("SET LOCAL search_path = birch")
             await shop.events.send("orders", b"chair")
