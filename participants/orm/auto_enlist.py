@@ -62,7 +62,7 @@ from .guard import (
     reject_interrupted,
     reject_twophase,
 )
-from .handover import SessionCheckpoint, apply_settings, hand_over_connection
+from .handover import LocalSettings, SessionCheckpoint, apply_settings, hand_over_connection
 from .interface import (
     SQLDatabase,
     admit,
@@ -91,8 +91,9 @@ _wants_savepoint: WeakSet[Connection] = WeakSet()
 """The connections that sessions with "create_savepoint" have opened outside a transaction."""
 _strict: WeakSet[object] = WeakSet()
 """The participants with `auto_enlist="strict"`."""
-_joining: dict[Connection, TransactionLock] = {}
-"""The connections that `_join_held_connection` is enlisting, and the lock that it holds."""
+_held: dict[Connection, tuple[TransactionLock, LocalSettings]] = {}
+"""The checkout lock and the local settings of each connection that `_join_held_connection` has
+enlisted, until its own next use."""
 _lock = threading.Lock()
 
 
@@ -202,7 +203,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     scope = _require_api(transaction, participant, dialect)
     with scope.lock(database, "checkout"):
         if scope.has_earlier_connections and database not in scope.shared:
-            _join_held_connection(scope, database, dialect)
+            _join_held_connection(scope, database, dialect, pool)
         shared = scope.shared.get(database)
         if shared is None and database.find_connection(transaction) is None:
             admit(transaction)  # or two full pools could deadlock
@@ -230,11 +231,17 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     return ConnectionHandle(shared, check_out=engine.raw_connection)
 
 
-def _join_held_connection(scope: Scope, database: SQLDatabase, dialect: Dialect) -> None:
+def _join_held_connection(
+    scope: Scope, database: SQLDatabase, dialect: Dialect, pool: Pool
+) -> None:
     """Begin the branch on a connection that a joined session holds, under the checkout lock.
 
-    Requests that each hold one connection and wait for another would deadlock a full pool.
+    Requests that each hold one connection and wait for another would deadlock a full pool. But the
+    caller must get the equivalent of a checkout, whose listeners may select a tenant. On MySQL it
+    may also choose an isolation level, which is too late once the branch has begun.
     """
+    if dialect.name != "postgresql" or not all(map(_only_counts, pool.dispatch.checkout)):
+        return
     for session in [guard.session for guard in scope.sessions]:
         for held in (*list_session_connections(session), session.bind):
             if not isinstance(held, Connection) or held.dialect is not dialect:
@@ -246,14 +253,27 @@ def _join_held_connection(scope: Scope, database: SQLDatabase, dialect: Dialect)
                 raise TransactionAborted(reason, retryable=True)
             if held.invalidated or isinstance(proxy := _get_proxy(held), ConnectionHandle):
                 continue
-            _joining[held] = scope.lock(database, "checkout")
-            try:
-                # If it has done more than read, its own next use reports that.
-                with suppress(ConfigurationError):
-                    _join_earlier_connection(scope, database, held, proxy, None)
-                    return
-            finally:
-                del _joining[held]
+            _held[held] = scope.lock(database, "checkout"), ()
+            scope.cleanup.callback(_held.pop, held, None)
+            # If it has done more than read, its own next use reports that.
+            with suppress(ConfigurationError):
+                _join_earlier_connection(scope, database, held, proxy, None, is_held=True)
+                return
+
+
+def _only_counts(listener: object) -> bool:
+    """Return True for the `checkout` listener of OpenTelemetry's pool metrics."""
+    return str(getattr(listener, "__module__", "")).startswith("opentelemetry.")
+
+
+def _resume_held_connection(connection: Connection) -> ConnectionGuard | None:
+    """Restore a connection's local settings, under the checkout lock, and return its guard."""
+    guard = cast("ConnectionGuard | None", guards.get(connection))
+    _, settings = _held.pop(connection, (None, ()))
+    if settings and guard is not None and not guard.is_over:
+        apply_settings(connection, settings)
+        guard.handle.forget_work()
+    return guard
 
 
 def _report_pool_waits(transaction: Transaction) -> Iterator[str]:
@@ -329,9 +349,9 @@ def _on_execute(
 def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard | None:
     """Enlist a connection if its engine's work must join a transaction, and return its guard."""
     known: ConnectionGuard | None = guards.get(connection)  # type: ignore[assignment]
-    if _joining and (checkout := _joining.get(connection)) is not None:
-        with checkout:  # its guard exists before its local settings are restored
-            known = cast("ConnectionGuard | None", guards.get(connection))
+    if _held and (held := _held.get(connection)) is not None:
+        with held[0]:  # its guard exists before its local settings are known
+            known = _resume_held_connection(connection)
     found = None
     if _may_join(known):
         reject_interrupted(connection)
@@ -350,7 +370,7 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
         return _set_enlist_mode(ConnectionGuard(scope, connection, proxy), database)
     with scope.lock(database, "checkout"):
         if connection in guards:  # a checkout in another task or thread has enlisted it
-            return cast(ConnectionGuard, guards[connection])
+            return _resume_held_connection(connection)
         return _join_earlier_connection(scope, database, connection, proxy, lock)
 
 
@@ -381,11 +401,18 @@ def _begin_lent(scope: Scope, shared: SharedConnection, lock: Any) -> None:
 
 
 def _join_earlier_connection(
-    scope: Scope, database: SQLDatabase, connection: Connection, proxy: Any, lock: Any
+    scope: Scope,
+    database: SQLDatabase,
+    connection: Connection,
+    proxy: Any,
+    lock: Any,
+    *,
+    is_held: bool = False,
 ) -> ConnectionGuard:
     """Enlist a connection that was checked out before the transaction, and may have read.
 
-    The caller holds the checkout lock, so that no other work precedes the local settings.
+    The caller holds the checkout lock, so that no other work precedes the local settings. If it
+    `is_held` for other work, they wait for its own next use, since that work does not expect them.
     """
     sqlalchemy_compat.replace_proxy(connection, proxy)
     reject_autocommit(is_autocommit(connection))
@@ -414,7 +441,10 @@ def _join_earlier_connection(
             with suppress(DBAPIError):  # must not hide the reason for the failure
                 apply_settings(connection, settings)
         raise
-    apply_settings(connection, settings)
+    if is_held:
+        _held[connection] = scope.lock(database, "checkout"), settings
+    else:
+        apply_settings(connection, settings)
     guard.has_session = checkpoint is not None
     guard.handle.forget_work()  # it has only read
     if database.participant not in _strict:

@@ -11,7 +11,7 @@ from contextvars import copy_context
 from functools import partial
 
 import pytest
-from sqlalchemy import exc, insert, text
+from sqlalchemy import event, exc, insert, text
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
@@ -24,6 +24,9 @@ from tests.support.waiting import until, until_blocking
 
 both_modes = pytest.mark.parametrize("mode", [True, "strict"])
 each_kind = on("psycopg", "psycopg_async", "pymysql", "asyncmy")
+POSTGRES_DRIVERS = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
+on_postgres = on("psycopg", "psycopg_async", among=POSTGRES_DRIVERS)
+with_psycopg = on("psycopg", "psycopg_async", among=["psycopg", "psycopg_async"])
 FIX = "all connections of the engine of notes are in use.*use that session first"
 INSERT = "INSERT INTO note VALUES ({}, '')"
 
@@ -57,9 +60,9 @@ def write_like_outbox(app, key):
 
 def list_writers(app):
     writers = [write_with_helper, write_with_session]
-    if app.is_mysql or app.engine.driver == "psycopg":  # the others cannot mix with psycopg
+    if app.engine.driver == "psycopg":  # the others cannot mix with psycopg
         writers.append(write_with_connection)
-    return writers if app.is_mysql else [*writers, write_like_outbox]
+    return [*writers, write_like_outbox]
 
 
 async def serve(app, endpoint, dependency=count, **options):
@@ -73,7 +76,7 @@ async def serve(app, endpoint, dependency=count, **options):
     return await app.outside(request)
 
 
-@on("psycopg", "psycopg_async", "asyncpg", "pymysql", "asyncmy")
+@on("psycopg", "psycopg_async", "asyncpg", among=POSTGRES_DRIVERS)
 @both_modes
 async def test_other_work_uses_the_connection_of_a_joined_session(make, mode):
     app = await make(auto_enlist=mode)
@@ -92,7 +95,7 @@ async def test_other_work_uses_the_connection_of_a_joined_session(make, mode):
         assert app.stored == list(range(2 * index + 2))
 
 
-@each_kind
+@on_postgres
 @both_modes
 async def test_helper_uses_the_connection_to_which_a_joined_session_is_bound(make, mode):
     app = await make(auto_enlist=mode)
@@ -110,7 +113,7 @@ async def test_helper_uses_the_connection_to_which_a_joined_session_is_bound(mak
     assert app.stored == [1, 2]
 
 
-@each_kind
+@on_postgres
 async def test_strict_session_discards_its_unsent_changes_after_a_helper_wrote(make):
     app = await make(auto_enlist="strict")
 
@@ -123,7 +126,7 @@ async def test_strict_session_discards_its_unsent_changes_after_a_helper_wrote(m
     assert app.stored == [2]
 
 
-@on("psycopg", "psycopg_async", among=["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
+@on_postgres
 async def test_helper_chooses_the_isolation_level_of_a_held_connection(app):
     def endpoint(session):
         session.add(Note(id=1))
@@ -133,8 +136,61 @@ async def test_helper_chooses_the_isolation_level_of_a_held_connection(app):
     assert await serve(app, endpoint) == "serializable"
 
 
-@on("psycopg", "psycopg_async", among=["psycopg", "psycopg_async"])
-@pytest.mark.parametrize("pause", ["hand_over_connection", "apply_settings"])
+@on("pymysql", "asyncmy", among=["pymysql", "aiomysql", "asyncmy"])
+async def test_helper_chooses_the_isolation_level_on_mysql(make):
+    app = await make(auto_enlist="strict", pool_size=2)
+
+    def endpoint(session):
+        session.add(Note(id=1))
+        with app.engine.execution_options(isolation_level="SERIALIZABLE").connect() as connection:
+            level = connection.get_isolation_level()
+        session.commit()
+        return level
+
+    assert await serve(app, endpoint) == "SERIALIZABLE" and app.stored == [1]
+
+
+@on_postgres
+@pytest.mark.parametrize(
+    ("module", "expected"), [("shop", "b"), ("opentelemetry.instrumentation.sqlalchemy", "a")]
+)
+async def test_helper_runs_checkout_listeners_unless_they_are_for_metrics(make, module, expected):
+    app = await make(auto_enlist="strict", pool_size=2)
+    tenants = ["b", "a"]
+
+    def select_tenant(_, entry, __):
+        entry.info["tenant"] = tenants.pop()
+
+    def endpoint(session):
+        session.add(Note(id=1))
+        with app.engine.connect() as connection:
+            return connection.info["tenant"]
+
+    select_tenant.__module__ = module
+    event.listen(app.engine, "checkout", select_tenant)
+    assert await serve(app, endpoint) == expected
+
+
+@on_postgres
+@both_modes
+async def test_local_settings_of_a_held_connection_wait_for_its_session(make, mode):
+    app = await make(auto_enlist=mode)
+    paths = []
+
+    def endpoint(session):
+        session.add(Note(id=1))
+        with app.sessions() as helper:
+            paths.append(helper.scalar(text("SHOW search_path")))
+        paths.append(session.scalar(text("SHOW search_path")))
+        session.commit()
+
+    set_tenant = text("SET LOCAL search_path = a, public")
+    await serve(app, endpoint, lambda session: session.execute(set_tenant))
+    assert paths == ['"$user", public', "a, public"] and app.stored == [1]
+
+
+@with_psycopg
+@pytest.mark.parametrize("pause", ["hand_over_connection", "begin_guarded"])
 async def test_session_waits_while_a_concurrent_helper_enlists_its_connection(
     make, monkeypatch, pause
 ):
@@ -173,16 +229,13 @@ async def test_session_waits_while_a_concurrent_helper_enlists_its_connection(
     assert app.stored == [1, 2] and steps.count("helper") == 1
 
 
-@each_kind
+@with_psycopg
 async def test_lost_held_connection_aborts_as_retryable(make):
     app = await make(auto_enlist="strict")
 
     def lose_connection(session):
-        if app.is_mysql:
-            app.query(f"KILL {session.scalar(text('SELECT connection_id()'))}")
-        else:
-            pid = session.scalar(text("SELECT pg_backend_pid()"))
-            app.query(f"SELECT pg_terminate_backend({pid}, 10000)")
+        pid = session.scalar(text("SELECT pg_backend_pid()"))
+        app.query(f"SELECT pg_terminate_backend({pid}, 10000)")
 
     def endpoint(session):
         session.add(Note(id=1))
