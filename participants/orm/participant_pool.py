@@ -7,8 +7,8 @@ The server may have room for only one of the pools. So when a pool and its copie
 the engine's limit, each closes an idle connection of another before it opens one. If none is idle,
 it exceeds the limit, because waiting could deadlock.
 
-Under steady load on both pools, that would cost a login for most checkouts. So the rate of these
-evictions is limited, until the server refuses a login.
+Under steady load on both pools, that costs a login for most checkouts, so they warn. They cannot
+keep more connections instead: the server might then refuse another process.
 """
 
 from __future__ import annotations
@@ -27,15 +27,14 @@ from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
 
 from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.posix import get_start_time, register_at_fork
-from syncpoint.coordinator.runtime.retry import is_resource_exhaustion
 
 from . import sqlalchemy_compat
 from .shared_connection import DISCARD_IF_CHANGED, get_own_pool
 
 logger = logging.getLogger("syncpoint.transactional")
 
-MAX_EVICTIONS_PER_CONNECTION = 4
-"""In `EVICTION_PERIOD`, which lets a few bursts move all connections from one pool to another."""
+WARNING_EVICTIONS_PER_CONNECTION = 4
+"""In `EVICTION_PERIOD`. A few bursts may move all connections between pools without a warning."""
 EVICTION_PERIOD = 60.0
 _SAVED_INFO = "syncpoint.saved_info"
 
@@ -154,7 +153,7 @@ def _share_limit(pool: QueuePool, original: QueuePool, participant: str) -> None
     if pool not in _limited_pools:
         shared = _limited_pools.get(original) or _SharedLimit(original, participant)
         _limited_pools[pool] = shared
-        sqlalchemy_compat.wrap_connect(pool, partial(shared.connect, pool, original))
+        sqlalchemy_compat.call_before_connect(pool, partial(shared.make_room, pool, original))
         # Otherwise the pools would keep closing each other's connections, even under light load.
         sqlalchemy_compat.prefer_open_connections(pool)
 
@@ -165,32 +164,12 @@ class _SharedLimit:
     def __init__(self, original: QueuePool, participant: str) -> None:
         self._participant = participant
         self._limit = original.size() + max(sqlalchemy_compat.get_max_overflow(original), 0)
-        self._evictions: deque[float] = deque(maxlen=MAX_EVICTIONS_PER_CONNECTION * self._limit)
+        self._evictions: deque[float] = deque(maxlen=WARNING_EVICTIONS_PER_CONNECTION * self._limit)
         """The times at which the pools last closed each other's connections."""
-        self._was_refused = False
         self._has_warned = False
 
-    def connect(self, pool: QueuePool, original: QueuePool, create: Callable[[], Any]) -> Any:
-        """Open a connection for `pool` with `create`, after making room for it."""
-        self._evict(pool, original)
-        try:
-            return create()
-        except Exception as error:
-            if not (is_resource_exhaustion(error) or "max_user_connections" in str(error)):
-                raise
-            self._was_refused = True
-            if not self._evict(pool, original):
-                raise
-        while self._evict(pool, original):  # other processes need room too
-            pass
-        return create()
-
-    def _evict(self, pool: QueuePool, original: QueuePool) -> bool:
-        """Close an idle connection of another pool if the one that `pool` opens exceeds the limit.
-
-        Returns:
-            True if a connection was closed.
-        """
+    def make_room(self, pool: QueuePool, original: QueuePool) -> None:
+        """Close another pool's idle connection if the one that `pool` opens exceeds the limit."""
         with _lock:
             copies = [each._pool for each in _open_pools if each.engine.pool is original]
             counts = {
@@ -199,22 +178,18 @@ class _SharedLimit:
                 if isinstance(each, QueuePool)
             }
             if pool not in counts or sum(counts.values()) <= self._limit:
-                return False
+                return
             del counts[pool]
-            is_frequent = self._evicts_frequently
-            warns = is_frequent and not self._has_warned
+            others = sorted(counts, key=counts.__getitem__, reverse=True)
+            idle = map(sqlalchemy_compat.take_idle_connection, others)
+            if (entry := next(filter(None, idle), None)) is None:
+                return
+            self._evictions.append(monotonic())
+            warns = self._evicts_frequently and not self._has_warned
             self._has_warned |= warns
-            entry = None
-            if self._was_refused or not is_frequent:
-                others = sorted(counts, key=counts.__getitem__, reverse=True)
-                idle = map(sqlalchemy_compat.take_idle_connection, others)
-                if (entry := next(filter(None, idle), None)) is not None:
-                    self._evictions.append(monotonic())
+        sqlalchemy_compat.close_idle_connection(entry)
         if warns:
             self._warn()
-        if entry is not None:
-            sqlalchemy_compat.close_idle_connection(entry)
-        return entry is not None
 
     @property
     def _evicts_frequently(self) -> bool:
@@ -224,14 +199,14 @@ class _SharedLimit:
     def _warn(self) -> None:
         message = (
             "the engine of {participant} and the participant's pool keep closing each other's "
-            "connections to share a limit of {limit}, so they will exceed it unless the server "
-            "refuses a login. Fix: raise max_overflow of the engine, and max_connections with it, "
-            "or use auto_enlist, which needs only one pool"
+            "connections to share a limit of {limit}, so many requests wait for a login. Fix: add "
+            "pool_size to max_overflow of the engine, and allow for that in max_connections; or "
+            "use auto_enlist, which needs only one pool"
         )
         emit(
             logger,
             logging.WARNING,
-            "pool-limit-exceeded",
+            "pools-reconnecting",
             message,
             participant=self._participant,
             limit=self._limit,

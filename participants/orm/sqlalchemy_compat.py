@@ -309,15 +309,16 @@ def is_exhausted(pool: Pool) -> bool:
     return 0 <= pool._max_overflow <= pool.overflow() and pool.checkedin() == 0
 
 
-def wrap_connect(pool: Pool, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
-    """Make this pool, but no copy of it, pass the function that opens a connection to `wrapper`.
+def call_before_connect(pool: Pool, function: Callable[[], None]) -> None:
+    """Call a function before this pool, but no copy of it, opens a connection.
 
     The only public event at that time, `do_connect`, does not fire for an engine with a `creator`.
     """
     create = pool._invoke_creator
 
     def connect(entry: ConnectionPoolEntry) -> Any:
-        return wrapper(partial(create, entry))
+        function()
+        return create(entry)
 
     vars(pool)["_invoke_creator"] = connect
 

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 import subprocess
 import sys
 import threading
 from contextlib import AsyncExitStack
 from contextvars import ContextVar
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from sqlalchemy import create_engine, event, make_url, text
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only, greenlet_spawn
 
@@ -52,14 +50,13 @@ print(engine.connect().scalar(text("SELECT 'open'")))
 class Shop:
     """Page views on an engine's own pool, and orders on two participants with that engine."""
 
-    def __init__(self, server, driver, *, has_creator=False, user=None, **options):
+    def __init__(self, server, driver, *, has_creator=False, **options):
         self.server = server
         self.is_mysql = "my" in driver
         self.is_async = driver in ASYNC_DRIVERS
         self.backends = set()
         """The server's ids of all connections that views and orders have used."""
         url = server.engine_url(driver) if self.is_mysql else sqlalchemy_url(server, driver)
-        url = make_url(url).set(username=user)
         create = create_async_engine if self.is_async else create_engine
         if has_creator and self.is_async:
             options["async_creator"] = self._connect_async
@@ -117,11 +114,7 @@ class Shop:
     def count_open(self):
         """Count the used connections that the server still has."""
         if self.is_mysql:
-            return len(
-                self.backends.intersection(
-                    pid for (pid, *_) in self.server.query("SHOW PROCESSLIST")
-                )
-            )
+            return len(self.backends.intersection(self.server.sessions()))
         rows = query(self.server, "SELECT pid FROM pg_stat_activity")
         return len(self.backends.intersection(pid for (pid,) in rows))
 
@@ -160,17 +153,14 @@ def clock(monkeypatch):
 
 
 @every_driver
-async def test_pools_in_steady_use_keep_their_connections_and_warn_once(open_shop, clock, caplog):
+async def test_pools_in_steady_use_keep_the_limit_and_warn_once(open_shop, clock, caplog):
     shop = await open_shop()
-    await alternate_bursts(shop, 3)
-    known = set(shop.backends)
-    clock.now += participant_pool.EVICTION_PERIOD
-    await alternate_bursts(shop, 3)
-    assert shop.backends == known
+    await alternate_bursts(shop, 5)
+    await until(lambda: shop.count_open() <= LIMIT)
     [warning] = [
-        each for each in caplog.records if getattr(each, "what", "") == "pool-limit-exceeded"
+        each for each in caplog.records if getattr(each, "what", "") == "pools-reconnecting"
     ]
-    assert "raise max_overflow" in warning.getMessage()
+    assert "max_overflow" in warning.getMessage()
 
 
 @both_apis
@@ -181,46 +171,6 @@ async def test_occasional_bursts_keep_sharing_the_limit(open_shop, clock, caplog
         clock.now += participant_pool.EVICTION_PERIOD
     await until(lambda: shop.count_open() <= LIMIT)
     assert "max_overflow" not in caplog.text
-
-
-@pytest.mark.parametrize("driver", ["psycopg", "asyncpg", "pymysql", "asyncmy"])
-async def test_pools_return_to_the_limit_when_the_server_refuses_a_login(
-    open_shop, clock, server, driver
-):
-    user = f"limited_{secrets.token_hex(4)}"
-    if "my" in driver:
-        run = server.query
-        run(
-            f"CREATE USER {user} IDENTIFIED BY %s WITH MAX_USER_CONNECTIONS 99",
-            [server.server.password],
-        )
-        run(f"GRANT ALL ON {server.name}.* TO {user}")
-        run(f"/*!80000 GRANT XA_RECOVER_ADMIN ON *.* TO {user} */ /*M! DO 0 */")
-        set_limit = f"ALTER USER {user} WITH MAX_USER_CONNECTIONS"
-    else:
-        run = partial(query, server)
-        run(f"CREATE ROLE {user} LOGIN PASSWORD '{make_url(server).password}'")
-        set_limit = f"ALTER ROLE {user} CONNECTION LIMIT"
-    shop = await open_shop(user=user)
-    attempts = []
-    ordering = ContextVar("ordering")
-
-    def refuse_until_pools_give_way(*_):
-        """Set the limit for each login, since the number of recovery's connections varies."""
-        if ordering.get(False):
-            if attempts:
-                until_blocking(lambda: shop.count_open() < LIMIT)
-            run(f"{set_limit} {99 if attempts else 1}")
-            attempts.append(shop.count_open())
-
-    event.listen(shop.engine, "do_connect", refuse_until_pools_give_way)
-    await alternate_bursts(shop, 3)
-    await until(lambda: shop.count_open() == 2 * LIMIT)
-    token = ordering.set(True)
-    await shop.order(service=1)
-    ordering.reset(token)
-    assert attempts == [2 * LIMIT, LIMIT - 1]
-    await check_bursts(shop)
 
 
 @every_driver
