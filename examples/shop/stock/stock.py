@@ -24,7 +24,7 @@ coordinator = Coordinator(
     cluster="shop",
     participants=[stock] if events is None else [stock, events],
 )
-sagas = Sagas(coordinator, service="stock", exhausted="park")
+sagas = Sagas(coordinator, service="stock", attempts=20, exhausted="park")
 
 
 @asynccontextmanager
