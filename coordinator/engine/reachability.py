@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 from contextvars import Context
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
+from ..runtime.temporary_errors import is_at_connection_limit
 from .read_only import PROBE_INTERVAL
 
 if TYPE_CHECKING:
@@ -70,8 +71,13 @@ class ReachabilityMonitor:
                     await participant._probe_login()
                 else:
                     await participant.recover()
-        except Exception:  # the step or the sweep has logged the cause
-            return False
+        except Exception as error:  # the step or the sweep has logged the cause
+            # At a connection limit, steps take turns on the connections that are open.
+            return (
+                is_at_connection_limit(error)
+                and isinstance(participant, ConnectionHolder)
+                and participant._has_connection()
+            )
         return True
 
 
@@ -81,3 +87,11 @@ class LoginProbe(Protocol):
 
     async def _probe_login(self) -> None:
         """Run a statement on a new connection, and close it. May raise any exception."""
+
+
+@runtime_checkable
+class ConnectionHolder(Protocol):
+    """A participant that keeps connections open between transactions."""
+
+    def _has_connection(self) -> bool:
+        """Return whether a connection for transactions is open, either idle or in use."""

@@ -48,7 +48,7 @@ from typing import Any, Literal
 from ..model import Branch, TransactionId, Xid
 from ..passwords import mask_passwords
 from ..sanitize import dump_safe_json, escape_text, get_error_message
-from .frames import get_package
+from .frames import get_package, is_syncpoint_frame, is_user_frame
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
@@ -232,6 +232,25 @@ def format_traceback_locations(error: BaseException) -> str:
             places[1:-1] = ["..."]
         locations += places
     return " > ".join(locations)
+
+
+def format_user_locations(error: BaseException, module: str) -> str:
+    """Format the application's locations in an exception's traceback, and the last location.
+
+    The package of `module` belongs to the application even if it is installed like a library.
+    """
+    package = module.partition(".")[0]
+    entries = list(traceback.walk_tb(error.__traceback__))
+    own = [
+        (frame, line)
+        for frame, line in entries[:-1]
+        if is_user_frame(frame) or (get_package(frame) == package and not is_syncpoint_frame(frame))
+    ]
+    places = (
+        f"{frame.f_code.co_filename}:{line} {frame.f_code.co_name}"
+        for frame, line in own + entries[-1:]
+    )
+    return " > ".join(place for place, _ in groupby(places))  # a recursion is listed once
 
 
 _handler: logging.Handler | None = None

@@ -84,6 +84,15 @@ _SQLSTATES = {
     "58030": FaultKind.INTERRUPTION,  # io_error
 }
 """By SQLSTATE, or else by its class."""
+_AWAITED_INTERRUPTIONS = ("25P03", "25P04", "53200", "55P03", "57014")
+"""Timeouts and a lack of memory. The other interruptions can recur at every attempt."""
+_CONNECTION_LIMIT_SQLSTATE = "53300"
+_CONNECTION_LIMIT = re.compile(
+    "too many (clients|connections)|remaining connection slots|no more connections allowed"
+    "|max_user_connections",
+    re.IGNORECASE,
+)
+"""libpq reports no SQLSTATE for a failed login."""
 _STALE_PLAN_FUNCTION = "RevalidateCachedQuery"
 """The PostgreSQL function that rejects a prepared statement after its tables were altered. The
 SQLSTATE alone is too broad: it covers every unsupported feature.
@@ -180,6 +189,8 @@ _MISTAKE_CLASS_NAMES = {
 _REJECTION = re.compile(
     "authentication failed|no password supplied|pg_hba.conf|does not exist|permission denied for"
     "|not permitted to log in|does not support SSL|rejected SSL upgrade"  # PostgreSQL
+    "|FATAL: +(invalid value for parameter|unrecognized configuration parameter)"
+    "|no such (database|user)"  # pgbouncer
     "|Access denied for|Unknown database|not allowed to connect|insecure transport"  # MySQL
     "|certificate verify failed|does not match host name|alert (.*certificate|unknown ca)"
     "|number of parameters"
@@ -223,6 +234,24 @@ def is_temporary_in_postgresql(error: BaseException) -> bool:
     if not _is_postgresql_error(error):
         return False
     return bool(_classify_postgresql_error(error) & RETRIED_IN_PARTICIPANTS)
+
+
+def is_lasting_in_postgresql(error: BaseException) -> bool:
+    """Return whether an error that a participant would retry must still use up a limited attempt.
+
+    Examples are a rejected login, and SQLSTATE 55000 for a table without a replica identity.
+    """
+    retried = list(filter(is_temporary_in_postgresql, walk_causes(error)))
+    return bool(retried) and all(map(_may_last, retried))
+
+
+def is_at_connection_limit(error: BaseException) -> bool:
+    """Return whether a database has refused a login because it has too many connections."""
+    return any(
+        get_sqlstate(cause) == _CONNECTION_LIMIT_SQLSTATE
+        or _CONNECTION_LIMIT.search(get_error_message(cause))
+        for cause in filter(is_driver_error, walk_causes(error))
+    )
 
 
 def is_network_error(error: BaseException) -> bool:
@@ -307,7 +336,7 @@ def _classify_mysql_error(error: BaseException) -> FaultKind:
 def _classify_postgresql_error(error: BaseException) -> FaultKind:
     if is_stale_plan_error(error):
         return FaultKind.ABORT
-    if _is_panic(error):  # as for a full WAL disk, possibly after the commit record was written
+    if _has_severity(error, "PANIC"):  # as for a full WAL disk, possibly after the commit
         return FaultKind.DISCONNECT
     if sqlstate := get_sqlstate(error):
         return classify_sqlstate(sqlstate)
@@ -322,11 +351,18 @@ def _classify_postgresql_error(error: BaseException) -> FaultKind:
     return FaultKind.NONE
 
 
-def _is_panic(error: BaseException) -> bool:
-    return "PANIC" in (
-        getattr(getattr(error, "diag", None), "severity_nonlocalized", None),
-        getattr(error, "severity_en", None),  # asyncpg
-    )
+def _may_last(error: BaseException) -> bool:
+    fault = _classify_postgresql_error(error)
+    if fault is FaultKind.INTERRUPTION and not _has_severity(error, "FATAL"):
+        return get_sqlstate(error) not in _AWAITED_INTERRUPTIONS
+    # With FATAL, the server or a pooler has refused or ended the connection.
+    return fault in (FaultKind.DISCONNECT | FaultKind.INTERRUPTION) and is_permanent(error)
+
+
+def _has_severity(error: BaseException, severity: str) -> bool:
+    diagnostics = getattr(error, "diag", error)  # asyncpg keeps them in the error
+    names = "severity_nonlocalized", "severity_en", "severity"  # a pooler sends only the last
+    return any(getattr(diagnostics, name, None) == severity for name in names)
 
 
 def _is_postgresql_error(error: BaseException) -> bool:

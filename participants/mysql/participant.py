@@ -464,6 +464,12 @@ class MySQL:
     async def _probe_login(self) -> None:
         await self._require_open().database.probe_login()
 
+    def _has_connection(self) -> bool:
+        return self._database is not None and (
+            self._database.pool.has_idle
+            or any(branch.session is not None for branch in self._branches.by_id.values())
+        )
+
     async def _open_reader(self, *, blocking: bool) -> MySQLReader:
         database = self._require_open().database
         reader = MySQLReader(self._orm_database, database, self._log, blocking=blocking)

@@ -74,6 +74,11 @@ class SessionPool:
         finally:
             self.release(None)
 
+    @property
+    def has_idle(self) -> bool:
+        """True if an unused session is open."""
+        return bool(self._idle)
+
     def _take_idle(self, blocking: bool) -> ServerSession | None:
         for session in reversed(self._idle):
             if isinstance(session, BlockingServerSession) == blocking:

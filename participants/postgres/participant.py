@@ -660,6 +660,12 @@ class PostgreSQL(OutageProbe):
             reader = await stack.enter_async_context(open_read_only(self._factory))
             await reader.end()
 
+    def _has_connection(self) -> bool:
+        manager = self._manager
+        return manager is not None and (
+            manager.pool.has_connection or any(each.backend for each in manager.branches.values())
+        )
+
     async def _was_read_only(self, since: float, transaction: TransactionId | None) -> bool:
         return await self._require_open().was_read_only(since, transaction)
 

@@ -236,11 +236,13 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
 class CallDeferred(msgspec.Struct, frozen=True, gc=False):
     """A `CallStep` failed for lack of threads, files, memory or connections.
 
-    The step is called again, and nothing is written to the journal.
+    The step is called again, and nothing is written to the journal. `participants` is as in
+    `CallCompleted`.
     """
 
     step: StepId
     operation: OperationKind
+    participants: frozenset[str] | None = None
 
 
 class CallWaiting(msgspec.Struct, frozen=True, gc=False):

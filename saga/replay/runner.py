@@ -30,7 +30,7 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 from syncpoint.coordinator.runtime import asyncio_compat
-from syncpoint.coordinator.runtime.log_setup import format_traceback_locations
+from syncpoint.coordinator.runtime.log_setup import format_user_locations
 from syncpoint.coordinator.runtime.retry import ResourceExhausted, is_resource_exhaustion
 from syncpoint.coordinator.transaction import unawaited
 from syncpoint.coordinator.values.errors import CodecError, UnknownToThisCode
@@ -263,7 +263,7 @@ class FunctionRunner(DeterministicLoop):
 
     def _to_outcome(self, error: BaseException) -> FunctionRaised:
         """Classify the exception that ended the function, and capture its traceback."""
-        place = format_traceback_locations(error)
+        place = format_user_locations(error, self._saga.function.__module__ or "")
         fields = {"error": type(error).__name__, "place": place}
         message = "its function raised {error} at {place}"
         log_saga(logging.INFO, "raised", self.saga_id, self._run_id, message, **fields)

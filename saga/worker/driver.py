@@ -98,6 +98,7 @@ from ..core.model import (
 from ..core.protocol import SagaPhase, SagaStateMachine
 from ..definition.saga import SagaFunction
 from ..journal import codec
+from ..journal.relatives import get_parent_link
 from ..journal.store import append_events, is_called_child, read_entries, wake_parent
 from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
@@ -107,6 +108,7 @@ from .child_sagas.children import ChildSupervisor
 from .clock import CancellableTimer
 from .concurrency.admission import Admission
 from .evictable_function import EvictableFunction
+from .park_logging import log_parked
 from .stats import SagaRecorder
 from .steps.executor import StepUnavailable
 from .steps.older_readers import OldReaderGuardWriter
@@ -169,6 +171,8 @@ class SagaDriver:
         self._context = context
         self._function: EvictableFunction | None = None
         self._has_reported_bug = False
+        self._reported_entry = -1
+        """The number of the last entry whose parks were logged. A poll may post it again."""
         self._events: deque[SagaInput] = deque()
         self._is_posting = False
         self._tasks: set[asyncio.Future[Any]] = set()
@@ -408,6 +412,9 @@ class SagaDriver:
         self._stats.observe(event)
         if isinstance(event, EntryRecorded) and event.entry.token == self.token:
             self._report_undeclared_error(event.entry)
+            if event.number > self._reported_entry:
+                self._reported_entry = event.number
+                self._report_parks(event.entry)
             if CancellationRaised in map(type, event.entry.events):
                 message = (
                     "{function} was cancelled or timed out during a step that ran to its end, and "
@@ -450,6 +457,17 @@ class SagaDriver:
                 if not isinstance(queued, CallCompleted | CallDeferred | CallWaiting | CallAdmitted)
                 and not (isinstance(queued, ChildReported) and queued.record.step == step)
             )
+
+    def _report_parks(self, entry: JournalEntry) -> None:
+        """Log the parks in an entry that this driver wrote, so not again after a takeover."""
+        for event in entry.events:
+            if not isinstance(event, SagaParked):
+                continue
+            if event.step is not None:
+                if (step := self.machine.journal_state.steps.get(event.step)) is not None:
+                    log_parked(self._host, self._start, step)
+            elif not self._has_reported_bug or get_parent_link(SagaRun(self._start)):
+                log_parked(self._host, self._start)  # the record of a bug names no root
 
     def _report_undeclared_error(self, entry: JournalEntry) -> None:
         """Report a bug when its effect is recorded, so not at every replay."""
@@ -825,9 +843,9 @@ class SagaDriver:
             self.admissions.pop(step, None)
         failpoint.reach("call:after", self)
         self._failing.pop(step, None)
+        if completion.participants is not None:
+            self._failing[step] = completion.participants
         if isinstance(completion, CallCompleted):
-            if completion.participants is not None:
-                self._failing[step] = completion.participants
             held = self._guard_writer.held
             # An application that shuts down may already have closed what the call needs.
             if self._is_draining or (held is not None and held.is_awaited):

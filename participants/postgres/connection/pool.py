@@ -135,6 +135,11 @@ class PostgresPool:
         return bool(self._idle) and self._free_slots > 0 and not self._slot_queue.waiters
 
     @property
+    def has_connection(self) -> bool:
+        """True if a connection is idle or in use."""
+        return self._count_connected() > 0
+
+    @property
     def is_exhausted(self) -> bool:
         """True if `size` connections are in use. Those that are still being opened do not count."""
         return not self._free_slots and not self._connection_waiters

@@ -37,6 +37,7 @@ from ...log_records import log_saga
 from ...registry import SagaRegistry
 from ..driver import PARKED_REASON
 from ..ownership import Crashes, explain_newer_step, find_crashes, find_owner
+from ..park_logging import log_parked
 from ..polling import EVENT_POLL_INTERVAL, run_in_batches
 from .takeover_rules import Takeover, decide_takeover
 from .watch_list import Block
@@ -283,6 +284,8 @@ class SagaTakeovers:
         # Without the note, the park would count as progress and clear the crashes.
         events = TakeoverNoted(self._engine.member, "closed"), SagaParked(reason)
         if state.parked or await self._append(saga.start.run, saga.entries, *events):
+            if not state.parked:
+                log_parked(self._host, saga.start)
             length = saga.entries + (not state.parked)
             self._host.mark_blocked(
                 saga.start.saga, saga.start.run, length, f"it is parked, {reason}"

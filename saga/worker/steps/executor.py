@@ -36,7 +36,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.runtime.log_setup import format_traceback_locations, retry_level
+from syncpoint.coordinator.runtime.log_setup import format_user_locations, retry_level
 from syncpoint.coordinator.runtime.outages import mark_participant_outage, used_participants
 from syncpoint.coordinator.runtime.retry import exponential_delay, is_resource_exhaustion
 from syncpoint.coordinator.runtime.temporary_errors import (
@@ -45,7 +45,9 @@ from syncpoint.coordinator.runtime.temporary_errors import (
     classify,
     find_read_only_errors,
     get_recorded_fault,
+    is_at_connection_limit,
     is_database_conflict,
+    is_lasting_in_postgresql,
     is_network_error,
     is_rejected_connection,
 )
@@ -258,7 +260,7 @@ class StepExecutor:
             if is_resource_exhaustion(error) and (
                 call.failures < MAX_SHORTAGE_RETRIES or call.operation is OperationKind.COMPENSATION
             ):
-                return CallDeferred(call.started.step, call.operation)
+                return await self._defer(call, error, frozenset(used))
             kind = classify_error(error)
             is_misconfigured = (
                 kind is ErrorKind.CONFIGURATION and call.operation is OperationKind.STEP
@@ -307,6 +309,17 @@ class StepExecutor:
                 participants=participants,
             )
 
+    async def _defer(
+        self, call: CallStep, error: BaseException, used: frozenset[str]
+    ) -> CallDeferred:
+        """Report a resource shortage. If it is of database connections, a peer may have some."""
+        participants = None
+        if is_at_connection_limit(error):
+            participants = await self._find_needed_participants(
+                call, error, used, is_condition=True
+            )
+        return CallDeferred(call.started.step, call.operation, participants)
+
     async def _explain_stall(self, run: RunId, call: CallStep, monitored: MonitoredCall) -> str:
         """Return why a call that ran out of time must not be repeated, or an empty string."""
         host = self._host
@@ -338,7 +351,9 @@ class StepExecutor:
 
     def report_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
         """Log a failed attempt, and pass it to the retry observer if there is one."""
-        log_step_failure(self._host.get_saga_id(run), run, call, error)
+        step = self._registry.steps.get(call.started.name)
+        module = "" if step is None else _get_function(call, step).function.__module__
+        log_step_failure(self._host.get_saga_id(run), run, call, error, module or "")
         if (observer := self.find_observer()) is not None:
             observer.on_failure(run, call, error)
 
@@ -537,13 +552,18 @@ class StepExecutor:
         is_transactional = call.started.kind.mode is StepMode.TRANSACTIONAL
         if not is_transactional:
             engine.read_only.note_error(error, engine.participants)
-        if FaultKind.ABORT in faults or any(
+        if FaultKind.ABORT in faults:
+            return True
+        has_limit = has_attempt_limit(call, step._options)
+        if has_limit and is_lasting_in_postgresql(error):
+            return False
+        if any(
             participant.barriers.is_outage(error)
             for participant in participants
             if isinstance(participant, BarrierProvider)
         ):
             return True
-        if has_attempt_limit(call, step._options):
+        if has_limit:
             return False
         if faults & RETRIED_BY_STEPS or (is_transactional and FaultKind.REFUSAL in faults):
             return True
@@ -596,7 +616,9 @@ def _jitter_factor(run: RunId, call: CallStep, failures: int) -> float:
     return Random(f"{run} {call.started.step} {call.operation} {failures}").uniform(0.5, 1)
 
 
-def log_step_failure(saga: str, run: RunId, call: CallStep, error: BaseException) -> None:
+def log_step_failure(
+    saga: str, run: RunId, call: CallStep, error: BaseException, module: str
+) -> None:
     """Log a failed attempt without the exception's message, which may contain user data."""
     message = "the {operation} of {step} raised {error}, failure number {failures}, at {place}"
     fields = {
@@ -604,7 +626,7 @@ def log_step_failure(saga: str, run: RunId, call: CallStep, error: BaseException
         "step": call.started.name,
         "error": type(error).__name__,
         "failures": call.failures + 1,
-        "place": format_traceback_locations(error),
+        "place": format_user_locations(error, module),
     }
     log_saga(retry_level(call.failures + 1), "failed", saga, run, message, **fields)
 

@@ -16,6 +16,7 @@ import sqlalchemy.exc
 from syncpoint import Coordinator, OutcomeUnknown, SagaCompensated, Sagas, TransactionAborted
 from syncpoint.adapter import TransactionId
 from syncpoint.coordinator.runtime.outages import mark_service_outage
+from syncpoint.coordinator.runtime.temporary_errors import is_lasting_in_postgresql
 from syncpoint.coordinator.transaction.retries import is_retryable
 from syncpoint.participants.kafka.client.failures import is_temporary
 from syncpoint.participants.kafka.consumer import _should_retry
@@ -38,6 +39,8 @@ TABLE = [
 ]
 POSTGRESQL = {state: callers for callers, states, _ in TABLE for state in states.split()}
 MYSQL = {number: callers - {"participant"} for callers, _, numbers in TABLE for number in numbers}
+USE_UP_ATTEMPTS = {"08P01", "53000", "55000", "58030"}
+"""Those that a participant retries, although the reference does not list them as temporary."""
 ALL_SQLSTATES = {
     each.sqlstate
     for each in vars(psycopg.errors).values()
@@ -81,6 +84,7 @@ def test_every_sqlstate_is_retried_as_in_the_table(base, attribute, wrapper):
         setattr(error, attribute, state)
         assert find_callers(WRAPPERS[wrapper](error)) == POSTGRESQL.get(state, set()), state
         assert PostgresReply(sqlstate=state).is_transient is (state in POSTGRESQL)
+        assert is_lasting_in_postgresql(WRAPPERS[wrapper](error)) is (state in USE_UP_ATTEMPTS)
 
 
 def test_no_other_mysql_error_is_retried():

@@ -1,0 +1,66 @@
+"""Log that a saga waits for an operator, with the root saga that it works for."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from contextvars import Context
+from typing import TYPE_CHECKING
+
+from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.log.journal import SagaRun
+from syncpoint.coordinator.model import SagaStart
+from syncpoint.coordinator.sanitize import shell_quote
+
+from ..core.model import ParentLink
+from ..core.state import StepState
+from ..journal.relatives import get_parent_link
+from ..journal.store import find_run
+from ..log_records import log_saga
+
+if TYPE_CHECKING:
+    from .engine import SagaEngine
+
+MAX_ANCESTORS = 100
+"""Bounds the reads for sagas that each start their successor."""
+LOOKUP_TIMEOUT = 5.0
+
+
+def log_parked(host: SagaEngine, start: SagaStart, step: StepState | None = None) -> None:
+    """Log that a saga or its `step` was parked. The reason is omitted: it may quote user data.
+
+    A child's record follows once its root has been read. If that fails, it names the most distant
+    ancestor that is known.
+    """
+    subject = "the saga"
+    command = f"syncpoint sagas resume {shell_quote(start.saga)} --reason TEXT"
+    if step is not None:
+        kind = "the step" if step.compensation is None else "the compensation of"
+        subject = f"{kind} {step.started.name}"
+        if step.compensation is None and step.forward.mark_error:  # it needs another mark
+            command = f"syncpoint sagas show {shell_quote(start.saga)}"
+
+    def log(root: str) -> None:
+        message = "{subject} is parked, for {root}. Fix the cause, then run `{command}`"
+        fields = {"subject": subject, "root": root, "command": command}
+        log_saga(logging.ERROR, "parked", start.saga, start.run, message, **fields)
+
+    async def log_with_root(link: ParentLink) -> None:
+        try:
+            with suppress(TransactionError, TimeoutError):
+                async with asyncio.timeout(LOOKUP_TIMEOUT):
+                    for _ in range(MAX_ANCESTORS):
+                        run = await find_run(host.journal, link.saga)
+                        if not (run and run.start.run == link.run):  # purged, or its id reused
+                            break
+                        if (above := get_parent_link(run)) is None:
+                            break
+                        link = above
+        finally:  # also if the coordinator closes
+            log(link.saga)
+
+    if (parent := get_parent_link(SagaRun(start))) is None:
+        log(start.saga)
+    else:  # not in a task of the driver, which stops when the whole saga is parked
+        Context().run(host.engine.run_until_closed, log_with_root(parent))
