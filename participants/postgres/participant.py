@@ -104,7 +104,6 @@ class PostgreSQL(OutageProbe):
     With an engine and without `auto_enlist`, transactions use a second pool, which is as large as
     the engine's unless `pool_size` is larger. Both share the engine's limit of `pool_size +
     max_overflow`: at that limit, one closes an idle connection of the other before it connects.
-    If that happens often, they exceed the limit instead, until the server refuses a login.
     With `max_overflow=-1` the limit is the engine's `pool_size`, and with `pool_size=0` there is
     none. Connections that predate a fork or the first participant may stay open. Closing the
     coordinator or calling `engine.dispose()` closes the second pool's connections.
