@@ -2,7 +2,7 @@
 
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
-	sleeping-sagas waiting-orders queue-speed torture-sagas torture-workers torture-schedules torture-lras \
+	sleeping-sagas waiting-orders order-latency queue-speed torture-sagas torture-workers torture-schedules torture-lras \
 	soak tck powercuts leaks docs-serve
 
 help-all:
@@ -92,6 +92,9 @@ sleeping-sagas: setup  ## SAGAS=200000 LOG=postgresql: measure a worker's memory
 
 waiting-orders: setup  ## ORDERS=10000 LOG=etcd: compare the log's load with 10 and with many sagas that wait for a dead service
 	@$(BIN)/python -m benchmarks.waiting_orders --orders $(or $(ORDERS),10000) $(if $(LOG),--log $(LOG))
+
+order-latency: setup  ## RELEASE=0.6.0: compare the time of an order that calls two services with that release's
+	@$(BIN)/python -m benchmarks.order_latency $(if $(RELEASE),--release $(RELEASE))
 
 queue-speed: setup  ## SAGAS=1000: compare enqueued sagas with DBOS's queues; LOCKED=50,5000 or LIMITED=1000,10000: backlogs behind one lock or limit key; AHEAD=10000: priority behind a backlog
 	@$(BIN)/python -m benchmarks.queue_speed --sagas $(or $(SAGAS),1000) $(if $(LOCKED),--locked $(LOCKED)) \

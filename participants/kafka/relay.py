@@ -59,6 +59,9 @@ MAX_ROWS = 500
 MAX_BYTES = 4 * 1024 * 1024
 MIN_POLL_INTERVAL = 0.02
 MAX_POLL_INTERVAL = 0.5
+ACTIVE_POLL_INTERVAL = 0.1
+ACTIVE_SECONDS = 50.0
+"""For this time after it has published a row, a relay polls at `ACTIVE_POLL_INTERVAL`."""
 INITIAL_ROW_BACKOFF = 1.0
 MAX_ROW_BACKOFF = 60.0
 MAX_INSPECTION_BACKOFF = 4.0
@@ -145,7 +148,7 @@ class Relay:
         """Publish until cancelled. A round whose commit has started still finishes.
 
         Failures are logged and retried, with a backoff of up to a few seconds. An empty table is
-        polled every half second.
+        polled ten times a second after a row, and twice a second after an idle minute.
 
         Raises:
             TransactionError: The coordinator is closed.
@@ -153,12 +156,16 @@ class Relay:
         self._coordinator._require_engine()
         delay = MIN_POLL_INTERVAL
         slowdown = 1
+        clock = asyncio.get_running_loop().time
+        active_until = -math.inf
 
         async def publish() -> None:
-            nonlocal delay, slowdown
-            delay = min(2 * delay, MAX_POLL_INTERVAL)
+            nonlocal delay, slowdown, active_until
+            is_active = slowdown == 1 and clock() < active_until
+            delay = min(2 * delay, ACTIVE_POLL_INTERVAL if is_active else MAX_POLL_INTERVAL)
             if await self.once():
                 delay = MIN_POLL_INTERVAL
+                active_until = clock() + ACTIVE_SECONDS
             slowdown = 1
 
         def report(error: Exception, failures: int) -> None:

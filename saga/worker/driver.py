@@ -570,7 +570,7 @@ class SagaDriver:
                 self.children.stop(link)
             case ReportOutcome(done):
                 self._host.on_saga_finished(self.run, done)
-                self._host.child_waits.on_ended(self._start)
+                self._host.child_waits.on_ended(self._start, done)
                 self.drop()
             case ReleaseSaga(parked):
                 self.drop(PARKED_REASON if parked else "")

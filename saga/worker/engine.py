@@ -338,6 +338,11 @@ class SagaEngine:
         """True if a caller in this process waits for a saga to end."""
         return bool(self.waiters)
 
+    def describe_local_run(self, run: RunId) -> SagaRun | None:
+        """Return a run that this process drives, with the entries that it has seen; else None."""
+        driver = self.drivers.get(run)
+        return None if driver is None else SagaRun(driver._start, driver.machine.next_entry)
+
     async def wait_for_outcome(self, run: RunId, seconds: float) -> SagaFinished | None:
         """Wait up to `seconds` for a locally driven saga to end. Return None on timeout."""
         self.raise_if_stopped()

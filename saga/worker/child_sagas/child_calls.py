@@ -21,9 +21,8 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -32,11 +31,9 @@ from syncpoint.coordinator.errors import (
     ConfigurationError,
     LogUnavailable,
     SagaCompensated,
-    TransactionError,
 )
 from syncpoint.coordinator.log.journal import INDEFINITELY, Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
-from syncpoint.coordinator.runtime.scheduling import run_background_job
 
 from ...core.model import (
     CHILD_STEP_PREFIX,
@@ -59,17 +56,14 @@ from ...log_records import log_saga
 from ...serialization.exceptions import DeclaredErrorCodec
 from ...serialization.values import ArgumentsCodec, RecordedValueCodec
 from ..handle import RemoteHandle, RunHandle
-from ..polling import next_poll_delay
 from ..steps.step_context import NULL_RESULT, current_run, current_step, step_key
+from .entry_polls import EntryPolls
 
 if TYPE_CHECKING:
     from ..driver import SagaDriver
     from ..engine import SagaEngine
     from ..starter import SagaStarter
 
-POLL_INTERVAL = 0.3
-"""Seconds between the polls for all awaited children that do not run in this process."""
-MAX_POLL_DELAY_PER_CHILD = 0.002
 REREAD_INTERVAL = 60.0
 """Seconds after which a wait reads its child in any case, since a poll does not show a purge."""
 MIN_RECHECK_SECONDS = 120.0
@@ -146,10 +140,12 @@ class ChildCall(StepFunction[..., Any, Any]):
         assert step is not None
         parent = engine.drivers[step.run]
         link = parent.machine.journal_state.children.attached.get(step.step, {}).get(child)
+        local = None
         if link is None or await self._is_unstarted(link):
             digest = step.step.rpartition(":")[0].rpartition(":")[2]
-            await self._starter.start(self._saga, child, arguments, digest)
-        run, done = await engine.child_waits.wait(parent, child)
+            handle = await self._starter.start(self._saga, child, arguments, digest)
+            local = engine.describe_local_run(cast(RunHandle, handle)._run)
+        run, done = await engine.child_waits.wait(parent, child, local)
         if done.state is not SagaState.COMPLETED:
             self._handle_class(self._runtime, self._saga, child, child, run)._return_or_raise(done)
         return StepResult(self._get_result(child, done))
@@ -253,6 +249,8 @@ class _Wait(msgspec.Struct):
 
     changed: asyncio.Event
     run: SagaRun | None = None
+    end: tuple[RunId, SagaFinished] | None = None
+    """The child's run and final event, once that is durable, if the child ended in this process."""
 
 
 class ChildWaits:
@@ -261,15 +259,22 @@ class ChildWaits:
     def __init__(self, engine: SagaEngine) -> None:
         self._engine = engine
         self._waits: dict[str, _Wait] = {}
-        self._polled: dict[asyncio.Event, tuple[RunId, int]] = {}
-        """The events to set when a run has the entry with this number."""
-        self._polling: asyncio.Task[None] | None = None
+        self._polls = EntryPolls(engine)
 
-    async def wait(self, parent: SagaDriver, child: str) -> tuple[RunId, SagaFinished]:
-        """Return the run and the final event of a child that has started, once it has ended."""
+    async def wait(
+        self, parent: SagaDriver, child: str, local: SagaRun | None = None
+    ) -> tuple[RunId, SagaFinished]:
+        """Return the run and the final event of a child that has started, once it has ended.
+
+        `local` is the child's run, if this process drives it now. Its end then needs no read.
+        """
         wait = self._waits[child] = _Wait(asyncio.Event())
         try:
-            while True:
+            if local is not None:
+                wait.run = local
+                parent.update_idle()
+                await self.wait_for_entry(local.start.run, local.entries, wait.changed)
+            while wait.end is None:
                 wait.run = None
                 wait.changed.clear()  # before the read, so that an end during it is not missed
                 try:
@@ -285,6 +290,7 @@ class ChildWaits:
                     wait.run = run
                     parent.update_idle()
                     await self.wait_for_entry(run.start.run, run.entries, wait.changed)
+            return wait.end
         finally:
             if self._waits.get(child) is wait:
                 del self._waits[child]
@@ -293,63 +299,23 @@ class ChildWaits:
         self, run: RunId, number: int, changed: asyncio.Event | None = None
     ) -> None:
         """Return when a run may have entry `number`, or `changed` is set. Waits share one poll."""
-        changed = changed or asyncio.Event()
-        self._polled[changed] = run, number
-        if self._polling is None or self._polling.done():
-            self._polling = asyncio.create_task(self._poll(), context=Context())
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(REREAD_INTERVAL):
-                    await changed.wait()
-        finally:
-            del self._polled[changed]
-            if not self._polled and self._polling is not None:
-                self._polling.cancel()
-                self._polling = None
+        await self._polls.wait(run, number, changed or asyncio.Event(), REREAD_INTERVAL)
 
     def get_awaited(self, parent: RunId, step: StepId) -> SagaRun | None:
         """Return the child for which a step does nothing but wait, if any."""
         wait = self._waits.get(f"{parent}/{step}/{OperationKind.STEP}") if self._waits else None
         return None if wait is None or wait.changed.is_set() else wait.run
 
-    async def _poll(self) -> None:
-        engine = self._engine
-        clock = asyncio.get_running_loop().time
-        delay = POLL_INTERVAL
-
-        async def poll() -> None:
-            nonlocal delay
-            expected: dict[RunId, int] = {}
-            for run, number in self._polled.values():
-                if run not in engine.drivers:
-                    expected[run] = min(number, expected.get(run, number))
-            started_at = clock()
-            grown = set(await engine.journal.runs_with_entry(expected) if expected else ())
-            for changed, (run, _) in self._polled.items():
-                if run in grown:
-                    changed.set()
-            # A small poll is slow only because the log or this process is, so it is not spaced out.
-            longest = POLL_INTERVAL + len(expected) * MAX_POLL_DELAY_PER_CHILD
-            delay = min(next_poll_delay(clock() - started_at, POLL_INTERVAL), longest)
-
-        # Scans report an outage.
-        await run_background_job(
-            "child-calls", poll, lambda: asyncio.sleep(delay), expected=(TransactionError,)
-        )
-
-    def _wake(self, child: str) -> bool:
-        """Let the call that waits for a child read it again; return False if there is none."""
-        if (wait := self._waits.get(child)) is not None:
-            wait.changed.set()
-        return wait is not None
-
     def has_absent_parent(self, saga: str) -> bool:
         """Return whether a saga is a called child, for which no call in this process waits."""
         return is_called_child(saga) and saga not in self._waits
 
-    def on_ended(self, start: SagaStart) -> None:
+    def on_ended(self, start: SagaStart, done: SagaFinished) -> None:
         """Continue the saga that called a saga which has ended in this process, if there is one."""
-        if not self._wake(start.saga) and is_called_child(start.saga):
+        if (wait := self._waits.get(start.saga)) is not None:
+            wait.end = start.run, done
+            wait.changed.set()
+        elif is_called_child(start.saga):
             self._engine.spawn(self._load_parent(start))
 
     async def _load_parent(self, child: SagaStart) -> None:

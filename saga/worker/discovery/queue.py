@@ -77,6 +77,10 @@ FULL_POLL_INTERVAL = 0.05
 """Seconds between checks, without I/O, whether a full or draining worker may claim again."""
 CALL_SWEEPS = 10
 """Sweep intervals after the last work for which all processes keep polling."""
+FREQUENT_POLL_SWEEPS = 50
+"""Sweep intervals after the last work for which the first elected process polls frequently."""
+FREQUENT_POLLS_PER_SWEEP = 10
+"""The first elected process polls twice as often while it has had work within `CALL_SWEEPS`."""
 REWIND_DELAY_FACTOR = 100
 IDLE_REWIND_DELAY_FACTOR = 2_000
 """The delay after a rewind, as a multiple of its extra time, while the service has no work."""
@@ -274,6 +278,10 @@ class WorkQueue:
         interval = self._engine.settings.sweep_interval
         is_standby = self._job.is_holder and not (is_first or self._is_active)
         longest = interval if is_standby else interval / 2
+        if self._is_active or (is_first and idle_seconds < FREQUENT_POLL_SWEEPS * interval):
+            longest = interval / FREQUENT_POLLS_PER_SWEEP
+        if self._is_active and is_first:
+            longest /= 2
         delay = min(max(idle_seconds / 8, MIN_POLL_INTERVAL), longest)
         delay = FULL_POLL_INTERVAL if self._is_full else max(delay, self._poll_seconds)
         # The minimum lets a batch collect, and keeps a stream of wake-ups from spinning.

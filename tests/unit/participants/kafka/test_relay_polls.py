@@ -1,0 +1,37 @@
+"""The intervals at which a relay polls an empty outbox."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+from syncpoint import Coordinator
+from syncpoint.kafka import Kafka, Relay
+from syncpoint.postgres import PostgreSQL
+from tests.support.closed_port import CLOSED_ADDRESS
+from tests.support.virtual_time import virtual_clock
+
+
+@virtual_clock
+async def test_relay_polls_frequently_after_a_row_but_not_after_an_idle_minute(monkeypatch):
+    ledger = PostgreSQL("ledger", f"postgresql://{CLOSED_ADDRESS}/ledger")
+    events = Kafka("events", CLOSED_ADDRESS, mode="outbox", outbox=ledger)
+    coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
+    relay = Relay(coordinator, events)
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    polls = []
+
+    async def publish_only_one_row():
+        polls.append(clock() - began)
+        return len(polls) == 1
+
+    monkeypatch.setattr(coordinator, "_require_engine", lambda: None)
+    monkeypatch.setattr(relay, "once", publish_only_one_row)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(relay.run(), 70)
+    intervals = {earlier: later - earlier for earlier, later in pairwise(polls)}
+    assert max(gap for time, gap in intervals.items() if time < 45) == pytest.approx(0.1)
+    assert min(gap for time, gap in intervals.items() if time > 60) == pytest.approx(0.5)
