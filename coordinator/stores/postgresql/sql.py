@@ -559,7 +559,11 @@ class StoreSQL:
         )
 
     def _select(self, access: AccessSet, bind: Binder) -> str:
-        if access.locked_ranges or len(access.range_reads) > MAX_PREPARED_RANGES:
+        ranges = access.range_reads
+        has_many_forms = len(ranges) > MAX_PREPARED_RANGES and (
+            len(ranges) - sum(map(_is_plain_count, ranges)) > MAX_PREPARED_RANGES
+        )
+        if access.locked_ranges or has_many_forms:
             bind = LITERALS
         query = select_keys(self._table, access, bind)
         return _range_settings(access, bind) + bind.statement(query)
@@ -654,10 +658,32 @@ def select_keys(table: str, access: AccessSet, bind: Binder = LITERALS) -> str:
         f"WHERE key >= {LITERALS.bytea(start)} AND key < {LITERALS.bytea(end)}"
         for start, end in sorted(access.locked_ranges)
     ]
-    parts += [
-        _select_range(table, number, get, bind) for number, get in enumerate(access.range_reads)
-    ]
+    counts = {}
+    for number, get in enumerate(access.range_reads):
+        # Only the settings of a prepared statement keep the subquery of the counts on the index.
+        if bind.settings and _is_plain_count(get):
+            counts[number] = get
+        else:
+            parts.append(_select_range(table, number, get, bind))
+    if counts:
+        parts.append(_select_counts(table, counts, bind))
     return " UNION ALL ".join(f"(SELECT {part})" for part in parts)
+
+
+def _is_plain_count(get: Get) -> bool:
+    return get.count_only and not get.values
+
+
+def _select_counts(table: str, counts: Mapping[int, Get], bind: Binder) -> str:
+    """Count the keys of any number of ranges, in a text that does not depend on that number."""
+    numbers = bind.bigint_array(counts)
+    starts = bind.bytea_array(get.key for get in counts.values())
+    ends = bind.bytea_array(get.end for get in counts.values())
+    count = f"SELECT count(*) FROM {table} WHERE key >= range.start AND key < range.stop"
+    return (
+        f"number, NULL, NULL, ({count}), 0 "
+        f"FROM unnest({numbers}, {starts}, {ends}) AS range (number, start, stop)"
+    )
 
 
 def _select_range(table: str, number: int, get: Get, bind: Binder) -> str:
