@@ -9,6 +9,9 @@ import msgspec
 from syncpoint.saga.core.model import JournalEntry, OwnerChanged, SagaFinished, SagaState
 from tests.faults.crash.matrix import PARTICIPANTS
 from tests.faults.crash.saga_shop import ONCE, Effects
+from tests.faults.torture.takeover import percentile
+
+MAX_TAKEOVER_SECONDS = 3.0
 
 
 class Kill(msgspec.Struct, frozen=True):
@@ -23,8 +26,8 @@ class Order(msgspec.Struct, frozen=True):
     """One saga at the end of a run.
 
     `states` are the outcomes that its callers saw. `state` is the recorded one, or None if the saga
-    is unfinished or missing. `since_kill_ms` is the time from its last interruption to its end, or
-    None if it was never interrupted. `took_ms` is its total duration.
+    is unfinished or missing. `takeovers_ms` has the time from each kill of its owner until another
+    process owned it. `took_ms` is its total duration.
     """
 
     name: str
@@ -32,7 +35,7 @@ class Order(msgspec.Struct, frozen=True):
     states: tuple[SagaState, ...]
     state: SagaState | None
     effects: Effects
-    since_kill_ms: float | None = None
+    takeovers_ms: tuple[float, ...] = ()
     took_ms: float = 0.0
 
 
@@ -76,6 +79,19 @@ def check(orders: Iterable[Order]) -> list[str]:
     return violations
 
 
+def list_takeover_seconds(orders: Iterable[Order]) -> list[float]:
+    """Return the time from the kill to the takeover, for each interruption of a saga."""
+    return [delay_ms / 1000 for order in orders for delay_ms in order.takeovers_ms]
+
+
+def check_takeovers(orders: Iterable[Order]) -> list[str]:
+    """Return a violation if the 99th percentile of the takeovers misses its target."""
+    seconds = list_takeover_seconds(orders)
+    if not seconds or (p99 := percentile(seconds, 99)) <= MAX_TAKEOVER_SECONDS:
+        return []
+    return [f"the p99 from a kill to the takeover is {p99:.2f} s, over {MAX_TAKEOVER_SECONDS:g} s"]
+
+
 def doubled(orders: Iterable[Order]) -> int:
     """Count the redundant executions of plain steps and compensations."""
     return sum(
@@ -95,29 +111,30 @@ def final_state(entries: Iterable[JournalEntry]) -> tuple[SagaState, int] | None
     return None
 
 
-def since_kill_ms(
+def measure_takeovers(
     slot: int, began_ms: int, entries: Sequence[JournalEntry], kills: Sequence[Kill]
-) -> float | None:
-    """Compute `Order.since_kill_ms` for a saga that was started from this slot.
+) -> tuple[float, ...]:
+    """Compute `Order.takeovers_ms` for a saga that was started from this slot.
 
     The starting process counts as its owner until the journal names one.
     """
     end = final_state(entries)
     if end is None:
-        return None
+        return ()
     starter = next((k.member for k in kills if k.slot == slot and k.at_ms >= began_ms), "")
     owners = [(starter, began_ms)]
-    owners += [
-        (event.member, entry.clock_ms)
-        for entry in entries
-        for event in entry.events
-        if isinstance(event, OwnerChanged)
-    ]
-    until = [began for _, began in owners[1:]] + [end[1]]
-    interrupted = [
-        kill.at_ms
-        for (member, began), ended in zip(owners, until, strict=True)
-        for kill in kills
-        if kill.member == member and began <= kill.at_ms <= ended
-    ]
-    return end[1] - max(interrupted) if interrupted else None
+    for entry in entries:
+        for event in entry.events:
+            if isinstance(event, OwnerChanged) and event.member != owners[-1][0]:
+                owners.append((event.member, entry.clock_ms))
+    takeovers = []
+    for index, (member, began) in enumerate(owners):
+        later = owners[index + 1 :]
+        owned_until = later[0][1] if later else end[1]
+        taken_at = next((at for successor, at in later if successor), end[1])
+        takeovers += [
+            taken_at - kill.at_ms
+            for kill in kills
+            if kill.member == member and began <= kill.at_ms <= owned_until
+        ]
+    return tuple(takeovers)

@@ -10,6 +10,8 @@ PostgreSQL log are slow for half of the time.
 
 The exit code is 1 unless every saga ends in the expected state, as reported to its callers, with
 the effects that `tests.faults.crash.saga_shop` checks, and the data agrees with every `abort()`.
+It is also 1 if the 99th percentile of the time from a kill to the takeover exceeds three seconds.
+The time to a saga's end has no target, because the orders in flight saturate the machine.
 """
 
 from __future__ import annotations
@@ -48,20 +50,22 @@ from tests.faults.timing import pace
 from tests.faults.torture.commit_races import describe_aimed_aborts, slow_flushes
 from tests.faults.torture.fleet import start_log
 from tests.faults.torture.saga_evidence import (
+    MAX_TAKEOVER_SECONDS,
     AimedAbort,
     Kill,
     Order,
     check,
     check_aborts,
+    check_takeovers,
     doubled,
     final_state,
-    since_kill_ms,
+    list_takeover_seconds,
+    measure_takeovers,
 )
 from tests.faults.torture.takeover import percentile
 from tests.support.servers.postgres import query
 
 PAGE = 500
-TARGET_SECONDS = 3.0
 FLUSH_PHASE_SECONDS = 3.0
 
 
@@ -240,7 +244,7 @@ async def _orders(
                         tuple(workers.reported.pop(name, ())),
                         end[0] if end else None,
                         effects.pop(name, Effects.none()),
-                        since_kill_ms(slot, began_ms, entries, workers.kills),
+                        measure_takeovers(slot, began_ms, entries, workers.kills),
                         end[1] - began_ms if end else 0.0,
                     )
                 )
@@ -257,24 +261,25 @@ async def _orders(
 def summary(orders: Sequence[Order], kills: Sequence[Kill], seconds: float) -> str:
     """Return a readable summary of the run."""
     compensated = sum(order.state is SagaState.COMPENSATED for order in orders)
-    interrupted = sorted(o.since_kill_ms / 1000 for o in orders if o.since_kill_ms is not None)
-    others = [order.took_ms / 1000 for order in orders if order.since_kill_ms is None]
+    interrupted = [order for order in orders if order.takeovers_ms]
+    durations = [order.took_ms / 1000 for order in orders]
     twice, children = doubled(orders), [order for order in orders if "." in order.name]
     lines = [
         f"{len(orders):,} sagas in {seconds:.0f} s, {len(orders) / seconds:.0f} a second; "
         f"{compensated:,} went back",
         f"{len(kills)} kills interrupted {len(interrupted):,} sagas",
         f"{len(children):,} sagas were children, of which "
-        f"{sum(child.since_kill_ms is not None for child in children):,} were interrupted",
+        f"{sum(bool(child.takeovers_ms) for child in children):,} were interrupted",
     ]
     if interrupted:
-        p50, p99 = percentile(interrupted, 50), percentile(interrupted, 99)
+        takeovers = list_takeover_seconds(orders)
+        p50, p99 = percentile(takeovers, 50), percentile(takeovers, 99)
         a_thousand = 1000 * twice / len(interrupted)
         lines += [
-            f"from the kill to their end: p50 {p50:.2f} s, p99 {p99:.2f} s (wanted "
-            f"{TARGET_SECONDS:g}), longest {interrupted[-1]:.2f} s",
-            f"the others took p50 {percentile(others, 50):.2f} s, p99 "
-            f"{percentile(others, 99):.2f} s in all",
+            f"from the kill to the takeover: p50 {p50:.2f} s, p99 {p99:.2f} s (wanted "
+            f"{MAX_TAKEOVER_SECONDS:g}), longest {max(takeovers):.2f} s",
+            f"a saga took p50 {percentile(durations, 50):.2f} s, p99 "
+            f"{percentile(durations, 99):.2f} s in all",
             f"plain effects that happened once more: {twice}, {a_thousand:.0f} for 1,000 "
             "interrupted sagas; all others exactly once",
         ]
@@ -305,7 +310,7 @@ def main() -> int:
         harness = CrashHarness(servers, fork_server, directory)
         started = time.monotonic()
         orders, kills, aborts = asyncio.run(run(harness, log, load))
-        violations = check(orders) + check_aborts(aborts)
+        violations = check(orders) + check_aborts(aborts) + check_takeovers(orders)
         if len(orders) != len(load.list_sagas()):
             violations.append(f"the log has {len(orders)} sagas, not {len(load.list_sagas())}")
         print(summary(orders, kills, time.monotonic() - started))

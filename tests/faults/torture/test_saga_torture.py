@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from syncpoint.coordinator.model import MemberId
 from syncpoint.saga.core.model import (
+    UNLOADED,
     JournalEntry,
     JournalEvent,
     OwnerChanged,
@@ -24,8 +25,9 @@ from tests.faults.torture.saga_evidence import (
     Order,
     check,
     check_aborts,
+    check_takeovers,
     doubled,
-    since_kill_ms,
+    measure_takeovers,
 )
 
 TRANSACTIONAL = {"invoice", "credit", "pay"}
@@ -105,12 +107,33 @@ def journal(*events: tuple[int, JournalEvent]) -> list[JournalEntry]:
     return [JournalEntry(WriterToken("a" * 16), clock_ms, (event,)) for clock_ms, event in events]
 
 
-def test_since_kill_ms_measures_last_interruption() -> None:
-    first, second = OwnerChanged(MemberId("first")), OwnerChanged(MemberId("second"))
-    whole = journal((11, first), (50, second), (90, SagaFinished(SagaState.COMPLETED)))
+FIRST = OwnerChanged(MemberId("first"))
+SECOND = OwnerChanged(MemberId("second"))
+FINISHED = SagaFinished(SagaState.COMPLETED)
+
+
+def test_takeover_is_measured_from_each_kill_of_the_owner() -> None:
+    whole = journal((11, FIRST), (50, SECOND), (75, OwnerChanged(MemberId("last"))), (90, FINISHED))
     kills = [Kill(0, "first", 30), Kill(1, "another", 40), Kill(0, "third", 60)]
-    assert since_kill_ms(0, 10, whole, kills) == 60
-    assert since_kill_ms(0, 10, whole, [*kills, Kill(1, "second", 70)]) == 20
-    assert since_kill_ms(0, 10, whole, [Kill(0, "first", 95)]) is None, "it had ended by then"
-    assert since_kill_ms(0, 10, whole[:2], kills) is None, "it has not ended"
-    assert since_kill_ms(0, 10, whole[1:], kills[:1]) == 60, "killed before it was the owner"
+    assert measure_takeovers(0, 10, whole, kills) == (20,)
+    assert measure_takeovers(0, 10, whole, [*kills, Kill(1, "second", 70)]) == (20, 5)
+    assert measure_takeovers(0, 10, whole, [Kill(0, "first", 55)]) == (), "it had another owner"
+    assert measure_takeovers(0, 10, whole, [Kill(1, "last", 95)]) == (), "it had ended by then"
+    assert measure_takeovers(0, 10, whole[:2], kills) == (), "it has not ended"
+    assert measure_takeovers(0, 10, whole[1:], kills[:1]) == (20,), "killed before it was the owner"
+
+
+@pytest.mark.parametrize("event", [replace(FIRST, is_renewal=True), UNLOADED])
+def test_takeover_needs_a_new_owner(event: OwnerChanged) -> None:
+    whole = journal((11, FIRST), (31, event), (50, SECOND), (90, FINISHED))
+    assert measure_takeovers(0, 10, whole, [Kill(0, "first", 30)]) == (20,)
+
+
+@pytest.mark.parametrize(("taken_at_ms", "is_late"), [(4_000, False), (4_100, True)])
+def test_takeover_checker_detects_late_takeover_and_ignores_late_end(
+    taken_at_ms: int, is_late: bool
+) -> None:
+    whole = journal((11, FIRST), (taken_at_ms, SECOND), (60_000, FINISHED))
+    takeovers = measure_takeovers(0, 10, whole, [Kill(0, "first", 1_000)])
+    interrupted = replace(order(), takeovers_ms=takeovers, took_ms=60_000)
+    assert bool(check_takeovers([interrupted, *[order()] * 200])) is is_late
