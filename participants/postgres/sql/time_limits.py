@@ -78,17 +78,17 @@ def take_limit_lock(xid: Xid, seconds: int, *, will_reset: bool) -> str:
     Unless `will_reset`, they must be sent as one message, whose time is then also the start of the
     chained transaction. In a pipeline, each command has a time of its own.
     """
+    limit_key = _PREFIX + seconds
     if will_reset:
-        keys = f"{_PREFIX + seconds}, {_log_key(xid.log)}"
+        keys = f"{limit_key}, {_log_key(xid.log)}"
         return f"SELECT pg_try_advisory_lock_shared({keys}); END AND CHAIN"
-    keys = f"{_PREFIX + seconds}, {_transaction_key(xid.log, 'statement_timestamp()')}"
+    # Parsing and planning cost far more than the lock, so the second key is written only once.
+    keys = f"concat('{{{limit_key},', {_transaction_key(xid.log, 'statement_timestamp()')}, '}}')"
+    stored_key = f"(set_config({_SETTING}, {keys}, false)::int[])[2]"
     unlock = _UNLOCK
     if zlib.crc32(str(xid).encode()) % SCAN_INTERVAL == 0:
         unlock += f", ({_UNLOCK_LISTED} AND {_HELD_KEYS} = '')"  # RESET ALL clears only the setting
-    return (
-        f"SELECT {unlock}, pg_try_advisory_lock_shared({keys}), "
-        f"set_config({_SETTING}, ARRAY[{keys}]::text, false); END AND CHAIN"
-    )
+    return f"SELECT {unlock}, pg_try_advisory_lock_shared({limit_key}, {stored_key}); END AND CHAIN"
 
 
 def with_unlock(ending: bytes) -> bytes:
@@ -161,5 +161,6 @@ def _log_key(log: LogId) -> int:
 
 
 def _transaction_key(log: LogId, start: str) -> str:
-    microseconds = f"(extract(epoch FROM {start}) * 1000000)::bigint"
-    return f"(({microseconds} # {_log_key(log)}) & {_KEY_MASK})::int"
+    # A quoted number takes the other operand's type, which saves a cast or an operator search.
+    microseconds = f"(extract(epoch FROM {start}) * '1000000')::bigint"
+    return f"({microseconds} # '{_log_key(log)}') & '{_KEY_MASK}'"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from itertools import product
 
@@ -222,6 +223,26 @@ async def test_pool_reset_releases_limit_lock(url, set_up):
             await (await accounts.connection()).execute(TAKE)
             assert set(query(url, ADVISORY_LOCKS)) - {(7,)}
         assert not set(query(url, ADVISORY_LOCKS)) - {(7,)}
+
+
+async def test_limit_lock_has_keys_and_setting_that_0_6_0_reads(servers, major):
+    url = new_database(servers[major])
+    async with (
+        open_service(url) as (coordinator, accounts),
+        await psycopg.AsyncConnection.connect(url) as own,
+        coordinator.transaction(),
+    ):
+        await accounts.enlist(own)
+        log_key = zlib.crc32(coordinator.engine().identity.id.encode()) & 0x7FFF_FFFF
+        cursor = await own.execute(
+            f"SELECT objid::int, (((extract(epoch FROM xact_start) * 1000000)::bigint # {log_key}) "
+            "& 2147483647)::int, ARRAY[classid::int, objid::int]::text, "
+            "current_setting('syncpoint.limit_lock') FROM pg_locks JOIN pg_stat_activity "
+            f"USING (pid) WHERE pid = pg_backend_pid() AND {time_limits.IS_LIMIT_LOCK}"
+        )
+        ((key, key_of_sweep, keys, setting),) = await cursor.fetchall()
+    assert key == key_of_sweep
+    assert setting == keys
 
 
 @with_limit_locks
