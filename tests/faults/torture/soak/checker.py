@@ -283,7 +283,7 @@ def _check_services(evidence: Round) -> Iterator[Violation]:
     for work, error in evidence.failed_requests.items():
         route = ROUTES[kind_of(work)]
         # The order service accepts a saga without the others.
-        needed = route.services[:1] if route.path == "/sagas" else route.services
+        needed = route.services[:1] if kind_of(work).startswith("saga-") else route.services
         if evidence.faulty.isdisjoint(needed):
             yield Violation("request", f"{work} needs only healthy services, but got {error}")
 

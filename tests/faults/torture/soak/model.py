@@ -62,7 +62,7 @@ DECLINED = {**PAID, "card": "expired"}
 SOLD_OUT = {**PAID, "sku": "piano"}
 SAMPLE = {"sku": "fabric"}
 VOUCHER = {"card": "valid"}
-ROUTES = {
+STEADY_ROUTES = {
     "http-order": Route(SERVICES, "/orders", PAID, ("reserved", "charged", "confirmed")),
     "http-declined": Route(SERVICES, "/orders", DECLINED, (), status=402),
     "http-sample": Route((ORDERS, STOCK), "/orders", SAMPLE, ("reserved", "confirmed")),
@@ -82,6 +82,12 @@ ROUTES = {
     ),
     "delivery": Route((STOCK,), "/deliveries", {}, ("shelved",)),
     "payout": Route((PAYMENTS,), "/payouts", {}, ("paid out",)),
+}
+ROUTES = {
+    **STEADY_ROUTES,
+    "saga-withdrawn": Route(
+        (ORDERS, PAYMENTS), "/withdrawals", {}, ("opened", "refunded", "waived", "cancelled")
+    ),
 }
 
 EFFECTS = {

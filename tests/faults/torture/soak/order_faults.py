@@ -33,11 +33,17 @@ async def read_only(database: str, stage: SoakEnvironment) -> AsyncIterator[None
 @asynccontextmanager
 async def missing_migration(database: str, stage: SoakEnvironment) -> AsyncIterator[None]:
     """Leave a database without a table. Then migrate it, and resume the sagas with one command."""
+    async with missing_table(database, stage):
+        yield
+    stage.round.resumption = await asyncio.to_thread(_resume_sagas, stage, "UndefinedTable")
+
+
+@asynccontextmanager
+async def missing_table(database: str, stage: SoakEnvironment) -> AsyncIterator[None]:
     await stage.query("DROP TABLE receipt", database)
     yield
     await _record_held_effects(stage)
     await stage.query(MIGRATION, database)
-    stage.round.resumption = await asyncio.to_thread(_resume_sagas, stage, "UndefinedTable")
 
 
 async def _set_read_only(stage: SoakEnvironment, database: str, value: str) -> None:

@@ -127,7 +127,9 @@ class ReplicaSlot(SoakSlot):
         self.config: dict[str, object] = {
             "secret": stage.secret,
             "has_new_fields": False,
+            "has_refund_reason": False,
             "writes_receipts": False,
+            "attempts": None,
             "urls": {name: stage.http_url(name) for name in SERVICES},
             "pool_size": POOL_SIZE,
             "settings": SETTINGS,

@@ -7,12 +7,13 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from datetime import UTC, datetime
 
 import httpx
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import PlainTextResponse
 
-from syncpoint import Coordinator, Sagas, Settings, TransactionError
+from syncpoint import Coordinator, Sagas, Settings, TransactionError, Unknown
 from syncpoint.http import Services
 from syncpoint.postgres import PostgreSQL
 
@@ -154,3 +155,65 @@ async def fulfil(order: Order) -> None:
 @app.post("/sagas")
 async def accept_order(order: Order) -> None:
     await fulfil.with_id(order.id).enqueue(order)
+
+
+class Withdrawn(Exception):
+    pass
+
+
+def by_order(order: str, *_: object, **__: object) -> str:
+    return order
+
+
+if config["has_refund_reason"]:
+
+    @sagas.remote("payments", idempotency_key=by_order)
+    async def refund(order: str, at: datetime, reason: str) -> None: ...
+
+    @sagas.remote("payments", idempotency_key=by_order)
+    async def waive_fee(order: str, at: datetime, reason: str) -> None: ...
+
+else:
+
+    @sagas.remote("payments", idempotency_key=by_order)
+    async def refund(order: str, at: datetime) -> None: ...
+
+    @sagas.remote("payments")
+    async def waive_fee(order: str, at: datetime) -> None: ...
+
+
+@sagas.step(timeout=3, backoff=0.05)
+async def take_deposit(order: str) -> datetime:
+    return datetime.now(UTC)
+
+
+@take_deposit.compensation
+async def return_deposit(paid_at: datetime | Unknown, order: str) -> None:
+    assert isinstance(paid_at, datetime)
+    now = datetime.now(UTC)
+    if config["has_refund_reason"]:
+        calls = [await each.start(order, now, "withdrawn") for each in (refund, waive_fee)]
+    else:  # without a key, only equal arguments find the first call
+        calls = [await refund.start(order, now), await waive_fee.start(order, paid_at)]
+    await note_attempt(order)
+    for call in calls:
+        await call.result()
+
+
+@coordinator.transactional
+async def note_attempt(order: str) -> None:
+    """Show the run that an attempt has made its calls."""
+    connection = await database.connection()
+    await connection.execute("INSERT INTO receipt VALUES (%s)", (order,))
+
+
+@sagas.saga(errors=(Withdrawn,))
+async def withdraw(order: str) -> None:
+    await open_order(order)
+    await take_deposit(order)
+    raise Withdrawn
+
+
+@app.post("/withdrawals")
+async def accept_withdrawal(order: Order) -> None:
+    await withdraw.with_id(order.id).enqueue(order.id)

@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import datetime
 
 from fastapi import FastAPI, Request
 from fastapi.responses import PlainTextResponse
@@ -21,7 +22,7 @@ coordinator = Coordinator(
     config["log"], cluster="shop", participants=[database], settings=Settings(**config["settings"])
 )
 parking = {"exhausted": "park"} if config["can_park"] else {}
-sagas = Sagas(coordinator, service="payments", **parking)
+sagas = Sagas(coordinator, service="payments", attempts=config["attempts"], **parking)
 
 
 @asynccontextmanager
@@ -78,6 +79,21 @@ async def debit(payment: Payment) -> None:
 @sagas.saga
 async def charge(order: str, card: str) -> None:
     await debit(Payment(order=order, card=card))
+
+
+@sagas.step(transactional=True, pivot=True)
+async def credit(order: str, effect: str) -> None:
+    await write_effect(order, effect)
+
+
+@sagas.saga
+async def refund(order: str, at: datetime, reason: str = "") -> None:
+    await credit(order, "refunded")
+
+
+@sagas.saga
+async def waive_fee(order: str, at: datetime, reason: str = "") -> None:
+    await credit(order, "waived")
 
 
 @app.post("/payouts")

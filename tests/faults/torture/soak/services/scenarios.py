@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from tests.faults.timing import pace
 from tests.faults.torture.network import OnRequest, Rule
-from tests.faults.torture.soak.checker import RECOVERY_BOUND, RETRY_BOUND
+from tests.faults.torture.soak.checker import BOUNDS, RECOVERY_BOUND, RETRY_BOUND
 from tests.faults.torture.soak.environment import disconnected
 from tests.faults.torture.soak.layout import Scenario
 from tests.faults.torture.soak.model import ORDERS, PAYMENTS, SERVICES, STOCK
@@ -22,6 +22,7 @@ from tests.faults.torture.soak.order_faults import (
     HELD_ORDERS,
     PARKED_ORDERS,
     missing_migration,
+    missing_table,
     read_only,
 )
 from tests.faults.torture.soak.overview import IN_DOUBT, Expectation
@@ -34,6 +35,8 @@ from tests.support.waiting import until
 OUTAGE_SECONDS = RECOVERY_BOUND + 2
 """Long enough that a branch which waits for the outage in a healthy service exceeds its age."""
 MAX_LOST_COMMITS = 100
+RECOMMENDED_ATTEMPTS = 20
+WITHDRAWN_ORDERS = 2
 
 
 async def interrupt_commits(service: str, workload: ServicesWorkload) -> None:
@@ -119,6 +122,47 @@ async def deploy_before_migration(workload: ServicesWorkload) -> None:
     await place_held_orders(PAYMENTS, workload)
 
 
+@asynccontextmanager
+async def recommended_attempts(stage: ServicesEnvironment) -> AsyncIterator[None]:
+    """Give payments the manual's `attempts`, with which `bad-deploy` would take minutes to park."""
+    await deploy(stage, PAYMENTS, attempts=RECOMMENDED_ATTEMPTS, writes_receipts=True)
+    yield
+    await deploy(stage, PAYMENTS, attempts=None, writes_receipts=False)
+
+
+async def fail_payments_briefly(workload: ServicesWorkload) -> None:
+    """Let a step raise an undeclared error for a while. No command or restart follows."""
+    workload.stage.note_outage(PAYMENTS)
+    async with missing_table(PAYMENTS, workload.stage):
+        await place_held_orders(PAYMENTS, workload)
+    workload.end_outage(dict.fromkeys(BOUNDS, RETRY_BOUND))
+
+
+@asynccontextmanager
+async def stopped_payments(stage: ServicesEnvironment) -> AsyncIterator[None]:
+    if stage.replicas(ORDERS)[0].config["has_refund_reason"]:  # from an earlier pass
+        await deploy(stage, ORDERS, has_refund_reason=False)
+    stage.note_outage(PAYMENTS)
+    await asyncio.gather(*(slot.stop(signal.SIGTERM) for slot in stage.replicas(PAYMENTS)))
+    yield
+    await asyncio.gather(*(slot.launch() for slot in stage.replicas(PAYMENTS)))
+
+
+async def repeat_refunds(workload: ServicesWorkload) -> None:
+    """Let compensations repeat their remote calls, also after a restart and after a deploy."""
+    stage = workload.stage
+    orders = {(workload.submit("saga-withdrawn"),) for _ in range(WITHDRAWN_ORDERS)}
+
+    async def have_called() -> bool:
+        return orders <= set(await stage.query("SELECT work FROM receipt", ORDERS))
+
+    await until(have_called)
+    for has_refund_reason in (False, True):
+        await deploy(stage, ORDERS, has_refund_reason=has_refund_reason)
+        await stage.query("DELETE FROM receipt", ORDERS)
+        await until(have_called)
+
+
 def build_outage(
     fault: Callable[..., Any], service: str, overview: Expectation, **options: Any
 ) -> Scenario:
@@ -142,6 +186,10 @@ NO_STOCK_WORKER = expect_outage(
     r"stock has no worker; \d+ sagas wait", "no worker", "sagas overdue: .*reserve"
 )
 NO_ORDERS_WORKER = expect_outage("orders has no worker", "no worker")
+NO_PAYMENTS_WORKER = expect_outage(
+    r"payments has no worker; \d+ sagas wait", "no worker", "sagas overdue"
+)
+FAILING_PAYMENTS = Expectation(effects=["keeps failing"], lingering=["frequent aborts"])
 NO_DATABASE = expect_outage("payments: db cannot be reached", "member failing: .*cannot be reached")
 READ_ONLY_STOCK = expect_outage("stock: database stock is read-only", "member failing: .*read-only")
 PARKED_PAYMENTS = replace(PARKED_ORDERS, explanation="payments: .*parked.*UndefinedTable in debit")
@@ -162,5 +210,11 @@ SCENARIOS = {
     ),
     "bad-deploy": Scenario(
         partial(missing_migration, PAYMENTS), deploy_before_migration, overview=PARKED_PAYMENTS
+    ),
+    "passing-error": Scenario(
+        recommended_attempts, fail_payments_briefly, overview=FAILING_PAYMENTS
+    ),
+    "waiting-refund": Scenario(
+        stopped_payments, repeat_refunds, overview=NO_PAYMENTS_WORKER, recovery_bound=RETRY_BOUND
     ),
 }

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, nullcontext
 
 import httpx
 
 from tests.faults.timing import pace
 from tests.faults.torture.soak.checker import RECOVERY_BOUND, Round
-from tests.faults.torture.soak.model import POOL_SIZE, ROUTES, kind_of
+from tests.faults.torture.soak.model import POOL_SIZE, ROUTES, STEADY_ROUTES, kind_of
 from tests.faults.torture.soak.services.environment import ServicesEnvironment
 from tests.faults.torture.soak.workload import CYCLE_SECONDS, Workload
 
@@ -23,7 +23,7 @@ limit the load would rise throughout an outage, and the check for growth would c
 
 
 class ServicesWorkload(Workload):
-    steady_kinds = tuple(ROUTES)
+    steady_kinds = tuple(STEADY_ROUTES)
     stage: ServicesEnvironment
 
     @asynccontextmanager
@@ -52,19 +52,23 @@ class ServicesWorkload(Workload):
 
     async def generate(self) -> None:
         while True:
-            for kind in self.random.sample(self.steady_kinds, len(ROUTES)):
+            for kind in self.random.sample(self.steady_kinds, len(STEADY_ROUTES)):
                 self.submit(kind)
-                await pace(CYCLE_SECONDS / len(ROUTES))
+                await pace(CYCLE_SECONDS / len(STEADY_ROUTES))
 
     async def resume(self) -> list[str]:
         """Give the work that waited for a service its bound, and submit every kind again."""
+        return [*self.end_outage(self.bounds), *map(self.submit, self.steady_kinds)]
+
+    def end_outage(self, bounds: Mapping[str, float]) -> list[str]:
+        """Let these bounds count from now for all unfinished work, and return its ids."""
         self.stage.down.clear()
         self.restart_bounds()
         waiting = {name: work for name, work in self.stage.round.work.items() if not work.finished}
         for name, work in waiting.items():
             work.is_affected = False
-            work.bound = self.bounds[kind_of(name)]
-        return [*waiting, *map(self.submit, ROUTES)]
+            work.bound = bounds[kind_of(name)]
+        return list(waiting)
 
     async def _request(self, name: str, evidence: Round) -> None:
         route = ROUTES[kind_of(name)]
