@@ -100,7 +100,7 @@ def get_trace_headers(driver: TransactionDriver) -> dict[str, str]:
     """Return the headers that make a called service's spans children of this transaction's."""
     headers: dict[str, str] = {}
     if driver.spans is not None:
-        _api[1].inject(headers, context=driver.spans.context)
+        _api[1].inject(headers, context=driver.spans.outgoing_context)
     return headers
 
 
@@ -109,15 +109,39 @@ def trace_record(group: str, record: Any) -> AbstractContextManager[None]:
     return _NO_SPAN if _tracer is None else _process_span(group, record)
 
 
+def trace_batched_record(
+    group: str, record: Any, driver: TransactionDriver
+) -> AbstractContextManager[None]:
+    """Like `trace_record`, for a record that shares the driver's transaction with others.
+
+    A transaction can belong to only one trace, so the record's span links to it. Records and calls
+    that are sent in the block continue the trace of the record.
+    """
+    spans = driver.spans
+    return _NO_SPAN if _tracer is None or spans is None else _batched_span(group, record, spans)
+
+
 @contextmanager
-def _process_span(group: str, record: Any) -> Iterator[None]:
+def _batched_span(group: str, record: Any, spans: TransactionSpans) -> Iterator[None]:
+    from opentelemetry import context
+
+    with _process_span(group, record, _api[0].get_current_span(spans.context)):
+        spans.outgoing_context = context.get_current()
+        try:
+            yield
+        finally:
+            spans.outgoing_context = spans.context
+
+
+@contextmanager
+def _process_span(group: str, record: Any, *linked_spans: Any) -> Iterator[None]:
     """Run the block in a "process" span, as OpenTelemetry's messaging conventions define it."""
     from opentelemetry import context
 
     trace, propagate = _api
     headers = {key: value.decode(errors="replace") for key, value in record.headers if value}
     parent = propagate.extract(headers, context.get_current())
-    related = [trace.get_current_span(parent), trace.get_current_span()]
+    related = [trace.get_current_span(parent), trace.get_current_span(), *linked_spans]
     contexts = [span.get_span_context() for span in dict.fromkeys(related)]
     token = context.attach(parent)  # gives the handler the record's baggage too
     try:
@@ -199,6 +223,8 @@ class TransactionSpans:
         self._core = core
         self._root = _start_span("transaction", parent, {"transaction": core.id})
         self.context = _api[0].set_span_in_context(self._root)
+        self.outgoing_context = self.context
+        """The trace context for called services and Kafka records."""
         self._branches: dict[BranchId, Any] = {}
         self._requests: dict[BranchId, Any] = {}
 

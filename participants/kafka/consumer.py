@@ -9,6 +9,9 @@ offset.
 Each assigned partition has a task that fetches, handles and retries its records, so a partition
 that backs off delays no other. A topic runs one transaction at a time, which bounds the connections
 that an outage can occupy. Different topics share a `_HandlerLock`.
+
+A batch is a transaction with several records of one partition. It takes only records that are
+already fetched. If it fails, they are repeated singly, which attributes the failure to a record.
 """
 
 from __future__ import annotations
@@ -26,10 +29,11 @@ from collections.abc import (
     Collection,
     Iterable,
     Iterator,
+    Sequence,
 )
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from itertools import zip_longest
+from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener, TopicPartition
@@ -42,6 +46,7 @@ from syncpoint.coordinator.errors import (
     HeuristicOutcome,
     LogUnavailable,
     OutcomeUnknown,
+    TransactionAborted,
     TransactionError,
     did_you_mean,
     one_line,
@@ -50,6 +55,7 @@ from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, r
 from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS
 from syncpoint.coordinator.runtime.temporary_errors import RETRIED_BY_CONSUMERS, classify
 from syncpoint.coordinator.transaction.retries import backoff_delay
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .client import aiokafka_compat
 from .client.failures import GroupMembershipLost, KafkaUnavailable, is_temporary
@@ -72,10 +78,11 @@ WARNING_INTERVAL = 100
 _NO_PARTITION = TopicPartition("", -1)
 
 RecordHandler = Callable[[ConsumerRecord], Awaitable[object]]
+_Work = Callable[[GlobalTransaction], Awaitable[None]]
 
 
 class Consumer:
-    """Runs a handler for every record of some topics, each in its own transaction.
+    """Runs a handler for every record of some topics, by default each in its own transaction.
 
     With `connections.max.reauth.ms` on the brokers, the consumer reconnects and continues, but
     aiokafka logs an error each time.
@@ -105,9 +112,13 @@ class Consumer:
             transaction, if `key_deserializer` or `value_deserializer` raises. It takes the record,
             with its key and value as bytes, and the exception. Returning skips the record. By
             default `run` raises the exception, with a note that names the record's position.
+        records_per_transaction: The maximum number of a partition's records that share a
+            transaction, with its locks, session state and `timeout`. Records do not wait for such
+            a batch to fill. If it fails, its records are handled again, each in a transaction of
+            its own. A smaller `max_poll_records` also limits a batch.
         **options: Further options for `AIOKafkaConsumer`. `metadata_max_age_ms` defaults to 5000,
-            and `request_timeout_ms` to the session timeout plus the participant's
-            `request_timeout`.
+            `max_poll_records` to the greater of 100 and `records_per_transaction`, and
+            `request_timeout_ms` to the session timeout plus the participant's `request_timeout`.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -125,6 +136,7 @@ class Consumer:
         reset: Literal["earliest", "latest"] | str | None = None,
         on_deserialization_error: Callable[[ConsumerRecord, Exception], Awaitable[object]]
         | None = None,
+        records_per_transaction: int = 1,
         **options: Any,
     ) -> None:
         if events not in coordinator.participants:
@@ -143,6 +155,12 @@ class Consumer:
             raise ConfigurationError(f"start must be 'earliest' or 'latest', not {start!r}")
         if reset not in (None, "earliest", "latest"):
             raise ConfigurationError(f"reset must be None, 'earliest' or 'latest', not {reset!r}")
+        if type(records_per_transaction) is not int or records_per_transaction < 1:
+            raise ConfigurationError(
+                "records_per_transaction must be an integer of at least 1, not "
+                f"{records_per_transaction!r}"
+            )
+        self._records_per_transaction = records_per_transaction
         self._start = start
         self._reset = reset
         self._coordinator = coordinator
@@ -159,7 +177,7 @@ class Consumer:
         }
         self._options |= _validate_options(options, self._options)
         self._options.setdefault("connections_max_idle_ms", int(MAX_IDLE_SECONDS * 1000))
-        self._options.setdefault("max_poll_records", MAX_POLL_RECORDS)
+        self._options.setdefault("max_poll_records", max(MAX_POLL_RECORDS, records_per_transaction))
         # aiokafka's defaults would wait for a silent broker long after its partitions have moved.
         self._options.setdefault("metadata_max_age_ms", METADATA_MAX_AGE_MS)
         self._options.setdefault(
@@ -190,7 +208,8 @@ class Consumer:
         abort, or an outage of the decision log, a database or a broker, the record is retried with
         backoff while other partitions continue. Any other exception from `handle` rolls back its
         work and propagates unchanged, and the next run starts with that record. `handle` must
-        therefore deal with records that fail on every attempt.
+        therefore deal with records that fail on every attempt. After an exception in a batch, these
+        rules apply when its records are repeated singly.
 
         Args:
             handle: Coroutine function that takes a `ConsumerRecord`. It runs inside the
@@ -310,7 +329,7 @@ class Consumer:
                 # Keep other partitions from starting a handler.
                 self.revoked()  # type: ignore[attr-defined]
                 raise
-            if isinstance(error, OutcomeUnknown):
+            if isinstance(error, OutcomeUnknown | _BatchFailed):
                 cursor.position = None  # the stable offset will reveal the outcome
             cursor.failures += 1
             self._log_retry(f"{topic}/{number}", cursor.failures, error)
@@ -391,30 +410,49 @@ class Consumer:
             await self._handler_lock.wait_until_idle(cursor.handler_seconds)
             cursor.handler_seconds = 0.0
             while cursor.pending and self._owns(cursor):
-                offset, record = cursor.pending[0]
+                offset, records = cursor.peek_batch(self._records_per_transaction)
                 position = position._replace(offset=offset)
-                if record is None:
+                if not records:
                     await self._commit(cursor, position)
                 else:
                     async with self._handler_lock.hold() as release_soon:
                         if not self._owns(cursor):
                             return
-                        work = partial(self._run_handler, handle, cursor, record, release_soon)
-                        with tracing.trace_record(self._group, record):
-                            await self._commit(cursor, position, work)
-                cursor.pending.popleft()
+                        work = partial(self._run_handler, handle, cursor, records, release_soon)
+                        await self._commit_records(cursor, position, records, work)
+                for _ in range(len(records) or 1):
+                    cursor.pending.popleft()
                 cursor.position = position
 
-    async def _commit(
-        self, cursor: _Cursor, position: Position, work: Callable[[], Awaitable[None]] | None = None
+    async def _commit_records(
+        self, cursor: _Cursor, position: Position, records: Sequence[ConsumerRecord], work: _Work
     ) -> None:
+        """Commit the work of some records. If a batch fails, mark it and raise `_BatchFailed`."""
+        if len(records) == 1:
+            with tracing.trace_record(self._group, records[0]):
+                await self._commit(cursor, position, work)
+            return
+        try:
+            await self._commit(cursor, position, work)
+        except HeuristicOutcome:
+            raise
+        except Exception as error:
+            first = records[0].offset
+            last = records[-1].offset
+            cursor.failed_batch = range(first, last + 1)
+            raise _BatchFailed(
+                f"the batch of offsets {first} to {last} failed, and is repeated singly: "
+                f"{_describe_failure(error)}"
+            ) from error
+
+    async def _commit(self, cursor: _Cursor, position: Position, work: _Work | None = None) -> None:
         """Commit `work` and a position in one transaction."""
         if not (cursor.failures and cursor.first_started):
             cursor.first_started = time.time()
         async with self._coordinator.transaction(timeout=self._timeout) as transaction:
             transaction._started = cursor.first_started
             if work is not None:
-                await work()
+                await work(transaction)
             await self._kafka.send_offsets({cursor.partition: position.encode()}, cursor.membership)
         cursor.failures = 0
         cursor.first_started = 0.0
@@ -424,16 +462,36 @@ class Consumer:
         self,
         handle: RecordHandler,
         cursor: _Cursor,
-        record: ConsumerRecord,
+        records: Sequence[ConsumerRecord],
         on_return: Callable[[], None],
+        transaction: GlobalTransaction,
     ) -> None:
         clock = asyncio.get_running_loop().time
         started = clock()
         try:
-            await self._dispatch(handle, record)
+            if len(records) == 1:
+                await self._dispatch(handle, records[0])
+            else:
+                await self._dispatch_batch(handle, cursor, records, transaction)
         finally:
             cursor.handler_seconds = clock() - started
         on_return()
+
+    async def _dispatch_batch(
+        self,
+        handle: RecordHandler,
+        cursor: _Cursor,
+        records: Sequence[ConsumerRecord],
+        transaction: GlobalTransaction,
+    ) -> None:
+        """Dispatch the records in order, unless the transaction is certain or likely to abort."""
+        for record in records:
+            if transaction._abort_cause is not None:
+                raise transaction._abort_cause
+            if not self._owns(cursor):  # the next owner may be waiting for this batch's locks
+                raise TransactionAborted("the partition was revoked", retryable=True)
+            with tracing.trace_batched_record(self._group, record, transaction._driver):
+                await self._dispatch(handle, record)
 
     async def _dispatch(self, handle: RecordHandler, record: ConsumerRecord) -> None:
         """Deserialize a record and run its handler, or the handler for deserialization errors."""
@@ -454,11 +512,6 @@ class Consumer:
             await _call_handler(handle, dataclasses.replace(record, **fields) if fields else record)
 
     def _log_retry(self, partition: str, failures: int, error: BaseException) -> None:
-        reason = (
-            one_line(error) if isinstance(error, TransactionError) else describe_error_type(error)
-        )
-        if isinstance(error, GroupMembershipLost):
-            reason += ". A handler must not block the event loop for session_timeout_ms"
         # Nothing else reports a partition that stays stuck.
         level = retry_level(failures) if failures % WARNING_INTERVAL else logging.WARNING
         emit(
@@ -468,7 +521,7 @@ class Consumer:
             "group {group} is retrying {partition}: {reason}",
             group=self._group,
             partition=partition,
-            reason=reason,
+            reason=_describe_failure(error),
         )
 
     if not TYPE_CHECKING:  # called by these names, which released programs may override
@@ -478,6 +531,10 @@ class Consumer:
 
 class _ClientFailed(TransactionError):
     """A temporary failure from which aiokafka's consumer may not recover, so it is replaced."""
+
+
+class _BatchFailed(TransactionError):
+    """Any failure of a batch. The partition continues singly from its committed offset."""
 
 
 @dataclasses.dataclass
@@ -496,6 +553,17 @@ class _Cursor:
     """The Unix time of the first attempt. A retry keeps that age in a deadlock."""
     handler_seconds: float = 0.0
     """The time that an uncommitted attempt spent in the handler."""
+    failed_batch: range = range(0)
+    """The offsets of the latest batch that failed."""
+
+    def peek_batch(self, limit: int) -> tuple[int, list[ConsumerRecord]]:
+        """Return the offset that the next transaction commits, and its records, if any."""
+        _, first = self.pending[0]
+        if first is None or first.offset in self.failed_batch:
+            limit = 1
+        entries = list(islice(self.pending, limit))
+        offset, _ = entries[-1]
+        return offset, [record for _, record in entries if record is not None]
 
 
 class _HandlerLock:
@@ -544,9 +612,17 @@ def _should_retry(error: BaseException) -> bool:
     # A temporary `KafkaError` is the handler's own here, since ours have become `_ClientFailed`.
     if not isinstance(error, Exception) or isinstance(error, HeuristicOutcome | KafkaError):
         return False
-    if isinstance(error, OutcomeUnknown) or is_temporary(error):
+    if isinstance(error, OutcomeUnknown | _BatchFailed) or is_temporary(error):
         return True
     return bool(classify(error) & RETRIED_BY_CONSUMERS)
+
+
+def _describe_failure(error: BaseException) -> str:
+    """Describe an error for the log, without a handler's message, which may contain user data."""
+    reason = one_line(error) if isinstance(error, TransactionError) else describe_error_type(error)
+    if isinstance(error, GroupMembershipLost):
+        reason += ". A handler must not block the event loop for session_timeout_ms"
+    return reason
 
 
 @contextmanager

@@ -26,7 +26,7 @@ from tests.support.servers.postgres import new_log, query
 from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
-SHOP, RELAY, ORDERED, PREPARED, SASL, PARTITIONER, CONSUMER = page.blocks(TEXT, "python")
+SHOP, RELAY, ORDERED, PREPARED, SASL, PARTITIONER, CONSUMER, BATCHES = page.blocks(TEXT, "python")
 OUTBOX_COMMANDS, ACLS, CHECK, RECOVERY = page.blocks(TEXT, "sh")
 OUTBOX = 'events = Kafka("events", servers, mode="outbox", outbox=ledger)\n'
 ENTRIES = "SELECT account, amount FROM entry"
@@ -67,9 +67,12 @@ async def read_values(servers, topic):
     return [record.value for record in await read_committed(servers, topic)]
 
 
+@pytest.mark.parametrize("consumer", [CONSUMER, CONSUMER + BATCHES], ids=["single", "batches"])
 @pytest.mark.parametrize("mode", ["prepared", "last_resource"])
-async def test_order_is_sent_and_consumed(load_shop, second_database, broker, topic, mode):
-    shop = load_shop(broker.bootstrap_servers, topic, PREPARED.replace("prepared", mode), CONSUMER)
+async def test_order_is_sent_and_consumed(
+    load_shop, second_database, broker, topic, mode, consumer
+):
+    shop = load_shop(broker.bootstrap_servers, topic, PREPARED.replace("prepared", mode), consumer)
     async with shop["coordinator"]:
         await shop["place"]("42")
         await run_until(shop["consume"](), lambda: query(second_database, ENTRIES) == [("42", 1)])

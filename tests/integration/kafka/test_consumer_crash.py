@@ -21,7 +21,7 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.kafka import Consumer, Kafka
 from syncpoint.postgres import PostgreSQL
 
-log, database, servers, topic, fatal_point = sys.argv[1:]
+log, database, servers, topic, size, fatal_point = sys.argv[1:]
 ledger, events = PostgreSQL("ledger", database), Kafka("events", servers)
 coordinator = Coordinator(log, cluster="shop", participants=[ledger, events])
 
@@ -39,7 +39,10 @@ async def enter(record):
 
 async def main():
     # As a static member, the successor need not wait for its predecessor's session to expire.
-    consumer = Consumer(coordinator, events, topic, group=topic, group_instance_id="billing")
+    consumer = Consumer(
+        coordinator, events, topic, topic, records_per_transaction=int(size),
+        group_instance_id="billing",
+    )
     async with coordinator:
         try:
             await consumer.run(enter)
@@ -61,9 +64,10 @@ async def run_consumer(*arguments: str) -> int:
             await process.wait()
 
 
+@pytest.mark.parametrize("size", ["1", "2"], ids=["single", "batch"])
 @pytest.mark.parametrize("point", ["decide:before", "decide:after", "commit:after"])
 async def test_consumer_crash_commits_every_record_once(
-    broker: Brokers, topic: str, database: str, tmp_path: Path, point: str
+    broker: Brokers, topic: str, database: str, tmp_path: Path, point: str, size: str
 ) -> None:
     with psycopg.connect(database) as conn:
         conn.execute("CREATE TABLE bill (note text)")  # allows duplicates
@@ -71,8 +75,8 @@ async def test_consumer_crash_commits_every_record_once(
         for value in (b"first", b"second", b"third", b"stop"):
             await producer.send_and_wait(topic, value)
     arguments = (f"sqlite:///{tmp_path}/log.db", database, broker.bootstrap_servers, topic)
-    assert await run_consumer(*arguments, point) == -signal.SIGKILL
-    assert await run_consumer(*arguments, "") == 0
+    assert await run_consumer(*arguments, size, point) == -signal.SIGKILL
+    assert await run_consumer(*arguments, size, "") == 0
     assert query(database, "SELECT note FROM bill ORDER BY 1") == [
         ("first",),
         ("second",),
