@@ -326,6 +326,7 @@ class _Run:
         """Check that rows and commit records match, by the servers' transaction ids."""
         writers = {(m.database, m.writer) for m in self.found.markers}
         writers |= {(DATABASES[0], writer) for writer in self.found.other_writers}
+        writers |= {(DATABASES[0], row.writer) for row in self.found.consumed}
         for branch, transaction in self.committed.items():
             if branch not in writers:
                 where, _ = branch

@@ -4,7 +4,8 @@ The torture starts it as `python -m tests.faults.torture.client PLAN`. On SIGTER
 current operations and exits; if its parent dies, it exits immediately. In an asynchronous process
 the last client is a thread. In a synchronous process all clients are. If the plan has a reader, it
 runs beside them, so that every fault of the process also hits its snapshots. With an outbox, each
-asynchronous process also runs a relay, and dies if that raises an exception.
+asynchronous process also runs a relay, and in mode `prepared` a consumer. It dies if either raises
+an exception.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 from tests.faults.timing import pace, pace_blocking
 from tests.faults.torture.commit_races import CommitAborter
+from tests.faults.torture.consumer import consume_in_batches
 from tests.faults.torture.history import HistoryFile
 from tests.faults.torture.model import (
     AIMED_ABORT,
@@ -270,8 +272,10 @@ class Service:
         ]
         async with asyncio.TaskGroup() as group:
             relay = group.create_task(self._run_relay())
+            consumer = group.create_task(self._run_consumer())
             await asyncio.gather(thread, self.reader.run(), *on_the_loop)
             relay.cancel()
+            consumer.cancel()
         await asyncio.to_thread(self.aborter.close)
         await self.coordinator.close()
 
@@ -282,6 +286,16 @@ class Service:
             await Relay(self.coordinator, self.topic.events).run()
         finally:
             self.stop.set()  # or the client's thread would keep the process alive
+
+    async def _run_consumer(self) -> None:
+        if self.topic is None or not self.plan.consumes or self.stop.is_set():
+            return
+        database = self.participants[DATABASES[0]]
+        assert isinstance(database, PostgreSQL)
+        try:
+            await consume_in_batches(self.plan, self.coordinator, self.topic.events, database)
+        finally:
+            self.stop.set()
 
     def _log_member_id(self) -> None:
         """Log the member id, which the names of its branches contain."""

@@ -12,6 +12,7 @@ from tests.faults.torture.model import (
     BALANCE,
     DATABASES,
     Change,
+    Consumed,
     Ended,
     Evidence,
     Exit,
@@ -108,6 +109,12 @@ def with_outbox(evidence: Evidence) -> Evidence:
     return with_final_state(
         evidence, records=(*evidence.found.records, *added), other_writers=(700, 800)
     )
+
+
+def with_consumed(evidence: Evidence, *offsets: int, group_offset: int = 3) -> Evidence:
+    """Add a consumer's rows and its offset. The sample's records have the offsets 0 and 2."""
+    rows = tuple(Consumed(0, offset, 900) for offset in offsets)
+    return with_final_state(evidence, consumed=rows, group_offsets={0: group_offset})
 
 
 def without(op: str, *numbers: int) -> Callable[[Marker], Iterator[Marker]]:
@@ -398,6 +405,31 @@ def two_records_of_a_key_are_turned_around(evidence: Evidence) -> Evidence:
     first, second = evidence.found.sent
     turned = (change(first, offset=second.offset), change(second, offset=first.offset))
     return with_final_state(evidence, sent=turned)
+
+
+@damage("I1")
+def a_consumer_skips_a_record(evidence: Evidence) -> Evidence:
+    return with_consumed(evidence, 2)
+
+
+@damage("I1")
+def a_batch_commits_without_its_offset(evidence: Evidence) -> Evidence:
+    return with_consumed(evidence, 0, 2, group_offset=0)
+
+
+@damage("once")
+def a_record_is_consumed_twice(evidence: Evidence) -> Evidence:
+    return with_consumed(evidence, 0, 0, 2)
+
+
+@damage("order")
+def records_are_consumed_out_of_order(evidence: Evidence) -> Evidence:
+    return with_consumed(evidence, 2, 0)
+
+
+@damage("I6")
+def the_consumers_stall(evidence: Evidence) -> Evidence:
+    return with_final_state(evidence, is_group_stalled=True)
 
 
 @damage("I7")

@@ -32,6 +32,7 @@ CREATE TABLE marker (place bigserial PRIMARY KEY, op text NOT NULL, change int N
     account int NOT NULL, amount int NOT NULL, transaction text, key text);
 CREATE TABLE refused (note text UNIQUE DEFERRABLE INITIALLY DEFERRED);
 CREATE TABLE planted (note text);
+CREATE TABLE consumed (place bigserial, partition int NOT NULL, "offset" bigint NOT NULL);
 """
 # Published rows are deleted, so a trigger keeps the evidence that a branch committed.
 OUTBOX_AUDIT = """

@@ -15,12 +15,15 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import LogId, Xid, id_floor
+from syncpoint.participants.kafka.positions import fetch_positions
 from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from tests.faults.timing import pace
-from tests.faults.torture.environment import TortureEnvironment
+from tests.faults.torture.environment import PARTITIONS, TortureEnvironment
 from tests.faults.torture.history import read_histories
 from tests.faults.torture.model import (
+    GROUP,
     TOPIC,
+    Consumed,
     Evidence,
     Exit,
     Fault,
@@ -32,7 +35,7 @@ from tests.faults.torture.model import (
     Sent,
 )
 from tests.faults.torture.purging import purge_markers
-from tests.support.participants.kafka.sending import ids_in_states, wait_for_markers
+from tests.support.participants.kafka.sending import ids_in_states, open_cluster, wait_for_markers
 from tests.support.servers.kafka import read_visible, stable_offset_lag
 
 SCAN_INTERVAL = 2.0
@@ -149,6 +152,7 @@ async def collect(stage: TortureEnvironment, observer: Observer, **counted: Any)
         longest_gap=observer.longest_gap,
         incidents=await observer.incidents(),
         **await _topic(stage, observer.identity),
+        **await _consumption(stage),
         **counted,
     )
     if stage.options.outbox:
@@ -189,6 +193,21 @@ async def _topic(stage: TortureEnvironment, log: str) -> dict[str, Any]:
         key = (record.key or b"").decode()
         sent.append(Sent(op, key, record.partition, record.offset, transaction))
     return {"sent": tuple(sent), "waiting": "; ".join(opened)}
+
+
+async def _consumption(stage: TortureEnvironment) -> dict[str, Any]:
+    """Return the consumers' rows and their group's offsets."""
+    if stage.brokers is None or not stage.options.consumes:
+        return {}
+    rows = await stage.postgresql.query(
+        'SELECT partition, "offset", xmin::text::bigint FROM consumed ORDER BY place'
+    )
+    async with open_cluster(stage.brokers.bootstrap_servers) as cluster:
+        positions = await fetch_positions(cluster, GROUP, TOPIC, [*range(PARTITIONS)], stable=False)
+    return {
+        "consumed": tuple(Consumed(*row) for row in rows),
+        "group_offsets": {number: position.offset for number, position in positions.items()},
+    }
 
 
 def recovered_by_sweeps(directory: Path) -> int:

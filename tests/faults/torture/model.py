@@ -16,6 +16,7 @@ DATABASES = ("accounts", "ledger")
 EVENTS = "events"
 """The name of the Kafka participant, if there is one."""
 TOPIC = "torture"
+GROUP = "torture"
 BALANCE = 10_000
 CLUSTER = "torture"
 AIMED_ABORT = "aimed abort"
@@ -86,6 +87,11 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
         return self.outbox and self.store == POSTGRESQL_STORE
 
     @property
+    def consumes(self) -> bool:
+        """Whether the clients also consume the topic, in batches, which 0.6.0 lacks."""
+        return self.kafka and not self.outbox and not self.release
+
+    @property
     def processes(self) -> int:
         return max(1, round(self.clients / self.clients_each))
 
@@ -105,6 +111,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     brokers: str = ""
     topic: str = ""
     outbox: bool = False
+    consumes: bool = False
     planted_bug: bool = False
     two_way: float = 0.0
     detects_deadlocks: bool = True
@@ -273,6 +280,14 @@ class Sent(msgspec.Struct, frozen=True):
     transaction: str | None = None
 
 
+class Consumed(msgspec.Struct, frozen=True):
+    """The committed row of a consumed record. The rows of a batch have the same `writer`."""
+
+    partition: int
+    offset: int
+    writer: int
+
+
 class RecordedBranch(msgspec.Struct, frozen=True, array_like=True):
     """A PostgreSQL branch in a commit record: its database and the server's transaction id."""
 
@@ -318,6 +333,12 @@ class FinalState(msgspec.Struct, frozen=True, kw_only=True):
     """When the run began to stop its clients, for which it also blocks the log."""
     close_seconds: float = 0.0
     sent: tuple[Sent, ...] = ()
+    consumed: tuple[Consumed, ...] = ()
+    """In the order of insertion."""
+    group_offsets: dict[int, int] = {}
+    """The consumers' committed offset in each partition."""
+    is_group_stalled: bool = False
+    """Whether the consumers failed to handle the backlog after the faults."""
     waiting: str = ""
     """The run's open Kafka transactions, and anything else that blocks readers."""
     other_writers: tuple[int, ...] = ()

@@ -30,6 +30,7 @@ from tests.faults.torture.history import Tail
 from tests.faults.torture.model import (
     AIMED_ABORT,
     EVENTS,
+    TOPIC,
     Evidence,
     Invoked,
     Options,
@@ -37,6 +38,7 @@ from tests.faults.torture.model import (
     StatusLine,
 )
 from tests.faults.torture.nemesis import Nemesis, applicable_faults
+from tests.support.servers.kafka import read_visible
 from tests.support.waiting import PATIENCE
 
 PROGRESS_SECONDS = 5.0
@@ -91,6 +93,7 @@ async def _finish_run(
     report_line("the faults are over: the clients go on for a while")
     calm = await _wait_for_commits(stage, tail, each=CALM_COMMITS_EACH)
     is_outbox_stalled = stage.options.outbox and not await _wait_for_relays(stage)
+    is_group_stalled = stage.options.consumes and not await _wait_for_consumers(stage)
     report_line(
         f"{calm} commits in calm; half of the processes are stopped, then the others killed"
     )
@@ -117,6 +120,7 @@ async def _finish_run(
         close_seconds=close_seconds,
         hidden_branches=hidden,
         is_outbox_stalled=is_outbox_stalled,
+        is_group_stalled=is_group_stalled,
         relay_exit=relay_exit,
     )
 
@@ -130,6 +134,19 @@ async def _wait_for_relays(stage: TortureEnvironment) -> bool:
         return not await stage.postgresql.query(remaining)
 
     return await holds_within(are_published, PATIENCE)
+
+
+async def _wait_for_consumers(stage: TortureEnvironment) -> bool:
+    """Return whether the records that are now in the topic get consumed in time."""
+    assert stage.brokers is not None
+    records = await read_visible(stage.brokers.bootstrap_servers, TOPIC)
+    backlog = {(record.partition, record.offset) for record in records}
+
+    async def are_consumed() -> bool:
+        rows = await stage.postgresql.query('SELECT partition, "offset" FROM consumed')
+        return backlog <= set(rows)
+
+    return await holds_within(are_consumed, PATIENCE)
 
 
 async def _recover(stage: TortureEnvironment) -> tuple[int, int]:
@@ -220,6 +237,8 @@ class TortureReport(msgspec.Struct, frozen=True):
     aimed_aborts: dict[str, int]
     records: int
     sent: int
+    consumed: int
+    batches: int
     longest_gap: float
     close_seconds: float
     hidden_branches: int
@@ -249,7 +268,8 @@ class TortureReport(msgspec.Struct, frozen=True):
             f"{self.recovered_by_command} by `syncpoint recover` at the end\n"
             f"{self.records} decisions and {self.statuses} statuses seen; longest pause between "
             f"two looks at the log {self.longest_gap:.1f} s{long}; the slowest client process "
-            f"took {self.close_seconds:.1f} s to end; {self.sent} records in a topic"
+            f"took {self.close_seconds:.1f} s to end; {self.sent} records in a topic, "
+            f"{self.consumed} consumed, with {self.batches} batches of several"
         ) + (mysql if self.markers_at_end or self.hidden_branches else "")
 
 
@@ -260,6 +280,7 @@ def check_run(directory: Path) -> TortureReport:
     snapshots = find_snapshots(evidence)
     lines = (line for history in evidence.histories for line in history.lines)
     statuses = [line for line in lines if isinstance(line, StatusLine)]
+    rows_by_writer = Counter(row.writer for row in evidence.found.consumed)
     return TortureReport(
         violations=tuple(check(evidence)),
         operations=sum(outcomes.values()),
@@ -271,6 +292,8 @@ def check_run(directory: Path) -> TortureReport:
         aimed_aborts=dict(Counter(line.status for line in statuses if line.verb == AIMED_ABORT)),
         records=len(evidence.found.records),
         sent=len(evidence.found.sent),
+        consumed=len(evidence.found.consumed),
+        batches=sum(count > 1 for count in rows_by_writer.values()),
         longest_gap=evidence.found.longest_gap,
         close_seconds=evidence.found.close_seconds,
         hidden_branches=evidence.found.hidden_branches,

@@ -140,6 +140,7 @@ class ClientSlot(Slot):
             brokers="" if stage.brokers is None else stage.brokers.bootstrap_servers,
             topic=TOPIC,
             outbox=stage.options.outbox,
+            consumes=stage.options.consumes,
             planted_bug=stage.options.planted_bug,
             two_way=stage.options.two_way,
             detects_deadlocks=stage.options.detects_deadlocks,

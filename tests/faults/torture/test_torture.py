@@ -74,6 +74,7 @@ def test_torture_with_kafka_finds_no_violation() -> None:
     kinds = ("kill broker", "kill client", "pause client", "kill server")
     directory, report, message = run_torture(WITH_A_TOPIC, kinds, committed=10)
     assert report.sent >= 10, message
+    assert report.consumed >= 10 and report.batches >= 1, message
     assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
     shutil.rmtree(directory)
 

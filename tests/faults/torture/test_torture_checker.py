@@ -16,6 +16,7 @@ from tests.faults.torture.damage import (
     markers,
     on_mysql,
     records,
+    with_consumed,
     with_cycle,
     with_final_state,
     with_outbox,
@@ -37,6 +38,10 @@ class TestChecker:
 
     def test_correct_outbox_evidence_passes(self) -> None:
         assert check(with_outbox(SampleRun().evidence())) == []
+
+    def test_correct_consumer_evidence_passes(self) -> None:
+        assert check(with_consumed(SampleRun().evidence(), 0, 2)) == []
+        assert check(with_consumed(SampleRun().evidence(), 0, group_offset=2)) == []
 
     def test_refused_snapshot_passes_beside_exact_one(self) -> None:
         evidence = with_snapshot(SampleRun().evidence(), total=TOTAL)

@@ -30,6 +30,31 @@ def check_records(
     if found.waiting:
         yield "I7", found.waiting
     yield from _check_order(found)
+    yield from _check_consumed(found)
+
+
+def _check_consumed(found: FinalState) -> Iterator[Wrong]:
+    """Check that exactly the records below the group's offsets have a row, once and in order."""
+    expected = {
+        (record.partition, record.offset)
+        for record in found.sent
+        if record.offset < found.group_offsets.get(record.partition, 0)
+    }
+    counts = Counter((row.partition, row.offset) for row in found.consumed)
+    for partition, offset in sorted(expected - counts.keys()):
+        yield "I1", f"the group is past record {partition}/{offset}, which has no row"
+    for (partition, offset), count in counts.items():
+        if (partition, offset) not in expected:
+            yield "I1", f"{partition}/{offset} has a row, but is no record below the group's offset"
+        if count > 1:
+            yield "once", f"record {partition}/{offset} was consumed {count} times"
+    latest: dict[int, int] = {}
+    for partition, offset in counts:
+        if offset < latest.get(partition, 0):
+            yield "order", f"record {partition}/{offset} was consumed after {latest[partition]}"
+        latest[partition] = offset
+    if found.is_group_stalled:
+        yield "I6", "the consumers did not handle the backlog after the faults"
 
 
 def _check_record(record: Sent, invocation: Invoked, rows: Sequence[Marker]) -> Iterator[Wrong]:
