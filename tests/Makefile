@@ -2,8 +2,8 @@
 
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
-	sleeping-sagas waiting-orders order-latency queue-speed torture-sagas torture-workers torture-schedules torture-lras \
-	soak tck powercuts leaks docs-serve
+	sleeping-sagas waiting-orders order-latency consumer-rate queue-speed torture-sagas torture-workers \
+	torture-schedules torture-lras soak tck powercuts leaks docs-serve
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -95,6 +95,9 @@ waiting-orders: setup  ## ORDERS=10000 LOG=etcd: compare the log's load with 10 
 
 order-latency: setup  ## RELEASE=0.6.0: compare the time of an order that calls two services with that release's
 	@$(BIN)/python -m benchmarks.order_latency $(if $(RELEASE),--release $(RELEASE))
+
+consumer-rate: setup  ## MODE=last_resource RELEASE=0.6.0: compare a batching consumer's rate with that release's, and with hand-written aiokafka
+	@$(BIN)/python -m benchmarks.consumer_rate $(if $(MODE),--mode $(MODE)) $(if $(RELEASE),--release $(RELEASE))
 
 queue-speed: setup  ## SAGAS=1000: compare enqueued sagas with DBOS's queues; LOCKED=50,5000 or LIMITED=1000,10000: backlogs behind one lock or limit key; AHEAD=10000: priority behind a backlog
 	@$(BIN)/python -m benchmarks.queue_speed --sagas $(or $(SAGAS),1000) $(if $(LOCKED),--locked $(LOCKED)) \
