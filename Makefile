@@ -17,7 +17,8 @@ LIST_TARGETS := awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / {printf "  make %-14s %s\n
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup quick test test-all test-remainder test-long check reference docs demo bench cost clean
+.PHONY: help setup quick test test-all test-remainder test-long check reference docs demo dashboard bench cost \
+	clean
 
 help:  ## list the main targets; `make help-all` adds simulations, torture runs and others
 	@$(LIST_TARGETS) Makefile
@@ -90,10 +91,13 @@ docs: setup  ## build the manual into site/; broken links and anchors fail
 	@$(BIN)/zensical build --strict --clean
 
 # With other goals, the demo shares their installation: under -j, two would write to .venv at once.
-DEMO_SETUP := $(if $(filter-out demo clean,$(MAKECMDGOALS)),setup,$(DEMO_INSTALLED))
+DEMO_SETUP := $(if $(filter-out demo dashboard clean,$(MAKECMDGOALS)),setup,$(DEMO_INSTALLED))
 
 demo: $(DEMO_SETUP)  ## watch a crash between two commits, and the recovery
 	@$(BIN)/syncpoint demo
+
+dashboard: $(DEMO_SETUP)  ## run the dashboard on real servers under a small load, until Ctrl-C
+	@$(BIN)/syncpoint demo --dashboard
 
 bench: setup  ## benchmark against hand-written 2PC on the same servers
 	@$(BIN)/syncpoint bench

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.posix import require_posix
 
 from .loader import requires_extra
@@ -26,6 +27,14 @@ def demo(
         bool,
         typer.Option("--cluster", help="Kill etcd nodes and coordinators under load."),
     ] = False,
+    dashboard: Annotated[
+        bool,
+        typer.Option(
+            "--dashboard",
+            help="Serve the dashboard with a steady load, a recovered crash and a parked order, "
+            "until Ctrl-C.",
+        ),
+    ] = False,
 ) -> int:
     """Demonstrate a crash and its recovery on two real PostgreSQL servers.
 
@@ -33,6 +42,18 @@ def demo(
     with `kill -9` between the two commits, first with hand-written code and then with Syncpoint,
     and recovers. Exits 0 if every result was as expected, 1 if not.
     """
+    if dashboard:
+        if cluster:
+            raise ConfigurationError(
+                "--dashboard and --cluster are separate demos: give one of them"
+            )
+        with requires_extra("demo"):
+            from syncpoint._demo import dashboard as dashboard_demo
+
+            # Report a missing package before the servers start.
+            from ..server import daemon  # noqa: F401
+
+        return dashboard_demo.run()
     with requires_extra("demo"):
         from syncpoint._demo import main as demo_main
         from syncpoint._demo.cluster import scenario

@@ -4,6 +4,8 @@
 without snapshots. `environment` provides two databases and a Kafka `topic`, which is omitted if no
 broker can be started. `kill` stops one of the programs in `apps` at a crash point and kills it.
 Every printed number is read from the servers; an unexpected result ends the demo with exit code 1.
+
+`dashboard` and `cluster` run the same programs under load, with the daemons of `processes`.
 """
 
 from __future__ import annotations

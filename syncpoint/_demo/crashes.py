@@ -190,7 +190,7 @@ def crash_between_commits(
         f"    await connection.execute(MOVE, (amount, target)){record}"
     )
     before = env.snapshot()
-    process = _kill_service(config, BETWEEN_COMMITS)
+    process = kill_service(config, BETWEEN_COMMITS)
     reporter.paragraph(
         f"Killed with kill -9 (process {process}) at the same point: between the COMMITs."
     )
@@ -224,7 +224,7 @@ def crash_before_decision(
     reporter.paragraph("Once more, killed after all have prepared but before the decision:")
     before = env.snapshot()
     balance = env.accounts.balance(ACCOUNT)
-    process = _kill_service(config, BEFORE_DECISION)
+    process = kill_service(config, BEFORE_DECISION)
     reporter.code(f"kill -9 {process}")
     crash = _inspect_crash(
         reporter, env, "Syncpoint, before the decision", before, expects_record=False
@@ -241,7 +241,8 @@ def crash_before_decision(
     return crash
 
 
-def _kill_service(config: Path, point: str) -> int:
+def kill_service(config: Path, point: str) -> int:
+    """Kill a Syncpoint transfer at the failpoint `point`, and return its process id."""
     return kill_at(
         "syncpoint._demo.apps.transfer",
         str(config),

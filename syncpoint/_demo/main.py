@@ -86,7 +86,10 @@ def _run_chapters(reporter: DemoReporter, transfers: int, keep: bool) -> None:
         start_environment() as env,
         tempfile.TemporaryDirectory(prefix="syncpoint-demo-") as directory,
     ):
-        _print_servers(reporter, env, time.monotonic() - started)
+        print_servers(reporter, env, time.monotonic() - started)
+        reporter.paragraph(
+            f"Total balance of both databases: {env.total():,}. It must be the same at the end."
+        )
         config = env.write_config(Path(directory))
         reporter.chapter(f"{transfers} transfers with Syncpoint")
         _run_traffic(reporter, env, config, transfers)
@@ -102,11 +105,13 @@ def _run_chapters(reporter: DemoReporter, transfers: int, keep: bool) -> None:
         run_saga_scenario(reporter, env, config)
         reporter.chapter("A report over both databases")
         _compare_reads(reporter, env, config)
+        _print_conclusion(reporter, env)
         if keep:
             _keep_servers_running(reporter, env, config)
 
 
-def _print_servers(reporter: DemoReporter, env: DemoEnvironment, seconds: float) -> None:
+def print_servers(reporter: DemoReporter, env: DemoEnvironment, seconds: float) -> None:
+    """Print the servers' addresses, and the time that they took to start."""
     kafka = f" and Apache Kafka {VERSION}" if env.topic else ""
     reporter.paragraph(
         f"""Started two PostgreSQL {env.version} servers{kafka} in {seconds:.1f} s, without root
@@ -121,9 +126,6 @@ def _print_servers(reporter: DemoReporter, env: DemoEnvironment, seconds: float)
         reporter.success(f"events: {env.topic.servers}, the topic {TOPIC_NAME}, empty")
     else:
         reporter.failure(f"The demo continues without a topic: {env.topic_error}")
-    reporter.paragraph(
-        f"Total balance of both databases: {env.total():,}. It must be the same at the end."
-    )
 
 
 def _run_traffic(
@@ -211,6 +213,17 @@ async def _read_totals(env: DemoEnvironment, config: Path) -> tuple[int, list[in
         await move()
         plain = first + env.ledger.total()
         return plain, [await read_in_snapshot() for _ in range(3)]
+
+
+def _print_conclusion(reporter: DemoReporter, env: DemoEnvironment) -> None:
+    final = env.settle()
+    reporter.expect(final.money == env.expected_money, f"the total balance is {final.money:,}")
+    reporter.expect(not final.branches, f"in doubt at the end: {final.branches}")
+    reporter.title(
+        f"Everything held: the total balance is still {final.money:,}, and nothing is in doubt."
+    )
+    reporter.paragraph("See the dashboard: make dashboard (or syncpoint demo --dashboard)")
+    reporter.paragraph("Follow the tutorial: docs/getting-started/installation.md")
 
 
 def _keep_servers_running(reporter: DemoReporter, env: DemoEnvironment, config: Path) -> None:

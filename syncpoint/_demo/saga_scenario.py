@@ -13,13 +13,11 @@ from pathlib import Path
 import msgspec
 import psycopg
 
-from syncpoint._demo.apps.order import CardDeclined, build_service
+from syncpoint._demo.apps.order import DECLINED_CARD, CardDeclined, build_service
 from syncpoint._demo.environment import DemoEnvironment
 from syncpoint._demo.kill import kill_at
 from syncpoint._demo.output import DemoReporter
 from syncpoint.coordinator.errors import SagaCompensated
-
-DECLINED_CARD = "expired"
 
 
 class PaymentServer(ThreadingHTTPServer):
@@ -99,13 +97,21 @@ def run_saga_scenario(reporter: DemoReporter, env: DemoEnvironment, config: Path
         company's HTTP service, which cannot prepare. So it is a saga: its steps can be
         undone."""
     )
-    with psycopg.connect(env.accounts.url) as connection:
-        connection.execute("CREATE TABLE stock AS SELECT %s::integer AS pieces", (INITIAL_STOCK,))
-    with psycopg.connect(env.ledger.url) as connection:
-        connection.execute("CREATE TABLE delivery (order_id text PRIMARY KEY)")
+    create_order_tables(env, INITIAL_STOCK)
     with payment_service() as payments:
         _run_declined_order(reporter, env, config, payments)
         _run_killed_order(reporter, env, config, payments)
+
+
+def create_order_tables(env: DemoEnvironment, pieces: int) -> None:
+    """Create the stock with `pieces` items, and the table of deliveries."""
+    with psycopg.connect(env.accounts.url) as connection:
+        connection.execute(
+            "CREATE TABLE stock (pieces integer CONSTRAINT in_stock CHECK (pieces >= 0))"
+        )
+        connection.execute("INSERT INTO stock VALUES (%s)", (pieces,))
+    with psycopg.connect(env.ledger.url) as connection:
+        connection.execute("CREATE TABLE delivery (order_id text PRIMARY KEY)")
 
 
 def _run_declined_order(

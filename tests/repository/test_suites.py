@@ -58,7 +58,9 @@ def test_unknown_long_part_is_rejected_with_the_valid_ones():
     assert "PART=crashes is not one of: models crash " in result.stderr
 
 
-@pytest.mark.parametrize(("goals", "extra"), [(["demo"], "demo"), (["demo", "quick"], "dev")])
+@pytest.mark.parametrize(
+    ("goals", "extra"), [(["demo"], "demo"), (["dashboard"], "demo"), (["demo", "quick"], "dev")]
+)
 def test_goals_share_one_installation(goals, extra):
     commands = dry_run("--what-if=pyproject.toml", *goals).stdout
     assert re.findall(r"Installing syncpoint\[(\w+)\]", commands) == [extra]

@@ -20,6 +20,8 @@ from syncpoint.saga import Sagas
 from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.handles import Handle
 
+DECLINED_CARD = "expired"
+
 PlaceOrder = SagaFunction[
     [str, str], Coroutine[None, None, str], Coroutine[None, None, Handle[str]]
 ]
@@ -46,7 +48,7 @@ def define_saga(
     """Define the saga as a service author would. `payments` is the URL of an external service."""
     sagas = Sagas(coordinator)
 
-    @sagas.step(transactional=True)
+    @sagas.step(transactional=True, attempts=3, exhausted="park")
     async def reserve(order: str) -> None:
         connection = await stock.connection()
         await connection.execute("UPDATE stock SET pieces = pieces - 1")
@@ -81,7 +83,9 @@ def build_service(path: Path, payments: str) -> tuple[Coordinator, PlaceOrder]:
     parsed = config.load(path)
     options = {participant.name: participant.options for participant in parsed.participants}
     stock, deliveries = (PostgreSQL(name, **options[name]) for name in ("accounts", "ledger"))
-    coordinator = Coordinator(parsed.log, cluster=parsed.cluster, participants=[stock, deliveries])
+    coordinator = Coordinator(
+        parsed.log, cluster=parsed.cluster, participants=[stock, deliveries], service="orders"
+    )
     return coordinator, define_saga(coordinator, stock, deliveries, payments)
 
 

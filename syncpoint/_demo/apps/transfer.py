@@ -82,7 +82,12 @@ def build_service(path: Path, *, slow: bool = False) -> tuple[Coordinator, Trans
     participants = [
         participant for participant in (accounts, ledger, events) if participant is not None
     ]
-    coordinator = Coordinator(parsed.log, cluster=parsed.cluster, participants=participants)
+    coordinator = Coordinator(
+        parsed.log,
+        cluster=parsed.cluster,
+        participants=participants,
+        service=parsed.service or None,
+    )
     return coordinator, define_transfer(coordinator, accounts, ledger, events)
 
 

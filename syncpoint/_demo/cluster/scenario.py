@@ -5,14 +5,11 @@ The balances are verified at the end. An unexpected result ends the demo with ex
 
 from __future__ import annotations
 
-import http.client
-import sys
 import tempfile
 import time
-from abc import abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 import msgspec
@@ -22,97 +19,9 @@ from syncpoint._console import stdout_console
 from syncpoint._demo.environment import DemoEnvironment, start_environment
 from syncpoint._demo.main import run_scenario
 from syncpoint._demo.output import INDENT, DemoReporter, build_comparison_table
+from syncpoint._demo.processes import CoordinatorProcesses, ServiceProcess
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
-from syncpoint.coordinator.errors import ConfigurationError
-
-# The coordinators and the service, as processes that can be killed
-
-_POLL_SECONDS = 0.05
-_RESPONSE_TIMEOUT = 5.0
-
-
-class DemoProcess(ClusterNode):
-    """One coordinator process, or the service process."""
-
-    @property
-    def is_ready(self) -> bool:
-        """True if the coordinator's `/readyz` reports that recovery is running."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=_RESPONSE_TIMEOUT)
-        with suppress(OSError, http.client.HTTPException):
-            try:
-                connection.request("GET", "/readyz")
-                return connection.getresponse().status == http.client.OK
-            finally:
-                connection.close()
-        return False
-
-    @property
-    def committed(self) -> int:
-        """The number of commits that the service has reported since it started."""
-        tokens = self.log_tail().rpartition("\n")[0].split()
-        return int(tokens[-1]) if tokens and tokens[-1].isdigit() else 0
-
-
-class DemoProcessGroup(EmbeddedCluster[DemoProcess]):
-    """Processes of Python modules that read the same configuration file."""
-
-    def __init__(self, name: str, count: int, config: Path) -> None:
-        super().__init__(name, [DemoProcess(self, number) for number in range(1, count + 1)])
-        self._config = str(config)
-
-    def prepare(self) -> None:
-        """Do nothing: Python needs no installation."""
-
-    def _configure(self) -> None:
-        for program, port in zip(self.each, free_ports(len(self.each)), strict=True):
-            program.port = port
-
-    @abstractmethod
-    def _is_ready(self, server: DemoProcess) -> bool:
-        """Return whether the process is ready."""
-
-    def _wait_until_ready(self, servers: Sequence[DemoProcess], deadline: float) -> None:
-        for server in servers:
-            while not self._is_ready(server):
-                if not server.is_running or time.monotonic() > deadline:
-                    raise ConfigurationError(
-                        f"{self._name} {server.number} did not start: {server.complaint()}"
-                    )
-                time.sleep(_POLL_SECONDS)
-
-
-class CoordinatorProcesses(DemoProcessGroup):
-    """A group of `syncpoint serve` processes."""
-
-    def __init__(self, count: int, config: Path) -> None:
-        super().__init__("coordinator", count, config)
-
-    def _command(self, server: DemoProcess) -> Sequence[str]:
-        module = [sys.executable, "-m", "syncpoint", "serve"]
-        return [*module, "--config", self._config, "--port", str(server.port)]
-
-    def _is_ready(self, server: DemoProcess) -> bool:
-        return server.is_ready
-
-
-class ServiceProcess(DemoProcessGroup):
-    """The process that runs transfers continuously."""
-
-    def __init__(self, config: Path) -> None:
-        super().__init__("service", 1, config)
-
-    def _command(self, server: DemoProcess) -> Sequence[str]:
-        return [
-            sys.executable,
-            "-m",
-            "syncpoint._demo.cluster.load",
-            self._config,
-        ]
-
-    def _is_ready(self, server: DemoProcess) -> bool:
-        return server.committed > 0
-
+from syncpoint.coordinator.embedded.process import ClusterNode
 
 # Live status, printed as one table row per second
 
@@ -275,7 +184,7 @@ def _start_cluster(reporter: DemoReporter, stack: ExitStack) -> DemoCluster:
     directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-demo-"))
     config = env.write_config(Path(directory), log=etcd.url())
     coordinators = stack.enter_context(CoordinatorProcesses(COORDINATORS, config))
-    service = stack.enter_context(ServiceProcess(config))
+    service = stack.enter_context(ServiceProcess("syncpoint._demo.cluster.load", config))
     reporter.paragraph(
         f"""Started two PostgreSQL {env.version} servers, {NODES} etcd, {COORDINATORS}
         coordinators (syncpoint serve) and a service in {time.monotonic() - started:.1f} s."""

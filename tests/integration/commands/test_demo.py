@@ -94,6 +94,12 @@ class TestDemo:
         assert rows["locks still held"][0].split()[1:] == ["0", "0"]
         assert "never by itself" in rows["seconds to recover"][0]
 
+    def test_last_lines_name_result_and_next_steps(self, demo_output: str) -> None:
+        result, dashboard, tutorial = demo_output.splitlines()[-3:]
+        assert result.startswith("Everything held: the total balance is still 40,000")
+        assert "make dashboard" in dashboard
+        assert (ROOT / tutorial.removeprefix("Follow the tutorial: ")).is_file()
+
     def test_output_is_plain_without_terminal(self, demo_output: str) -> None:
         assert "\x1b" not in demo_output
         assert all(len(line) <= 80 for line in demo_output.splitlines())
