@@ -9,6 +9,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -28,16 +29,12 @@ from syncpoint._demo.main import print_servers, run_scenario
 from syncpoint._demo.output import INDENT, DemoReporter, UnexpectedResult
 from syncpoint._demo.processes import CoordinatorProcesses, DemoProcess, ServiceProcess
 from syncpoint._demo.saga_scenario import INITIAL_STOCK, create_order_tables, payment_service
-from syncpoint._operations.admin.roles import Role
-from syncpoint._operations.server.access.state_dir import StateDirectory
-from syncpoint._operations.server.access.tokens import Principal
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.embedded.process import ProcessGroup
 from syncpoint.coordinator.model import Xid
 
 POLL_INTERVAL = 0.25
 WAIT_TIMEOUT = 90.0
-TOKEN_DAYS = 7
 _LOGIN_LINK = re.compile(r"http://\S+/login\?once=[\w-]+")
 
 
@@ -73,13 +70,12 @@ class DashboardDaemon(CoordinatorProcesses):
     process_class = TerminalProcess  # the daemon prints its login link only to a terminal
 
     def __init__(self, config: Path) -> None:
-        state = StateDirectory(config.with_name("state"))
+        state = config.with_name("state")
         own_config = config.with_name("daemon.toml")
         own_config.touch(mode=0o600)
-        own_config.write_text(f'{config.read_text()}\n[serve]\nfolder = "{state.path}"\n')
+        own_config.write_text(f'{config.read_text()}\n[serve]\nfolder = "{state}"\n')
         super().__init__(1, own_config)
-        demo = Principal("demo", Role.ADMIN, "terminal", "syncpoint demo")
-        _, self.token = state.create_token(demo, "visitor", Role.OPERATOR, TOKEN_DAYS)
+        self.token = _create_token(own_config)
         self.login_link = ""
 
     @property
@@ -101,6 +97,15 @@ class DashboardDaemon(CoordinatorProcesses):
         if found := _LOGIN_LINK.search(server.log_tail()):
             self.login_link = found[0]
         return bool(self.login_link) and server.is_ready
+
+
+def _create_token(config: Path) -> str:
+    command = [sys.executable, "-m", "syncpoint", "token", "create", "visitor"]
+    command += ["--role", "operator", "--config", str(config)]
+    finished = subprocess.run(command, capture_output=True, text=True, check=False)
+    if finished.returncode != 0:
+        raise UnexpectedResult(f"syncpoint token create has failed: {finished.stderr}")
+    return finished.stdout.strip()
 
 
 def run() -> int:
