@@ -25,7 +25,7 @@ from tests.support.showcase import run_showcase
 
 ROOT = Path(__file__).parents[1]
 IMAGES = ROOT / "docs/images"
-SCREENS = {"": (1280, 720), "-phone": (390, 800)}
+SCREENS = {"": (1440, 900), "-phone": (390, 800)}
 
 _REPLACE_TEXT = """replacements => {
     const nodes = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
@@ -57,13 +57,10 @@ def list_replacements(directory: Path) -> list[tuple[str, str]]:
 
 
 def take_screenshot(page: Page, path: Path, replacements: list[tuple[str, str]]) -> None:
-    """Save the whole page, with the replacements applied to its text."""
+    """Save the whole page with neutral text. The README's overview shows only the first screen."""
     page.wait_for_load_state("load")
     page.evaluate(_REPLACE_TEXT, replacements)
-    if path.stem == "overview":
-        page.locator("#chart-throughput input").nth(-3).focus()
-        page.evaluate("scrollTo(0, 0)")
-    page.screenshot(path=path, full_page=True)
+    page.screenshot(path=path, full_page=path != IMAGES / "overview.png")
 
 
 def parse_options() -> argparse.Namespace:

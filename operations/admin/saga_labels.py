@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.saga.core.interventions import InterventionResult
-from syncpoint.saga.core.model import CHILD_STEP_PREFIX, REMOTE_STEP_PREFIX
+from syncpoint.saga.core.model import CHILD_STEP_PREFIX, REMOTE_ID_SEPARATOR, REMOTE_STEP_PREFIX
 from syncpoint.saga.core.timeline import StepLine
 from syncpoint.saga.journal.relatives import get_parent_link, is_generated
 from syncpoint.saga.journal.store import find_run, get_service_name
@@ -22,6 +22,7 @@ MAX_LOOKUPS = 20
 _WORD = re.compile(r"\w\S*\w")
 _MENTIONED_STEP = re.compile(rf"((?:{REMOTE_STEP_PREFIX}|{CHILD_STEP_PREFIX})[^\s:]*\w)(:\w+:\d+)?")
 _CALLING_STEP = re.compile(rf"/{_MENTIONED_STEP.pattern}/step$")
+_REMOTE_CALL = re.compile(rf"/(?:step|compensation){REMOTE_ID_SEPARATOR}([^:]+?)/([^:/]+):")
 
 
 async def label_saga(journal: Journal, run: SagaRun) -> str:
@@ -56,7 +57,11 @@ def label_step(name: str) -> str:
 
 def label_id(saga: str) -> str:
     """Return the called function that a child's generated id names, and otherwise the id."""
-    call = _CALLING_STEP.search(saga) if is_generated(saga) else None
+    if not is_generated(saga):
+        return saga
+    if call := _REMOTE_CALL.search(saga):
+        return label_function(call[2], call[1])
+    call = _CALLING_STEP.search(saga)
     return saga if call is None else label_step(call[1])
 
 

@@ -26,6 +26,7 @@ from syncpoint.saga.journal.workers import format_declaration
 from ..lra.rules import MAX_BACKOFF
 
 MAX_NAMES = 3
+CORRECTED_CODE_NEXT_STEP = "It continues when a process with corrected code starts."
 
 
 class SagaSummary(msgspec.Struct, frozen=True):
@@ -124,8 +125,7 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
         cause = ""
         if steps := [step.name for step in line.steps if step.state == WorkState.PARKED]:
             status = f"It stopped{since}, because {_join(steps)} ran out of attempts."
-            next_step = "Fix the cause and resume it, or compensate it. Its deadline still applies."
-            return SagaSummary(status, next_step, "error")
+            return SagaSummary(status, "Fix the cause and resume it, or compensate it.", "error")
         if names:
             cause = f", because the compensation of {_join(names)} used up its attempts"
         elif line.parked.startswith(RAISED_PAST_PIVOT):
@@ -133,9 +133,8 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
                 cause = ", because its function raised an exception after the point of no return"
             return SagaSummary(f"It stopped{since}{cause}.", PAST_PIVOT_NEXT_STEP, "error")
         elif line.parked.startswith("the saga function raised"):
-            next_step = "It continues when a process with corrected code starts."
             status = f"It stopped{since}, because its function raised an undeclared exception."
-            return SagaSummary(status, next_step, "error")
+            return SagaSummary(status, CORRECTED_CODE_NEXT_STEP, "error")
         return SagaSummary(
             f"It stopped{since}{cause}.", "It does not continue until an operator acts.", "error"
         )

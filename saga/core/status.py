@@ -61,7 +61,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
         is_unloaded: Its owner gave it up, and its journal has not changed since.
         awaits_limit: An operation waits for a limit in its owner's memory.
         stored_due_ms: Its due time in the log, or 0.
-        parent_run: The run of the saga that called it, unless it is detached.
+        parent_run: The run of the saga that called it and waits for it.
     """
 
     saga: str

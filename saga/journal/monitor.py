@@ -22,7 +22,7 @@ from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
 
 from ..core.failing import FailingOperation, FailureThreshold
-from ..core.model import CHILD_STEP_PREFIX, ParentLink
+from ..core.model import CHILD_STEP_PREFIX, REMOTE_ID_SEPARATOR, ParentLink
 from ..core.status import SagaActivity, SagaStatus
 from ..core.timeline import Timeline
 from .codec import is_lra
@@ -106,9 +106,13 @@ def create_status(run: SagaRun, *, is_lra: bool = False) -> SagaStatus:
 
 
 def _get_parent_run(run: SagaRun, link: ParentLink | None) -> str:
+    # A compensation's remote call is detached, since nothing cancels it, but its parent waits.
+    is_awaited = f"/compensation{REMOTE_ID_SEPARATOR}" in run.start.saga
     if link is not None:
-        return "" if link.detached else link.run
+        return "" if link.detached and not is_awaited else link.run
     # Without the payload codec, only a generated id shows the parent.
+    if is_awaited:
+        return run.start.saga.partition("/")[0]
     parent, is_child, _ = run.start.saga.partition(f"/{CHILD_STEP_PREFIX}")
     return parent if is_child else ""
 

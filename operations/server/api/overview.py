@@ -52,6 +52,7 @@ from .service_alerts import (
     explain_missing_workers,
     explain_overdue,
     explain_parked,
+    get_due_page,
     name_services,
 )
 from .services import list_service_summaries
@@ -315,13 +316,15 @@ def _due_work_alerts(due: Iterable[DueWork], services: ServiceSurvey) -> Iterato
             subject = work.kind if work.kind in ("schedule", "outbox") else "sagas"
             groups.setdefault(f"{subject} overdue", []).append(work)
     for name, group in groups.items():
-        text = describe_due(max(group, key=lambda work: work.oldest_seconds or 0))
+        oldest = max(group, key=lambda work: work.oldest_seconds or 0)
+        text = describe_due(oldest)
+        page = get_due_page(oldest.kind)
         more = f" (and {len(group) - 1:,} more under Due work)" if len(group) > 1 else ""
         if name == "sagas overdue":
             details = list(explain_overdue(services))
         else:
-            details = [create_detail((work.service for work in group), text + more, "/#due")]
-        yield Alert(name, text + more, "/#due", details=details)
+            details = [create_detail((work.service for work in group), text + more, page)]
+        yield Alert(name, text + more, page, details=details)
 
 
 def _step_error_alerts(groups: list[UndoneSagas], history: TimeSeries) -> Iterator[Alert]:

@@ -27,6 +27,12 @@ def get_service_page(service: str, reason: WaitReason | None = None) -> str:
     return f"/services/{quote(service, safe='')}" + (f"?reason={reason}" if reason else "")
 
 
+def get_due_page(kind: str) -> str:
+    """Return the path of the page that lists the due work of this kind."""
+    pages = {"schedule": "/schedules", "outbox": "/participants"}
+    return f"{pages.get(kind, '/sagas?activity=queued')}#due"
+
+
 def name_services(alert: Alert, services: Iterable[str]) -> Alert:
     """Return an alert with one detail, which puts these services before its text."""
     return replace(alert, details=[create_detail(services, alert.text, alert.page)])
@@ -113,7 +119,8 @@ def explain_overdue(survey: ServiceSurvey) -> Iterator[AlertDetail]:
             text = describe_due(max(overdue, key=lambda work: work.oldest_seconds or 0))
             if len(overdue) > 1:
                 text += f"; {sum(work.count or 0 for work in state.due):,} are due in all"
-            yield create_detail([name], text, get_service_page(name) if name else "/#due")
+            page = get_service_page(name) if name else get_due_page("queued")
+            yield create_detail([name], text, page)
 
 
 def explain_member_problem(survey: ServiceSurvey, problem: str) -> Iterator[AlertDetail]:

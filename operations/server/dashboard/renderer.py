@@ -49,6 +49,7 @@ from ..api.overview import build_overview
 from ..api.schemas import ActionResult, Overview
 from ..errors import HTTPProblem
 from .charts import HEIGHT, WIDTH, build_charts
+from .next_steps import list_problems, recommend_action
 from .saga_chart import build_saga_chart
 
 STATIC_DIR = Path(__file__).parent / "static"
@@ -90,6 +91,8 @@ class Dashboard:
             "label_saga": lambda saga: context.poller.latest.services.label_saga(saga),
             "find_last_failure": find_last_failure,
             "name_operation": name_operation,
+            "list_problems": list_problems,
+            "recommend_action": recommend_action,
             "saga_chart": build_saga_chart,
             "charts": build_charts,
             "chart_size": {"width": WIDTH, "height": HEIGHT},

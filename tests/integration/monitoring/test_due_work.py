@@ -65,7 +65,9 @@ async def test_overview_and_metrics_report_due_work(server):
     assert (schedule["name"], schedule["count"], schedule["capped"]) == ("settle", 100, True)
     warnings = {alert["name"] for alert in overview["alerts"] if not alert["grave"]}
     assert warnings >= {"sagas overdue", "schedule overdue"}
-    assert "100+" in (await reader.get("/")).text
+    pages = {alert["name"]: alert["page"] for alert in overview["alerts"]}
+    assert "100+" in (await reader.get(pages["schedule overdue"])).text
+    assert "Queued sagas" in (await reader.get(pages["sagas overdue"])).text
     metrics = (await reader.get("/metrics")).text
     assert 'syncpoint_due_work_queue_length{kind="queued",name="export"} 2.0' in metrics
     assert 'syncpoint_due_work_overdue{kind="schedule",name="settle"} 1.0' in metrics

@@ -82,7 +82,7 @@ async def test_step_error_is_grouped_searchable_and_alerts_until_the_fix(shop):
     )
     (alert,) = step_alerts(overview)
     assert alert["text"] == "step price of order raised KeyError, which undid 5 sagas"
-    assert "Sagas undone by errors in steps" in (await shop.get("/")).text
+    assert "Sagas undone by errors in steps" in (await shop.get("/sagas?state=COMPENSATED")).text
     series = 'cluster_sagas_undone_total{error="KeyError",function="order",step="price"} 5'
     assert series in (await shop.get("/metrics")).text
 

@@ -118,6 +118,6 @@ def test_overview_links_to_sagas_and_shows_chart_values_without_javascript(showc
         expect(readout).to_contain_text("failed attempts")
         samples.nth(1).hover()
         expect(readout).to_contain_text("no data")
-        expect(page.locator("#needs").get_by_role("link", name=FAILING_PIVOT)).to_be_visible()
-        page.locator("#sagas .tiles a", has_text="Failing").click()
+        expect(page.locator(".verdict").get_by_role("link", name=FAILING_PIVOT)).to_be_visible()
+        page.locator("#sagas .tally a", has_text="failing").click()
         expect(page.locator("tbody tr")).to_have_count(2 + UNSENT_INVOICES)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -96,14 +97,14 @@ def test_operator_sees_every_kind_and_retries_one_in_three_clicks(outage, browse
         start_session(page, running.token("ann", Role.OPERATOR))
         page.goto("/sagas?step=render")
         expect(page.locator("td .error")).to_contain_text(3 * [f"OSError: {MESSAGE} order-"])
-        for path in ("/needs", "/"):
+        for path, selector in (("/needs", ".groups tbody tr"), ("/", ".verdict li:not(:has(li))")):
             page.goto(path)
-            rows = page.locator(".groups tbody tr")
+            rows = page.locator(selector)
             expect(rows).to_have_count(5)
             for error, count in counts.items():
                 row = rows.filter(has_text=error)
                 expect(row).to_be_in_viewport(ratio=1)
-                expect(row.locator("td").first).to_have_text(f"{count:,}")
+                expect(row.get_by_role("link").first).to_have_text(re.compile(rf"\b{count:,}\b"))
 
         (directory / REPAIRED).touch()
         rows.filter(has_text="ValueError").get_by_role("button", name="Retry").click()

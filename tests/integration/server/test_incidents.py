@@ -109,6 +109,7 @@ def expect_needs_attention(page: Page, *texts: str) -> None:
 
 
 def open_action(page: Page, label: str) -> Locator:
+    page.get_by_text("Other actions").click()
     control = page.locator("details.control", has=page.get_by_text(label, exact=True))
     control.locator("summary").click()
     return control
@@ -196,10 +197,10 @@ def test_incident_of_failing_compensation_needs_resolver(
         follow_alert(page, f"Saga {ORDER} keeps failing")
         denied = page.locator(".control", has_text="Mark as succeeded")
         expect(denied).to_contain_text("Needs the role resolver")
-        control = open_action(page, "Retry now")
+        control = page.locator("#recommended")
         assert page.evaluate("document.documentElement.scrollWidth") <= 390
         control.get_by_label("Reason").fill("the courier says that it is back")
-        control.get_by_role("button").click()
+        control.get_by_role("button", name="Retry now").click()
         expect_preview(page, "The next attempt of the compensation of book_courier starts now")
         confirm(page)
         expect(page.locator(".lead .state").first).to_have_text("compensating")

@@ -247,7 +247,8 @@ async def test_handled_failure_is_not_blamed_and_a_compensations_child_is(shop):
     await shop.place("tolerant", "chair")
     assert (await shop.until_status("the event paid"))["blocker"] is None
     await shop.sagas.send("ORD-400", "paid", False)
-    await shop.until_status("It waits for refund in billing, which has no worker")
+    saga = await shop.until_status("It waits for refund in billing, which has no worker")
+    assert ServiceSurvey().label_saga(saga["blocker"]["saga"]) == "refund in billing"
 
 
 async def test_held_event_with_another_name_is_pointed_out(shop, capsys):

@@ -183,6 +183,7 @@ async def test_pages_say_what_helps_a_saga_parked_after_its_pivot(theatre, form)
         page = await theatre.page(path)
         assert "catches or avoids the exception, or terminate the saga" in page
         assert "Fix the cause and resume" not in page
+    assert 'id="recommended"' not in (await theatre.client.get("/sagas/b1")).text
     saga = (await theatre.client.get("/api/v1/sagas/b1")).json()
     assert "catches or avoids the exception" in saga["explanation"]["next"]
 

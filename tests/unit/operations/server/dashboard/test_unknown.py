@@ -56,7 +56,7 @@ async def test_pages_do_not_claim_unchecked_absence(dashboard, fault):
     for path, claim in CLAIMS.items():
         page = (await browser.get(path)).text
         assert claim not in page and ">reachable<" not in page and "unknown" in page.lower(), path
-    assert "<span>In doubt</span><b>?</b>" in (await browser.get("/")).text
+    assert "<b>?</b> in doubt" in (await browser.get("/")).text
 
 
 async def test_blocked_sessions_are_unknown_without_a_report(dashboard):
