@@ -189,13 +189,16 @@ _MISTAKE_CLASS_NAMES = {
 _REJECTION = re.compile(
     "authentication failed|no password supplied|pg_hba.conf|does not exist|permission denied for"
     "|not permitted to log in|does not support SSL|rejected SSL upgrade"  # PostgreSQL
-    "|FATAL: +(invalid value for parameter|unrecognized configuration parameter)"
-    "|no such (database|user)"  # pgbouncer
     "|Access denied for|Unknown database|not allowed to connect|insecure transport"  # MySQL
     "|certificate verify failed|does not match host name|alert (.*certificate|unknown ca)"
     "|number of parameters"
 )
 """A rejected login, certificate or request. libpq reports no SQLSTATE for these."""
+_MISCONFIGURED_LOGIN = re.compile(
+    "FATAL: +(invalid value for parameter|unrecognized configuration parameter)"
+    "|no such (database|user)"  # pgbouncer
+)
+"""These only use up a step's attempts. Other callers retry them, since a reload may end them."""
 
 
 def classify(error: BaseException) -> FaultKind:
@@ -354,9 +357,13 @@ def _classify_postgresql_error(error: BaseException) -> FaultKind:
 def _may_last(error: BaseException) -> bool:
     fault = _classify_postgresql_error(error)
     if fault is FaultKind.INTERRUPTION and not _has_severity(error, "FATAL"):
-        return get_sqlstate(error) not in _AWAITED_INTERRUPTIONS
+        # An error without a SQLSTATE may follow a lost connection.
+        sqlstate = get_sqlstate(error)
+        return bool(sqlstate) and sqlstate not in _AWAITED_INTERRUPTIONS
     # With FATAL, the server or a pooler has refused or ended the connection.
-    return fault in (FaultKind.DISCONNECT | FaultKind.INTERRUPTION) and is_permanent(error)
+    return fault in (FaultKind.DISCONNECT | FaultKind.INTERRUPTION) and (
+        is_permanent(error) or _MISCONFIGURED_LOGIN.search(get_error_message(error)) is not None
+    )
 
 
 def _has_severity(error: BaseException, severity: str) -> bool:

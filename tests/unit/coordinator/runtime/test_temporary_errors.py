@@ -87,6 +87,33 @@ def test_every_sqlstate_is_retried_as_in_the_table(base, attribute, wrapper):
         assert is_lasting_in_postgresql(WRAPPERS[wrapper](error)) is (state in USE_UP_ATTEMPTS)
 
 
+@pytest.mark.parametrize(
+    "reason",
+    [
+        "no such database: bank",
+        "no such user",
+        'invalid value for parameter "work_mem": "much"',
+        'unrecognized configuration parameter "memory"',
+    ],
+)
+def test_misconfigured_login_uses_up_attempts_but_does_not_stop_a_consumer(reason):
+    error = psycopg.OperationalError(f"connection failed: FATAL:  {reason}")
+    assert is_lasting_in_postgresql(error)
+    assert find_callers(error) == POSTGRESQL["08006"]
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        psycopg2.InterfaceError("connection already closed"),
+        asyncpg.InterfaceError("connection has been released back to the pool"),
+    ],
+)
+def test_use_of_a_lost_connection_does_not_use_up_attempts(error):
+    assert "participant" in find_callers(error)
+    assert not is_lasting_in_postgresql(error)
+
+
 def test_no_other_mysql_error_is_retried():
     numbers = (*range(4300), 9001)
     assert {n for n in numbers if _should_retry(pymysql.OperationalError(n, ""))} == set(MYSQL)
