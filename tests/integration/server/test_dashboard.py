@@ -133,7 +133,7 @@ def test_dashboard_follows_saga_compensation_and_escapes_text(
         switch_user(page, running.token("bob", Role.READER))
         page.goto("/sagas?ended=true")
         page.get_by_role("link", name=dashboard_service.SAGA).click()
-        expect(page.get_by_text("shown to operators").first).to_be_visible()
+        expect(page.locator("#saga-details")).to_contain_text("shown to operators")
         assert dashboard_service.ARGUMENT not in page.inner_text("main")
 
 
