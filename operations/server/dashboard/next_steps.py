@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 import msgspec
@@ -12,6 +13,7 @@ from ...admin.saga_summary import CORRECTED_CODE_NEXT_STEP
 from ..api.schemas import Alert, AlertDetail, AttentionGroup, AvailableAction, SagaResponse
 
 _NO_WORKER = "no worker"
+_SAGA_BUG = re.compile(r"(.+) raised an undeclared exception in ([\d,]+) saga")
 _GROUP_KINDS = {
     "parked": ("parked saga", "failed compensation"),
     "keeps failing": ("failing step", "failing compensation", "failing callback"),
@@ -41,6 +43,7 @@ def list_problems(
     lines = [
         ProblemLine(alert, detail, [each for each in groups if _covers(alert, detail, each)])
         for alert in alerts
+        if not _repeats_parked_sagas(alert, groups)
         for detail in alert.details or [AlertDetail([], alert.text, alert.page)]
     ]
     stopped = [line.detail.services for line in lines if line.alert.name == _NO_WORKER]
@@ -49,6 +52,22 @@ def list_problems(
         for line in lines
         if line.alert.name != "sagas overdue" or line.detail.services not in stopped
     ]
+
+
+def _repeats_parked_sagas(alert: Alert, groups: Sequence[AttentionGroup]) -> bool:
+    """Return True if a function's exceptions have parked as many sagas as its alert counts."""
+    bug = _SAGA_BUG.match(alert.text) if alert.name == "saga bug" else None
+    if bug is None:
+        return False
+    parked = sum(
+        group.count
+        for group in groups
+        if group.kind in _GROUP_KINDS["parked"]
+        and group.function == bug[1]
+        and not group.failure.operation
+        and " " not in group.failure.error  # other reasons for parking are phrases, not classes
+    )
+    return parked >= int(bug[2].replace(",", ""))
 
 
 def _covers(alert: Alert, detail: AlertDetail, group: AttentionGroup) -> bool:

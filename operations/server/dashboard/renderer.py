@@ -44,6 +44,7 @@ from ..access.csrf import get_csrf_token
 from ..access.pages import create_template_environment
 from ..access.paths import get_raw_path, get_root_path, parent_page
 from ..access.tokens import Role
+from ..api.attention import list_attention_items
 from ..api.endpoints import ACTION_ENDPOINTS, ActionEndpoint, APIContext
 from ..api.overview import build_overview
 from ..api.schemas import ActionResult, Overview
@@ -91,6 +92,7 @@ class Dashboard:
             "label_saga": lambda saga: context.poller.latest.services.label_saga(saga),
             "find_last_failure": find_last_failure,
             "name_operation": name_operation,
+            "list_groups": lambda: list_attention_items(context.poller.latest, limit=0).groups,
             "list_problems": list_problems,
             "recommend_action": recommend_action,
             "saga_chart": build_saga_chart,

@@ -99,7 +99,7 @@ def test_operator_sees_every_kind_and_retries_one_in_three_clicks(outage, browse
         expect(page.locator("td .error")).to_contain_text(3 * [f"OSError: {MESSAGE} order-"])
         for path, selector in (("/needs", ".groups tbody tr"), ("/", ".verdict li:not(:has(li))")):
             page.goto(path)
-            rows = page.locator(selector).filter(has_text=re.compile("|".join(counts)))
+            rows = page.locator(selector)
             expect(rows).to_have_count(5)
             for error, count in counts.items():
                 row = rows.filter(has_text=error)

@@ -207,3 +207,35 @@ async def test_parent_of_compensated_child_completes_with_code_that_catches(thea
     await theatre.start_bookings(form, catches=[SagaCompensated])
     await theatre.until_status("b1", "It completed")
     assert theatre.calls == 1
+
+
+@pytest.mark.parametrize("responses", [["park"], ["compensate"], ["park", "compensate"]])
+async def test_overview_reports_a_bug_separately_only_if_it_undid_sagas(theatre, responses):
+    theatre.server.desk.health.unready_reason = ""
+    poller = theatre.server.desk.poller
+    await theatre.page("/")
+    await poller._sample_counters()
+    for response in responses:
+        coordinator = theatre.create_coordinator()
+
+        @Sagas(coordinator, service=response, undeclared_errors=response).saga(name="order")
+        async def order() -> None:
+            raise TypeError
+
+        await theatre.enter_async_context(coordinator)
+        await order.with_id(response).start()
+
+    async def has_alert():
+        await poller._sample_counters()
+        await theatre.page("/")
+        return (
+            f"exception in {len(responses)} saga"
+            in (await theatre.client.get("/api/v1/overview")).text
+        )
+
+    await until(has_alert)
+    page = await theatre.page("/")
+    assert f"Overview {len(responses)} problem" in page
+    assert ("1 saga is parked" in page) == ("park" in responses)
+    assert ("undeclared exception" in page) == ("compensate" in responses)
+    assert ("and 1 more" in await theatre.page("/locks")) == (len(responses) == 2)
