@@ -105,7 +105,7 @@ class Orders:
         self.coordinator = Coordinator(url, cluster="shop")
         self.sagas = sagas = Sagas(self.coordinator, service="orders")
         self._by_hand = by_hand
-        self._placed = 0
+        self.placed = 0
 
         @sagas.remote("stock", pivot=True)
         async def reserve(number: int) -> None: ...
@@ -124,10 +124,10 @@ class Orders:
 
     async def place(self, total: int) -> None:
         """Add orders up to `total`, and return when all of them wait."""
-        for first in range(self._placed, total, ENQUEUE_BATCH):
+        for first in range(self.placed, total, ENQUEUE_BATCH):
             numbers = range(first, min(first + ENQUEUE_BATCH, total))
             await asyncio.gather(*map(self._order.enqueue, numbers))
-        self._placed = total
+        total = self.placed = max(total, self.placed)
         engine = self.sagas._runtime.engine()
         loaded = total if self._by_hand else 0
 
@@ -136,6 +136,15 @@ class Orders:
             return (len(engine.drivers), marked) == (loaded, 2 * total - loaded)
 
         await wait_until(all_wait)
+
+    async def receive(self, per_second: float, seconds: float) -> None:
+        """Let this time pass, while new orders arrive at a steady rate."""
+        count = round(per_second * seconds)
+        for _ in range(count):
+            await asyncio.gather(self._order.enqueue(self.placed), asyncio.sleep(1 / per_second))
+            self.placed += 1
+        if not count:
+            await asyncio.sleep(seconds)
 
     async def reconcile(self) -> None:
         after = None
@@ -201,8 +210,9 @@ async def run(log: PostgresLog | EtcdLog, options: argparse.Namespace) -> bool:
         for total in (FEW, options.orders):
             await orders.place(total)
             await asyncio.to_thread(log.finish_writes)
-            await asyncio.sleep(SETTLE_SECONDS)
-            loads.append(await measure(log, asyncio.sleep(options.seconds), options.seconds))
+            await orders.receive(options.arrivals, SETTLE_SECONDS)
+            receiving = orders.receive(options.arrivals, options.seconds)
+            loads.append(await measure(log, receiving, options.seconds))
         few, many = loads
         reconciliation = await measure(log, orders.reconcile(), MAX_RECONCILE_DELAY)
         print_table(options.orders, few, many, reconciliation)
@@ -211,7 +221,7 @@ async def run(log: PostgresLog | EtcdLog, options: argparse.Namespace) -> bool:
             await wait_until(orders.have_ended)
         completed = orders.count_completed()
     print(f"{completed:,} orders completed {time.monotonic() - began:.0f} s after stock started")
-    return completed == options.orders and all(
+    return completed == orders.placed and all(
         many[name] + reconciliation[name] <= MAX_RATIO * few[name] for name in few
     )
 
@@ -222,6 +232,7 @@ def main() -> None:
     parser.add_argument("--orders", type=int, default=10_000)
     parser.add_argument("--log", choices=logs, default="postgresql")
     parser.add_argument("--seconds", type=float, default=60.0, help="of each measurement")
+    parser.add_argument("--arrivals", type=float, default=0.0, help="new orders per second")
     parser.add_argument("--by-hand", action="store_true", help="enqueue and wait in a step")
     parser.add_argument("--metrics", action="store_true", help="count the sagas for metrics")
     parser.add_argument("--daemon", action="store_true", help="add the daemon's monitor")

@@ -90,8 +90,9 @@ cluster-scale: setup  ## PROCESSES=200: measure the load of many processes on a 
 sleeping-sagas: setup  ## SAGAS=200000 LOG=postgresql: measure a worker's memory and a takeover beside sleeping sagas
 	@$(BIN)/python -m benchmarks.sleeping_sagas --sagas $(or $(SAGAS),200000) $(if $(LOG),--log $(LOG))
 
-waiting-orders: setup  ## ORDERS=10000 LOG=etcd: compare the log's load with 10 and with many sagas that wait for a dead service
-	@$(BIN)/python -m benchmarks.waiting_orders --orders $(or $(ORDERS),10000) $(if $(LOG),--log $(LOG))
+waiting-orders: setup  ## ORDERS=10000 LOG=etcd ARRIVALS=2: compare the log's load with 10 and with many sagas that wait for a dead service
+	@$(BIN)/python -m benchmarks.waiting_orders --orders $(or $(ORDERS),10000) $(if $(LOG),--log $(LOG)) \
+	    $(if $(ARRIVALS),--arrivals $(ARRIVALS))
 
 order-latency: setup  ## RELEASE=0.6.0: compare the time of an order that calls two services with that release's
 	@$(BIN)/python -m benchmarks.order_latency $(if $(RELEASE),--release $(RELEASE))
