@@ -41,7 +41,7 @@ def log_parked(host: SagaEngine, start: SagaStart, step: StepState | None = None
         if step.compensation is None and step.forward.mark_error:  # it needs another mark
             command = f"syncpoint sagas show {shell_quote(start.saga)}"
 
-    def log(root: str) -> None:
+    def log_for(root: str) -> None:
         message = "{subject} is parked, for {root}. Fix the cause, then run `{command}`"
         fields = {"subject": subject, "root": root, "command": command}
         log_saga(logging.ERROR, "parked", start.saga, start.run, message, **fields)
@@ -58,9 +58,9 @@ def log_parked(host: SagaEngine, start: SagaStart, step: StepState | None = None
                             break
                         link = above
         finally:  # also if the coordinator closes
-            log(link.saga)
+            log_for(link.saga)
 
     if (parent := get_parent_link(SagaRun(start))) is None:
-        log(start.saga)
+        log_for(start.saga)
     else:  # not in a task of the driver, which stops when the whole saga is parked
         Context().run(host.engine.run_until_closed, log_with_root(parent))
