@@ -174,7 +174,9 @@ with coordinator.blocking:
     long_except(("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"), "0.6.0"),
     indirect=True,
 )
-def test_keys_of_two_services_are_shared_in_both_directions(release, present, tmp_path):
+def test_keys_of_two_services_are_shared_in_both_directions(
+    release, present, install_version, tmp_path
+):
     def call(version, *arguments):
         return run(version, "-c", ORIGIN_PROGRAM, *arguments, cwd=tmp_path).split()
 
@@ -184,7 +186,8 @@ def test_keys_of_two_services_are_shared_in_both_directions(release, present, tm
         "billing",
         "shipping",
     ]
-    assert call(release, "billing", "new") == ["shipping"]
+    warnings = ["key-of-other-service"] if release == install_version("0.6.0") else []
+    assert call(release, "billing", "new") == [*warnings, "shipping"]
 
 
 def test_key_is_stored_as_0_5_0_stores_it(v0_5_0, present, tmp_path):

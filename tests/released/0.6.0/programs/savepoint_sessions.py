@@ -24,13 +24,13 @@ coordinator = Coordinator("sqlite:///log.db", cluster="shop", participants=[stoc
 
 @coordinator.transactional
 def book(name: str, **options: str) -> None:
-    ledger.blocking.connection().execute("INSERT INTO booking (name) VALUES (%s)", (name,))
     with Session(engine, **options) as session:
         session.add(Booking(name=name))
         session.commit()
         session.add(Booking(name="draft"))
         session.flush()
         session.rollback()
+    ledger.blocking.connection().execute("INSERT INTO booking (name) VALUES (%s)", (name,))
 
 
 create_bookings(URL, LEDGER_URL)
