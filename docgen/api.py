@@ -111,6 +111,8 @@ def _order_exports(path: str) -> list[str]:
 def _expand_static_methods(cls: griffe.Class) -> None:
     """Document `name = staticmethod(function)` as that function."""
     for name, member in list(cls.members.items()):
+        if name.startswith("_"):  # it may wrap a function of a package that is not loaded
+            continue
         value = member.value if isinstance(member, griffe.Attribute) else None
         if isinstance(value, griffe.ExprCall) and str(value.function) == "staticmethod":
             function = cls.modules_collection[value.arguments[0].canonical_path]
