@@ -22,7 +22,7 @@ from syncpoint._operations.lra.journal import extract_lra_id
 from syncpoint.coordinator.config import load_serve
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.retention import build_tombstone
-from syncpoint.testing import assert_replays, mock_step
+from syncpoint.testing import assert_replays, mock_step, saga_clock
 from tests.integration.howto.saga_examples import (
     export_new_log,
     read_example,
@@ -99,7 +99,10 @@ async def test_states_example_describes_outcomes(shop_example) -> None:
 async def test_states_example_describes_parked_order(shop_example) -> None:
     run_example("guides/sagas.md", "def describe_order", shop_example)
     async with shop_example["coordinator"]:
-        with mock_step(shop_example["reserve"], side_effect=KeyError):
+        with (
+            saga_clock(shop_example["coordinator"]),  # its attempts take minutes
+            mock_step(shop_example["reserve"], side_effect=KeyError),
+        ):
             await shop_example["place_order"].with_id("parked").start("chair", "valid")
             assert await shop_example["describe_order"]("parked") == "delayed: RUNNING"
 
