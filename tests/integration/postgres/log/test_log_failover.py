@@ -65,8 +65,10 @@ async def test_found_rows_are_withheld_until_replicated(postgres_server, find):
         open_log_with_harness(f"{url}&application_name=finder&{QUIET_SESSION}") as (finder, _),
     ):
         transaction = harness.draw()
+        # A commit with a key keeps its record locked, so an abort would not reach its insert.
+        claims = () if find is find_by_conflicting_insert else (KEY,)
         async with missing_standby(admin):
-            write = asyncio.create_task(writer.propose(Proposal(transaction, COMMIT, (KEY,))))
+            write = asyncio.create_task(writer.propose(Proposal(transaction, COMMIT, claims)))
             await cancel_replication_wait(admin, "writer", write)  # the row is visible now
             finding = asyncio.create_task(find(finder, transaction))
             for _ in range(2):  # a cancelled confirmation does not count either
@@ -74,6 +76,22 @@ async def test_found_rows_are_withheld_until_replicated(postgres_server, find):
             await cancel_replication_wait(admin, "writer", write)
         assert await finding
         await write
+
+
+async def test_abort_gets_no_result_while_a_keyed_commit_is_not_replicated(postgres_server):
+    admin, url = postgres_server.url(), new_log(postgres_server)
+    async with (
+        open_log_with_harness(f"{url}&application_name=writer") as (writer, harness),
+        open_log_with_harness(url) as (finder, _),
+    ):
+        transaction = harness.draw()
+        async with missing_standby(admin):
+            write = asyncio.create_task(writer.propose(Proposal(transaction, COMMIT, (KEY,))))
+            await cancel_replication_wait(admin, "writer", write)  # the row is visible now
+            with pytest.raises(LogUnavailable):
+                await finder.propose(Proposal(transaction, ABORT))
+        await asyncio.gather(write, return_exceptions=True)  # it may have timed out too
+        assert await find_by_conflicting_insert(finder, transaction)
 
 
 async def test_failed_compare_waits_for_replication(postgres_server):
