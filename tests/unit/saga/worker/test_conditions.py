@@ -39,7 +39,7 @@ INTERNAL = {
     *("InvalidReason", "InvalidResult", "ResolveRejected", "UnreadableSaga", "HTTPProblem"),
     *("_AccessRevoked", "LRAOwnershipLost", "LRARequestError", "PermanentFailure", "QueryFailed"),
     *("OperationAlreadyFinished", "AlreadyApplied", "_ForceRollback", "RetryAbandoned"),
-    *("_RollbackRequested", "_ClientFailed"),
+    *("_RollbackRequested", "_ClientFailed", "_BatchFailed", "CommitInDoubt"),
     *("HorizonPassed", "RevisionUnavailable", "EtcdError", "_GuardFailed", "TransactionConflict"),
     *("ReadFailed", "_AddressError", "UnsupportedClass", "CodecError", "UnknownToThisCode"),
     *("CallRejected", "InvalidMessage", "BrokerConnectionLost", "UnsupportedApiVersion"),
