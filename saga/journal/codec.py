@@ -38,7 +38,12 @@ from ..core.model import (
     WriterToken,
 )
 from ..core.service import ServiceIdentity
-from .older_readers import holds_exact_value, restore_arguments, to_stored_event
+from .older_readers import (
+    holds_exact_value,
+    omit_defaults_after,
+    restore_arguments,
+    to_stored_event,
+)
 
 LRA_TAG = "LRA"
 """Stored in the start record of an LRA in place of a saga's argument digest."""
@@ -193,11 +198,10 @@ def encode_start(body: SagaStartRecord, *, run: str) -> bytes:
 
 
 def to_stored_start(body: SagaStartRecord) -> Any:
-    """Omit the fields that 0.5.0 lacks if they are unused. `omit_defaults` ignores arrays."""
-    if body.ahead_ms:
-        return body
-    unused = 1 if body.optional_arguments or body.trace else 3
-    return msgspec.structs.astuple(body)[:-unused]
+    """Omit the fields that 0.5.0 lacks if they are unused."""
+    stored = omit_defaults_after(body, "key_base")
+    # `optional_arguments` and `trace` are omitted only together.
+    return omit_defaults_after(body, "trace") if stored is body else stored
 
 
 def decode_start(data: bytes, *, run: str) -> SagaStartRecord:

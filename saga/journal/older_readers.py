@@ -7,8 +7,11 @@ call neither it nor its compensation.
 
 from __future__ import annotations
 
+from functools import cache
+from typing import TypeVar
+
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from syncpoint.coordinator.values.stored import EXACT
 
@@ -18,22 +21,47 @@ _MOVED_ARGUMENTS = b'"needs Syncpoint 0.5.0"'
 _MOVED_CHILD_ARGUMENTS = b'{"needs_syncpoint_0_5_0":true}'
 """0.4.0 passes a child's arguments on undecoded, but leaves a saga with an unknown parameter."""
 
+_StructT = TypeVar("_StructT", bound=msgspec.Struct)
+
 
 def to_stored_event(event: JournalEvent) -> JournalEvent | tuple[object, ...]:
     """Omit the unused fields that older releases lack, and move a keyed step's arguments."""
-    if isinstance(event, ChildLinked) and not event.key:  # as 0.6.0 stores it
-        return event.__struct_config__.tag, *msgspec.structs.astuple(event)[:-1]
-    if isinstance(event, AttemptFailed) and not event.is_outage:  # as 0.5.0 stores it
-        return event.__struct_config__.tag, *msgspec.structs.astuple(event)[:-1]
+    if isinstance(event, ChildLinked):
+        return omit_defaults_after(event, "detached")  # as 0.6.0 stores it
+    if isinstance(event, AttemptFailed):
+        return omit_defaults_after(event, "not_before_ms")  # as 0.5.0 stores it
     if not isinstance(event, StepStarted):
         return event
-    # `omit_defaults` ignores arrays.
-    kind = event.kind if event.kind.parks_after else msgspec.structs.astuple(event.kind)[:-1]
+    kind = omit_defaults_after(event.kind, "resource")  # as 0.5.0 stores it
     if not event.key:
         return replace(event, kind=kind)
     is_child_call = event.name.startswith(CHILD_STEP_PREFIX)
     placeholder = _MOVED_CHILD_ARGUMENTS if is_child_call else _MOVED_ARGUMENTS
     return replace(event, kind=kind, arguments=placeholder, moved_arguments=event.arguments)
+
+
+def omit_defaults_after(struct: _StructT, field: str) -> _StructT | tuple[object, ...]:
+    """Return the stored array up to `field` if all later fields have their defaults, or `struct`.
+
+    msgspec's `omit_defaults` ignores arrays.
+    """
+    tag, count, defaults = _split_fields(type(struct), field)
+    values = astuple(struct)
+    return tag + values[:count] if values[count:] == defaults else struct
+
+
+@cache
+def _split_fields(
+    cls: type[msgspec.Struct], field: str
+) -> tuple[tuple[object, ...], int, tuple[object, ...]]:
+    """Return the tag, if any, the number of fields up to `field`, and the later defaults."""
+    tag = cls.__struct_config__.tag
+    count = cls.__struct_fields__.index(field) + 1
+    defaults = tuple(
+        later.default if later.default_factory is msgspec.NODEFAULT else later.default_factory()
+        for later in msgspec.structs.fields(cls)[count:]
+    )
+    return () if tag is None else (tag,), count, defaults
 
 
 def restore_arguments(event: JournalEvent) -> JournalEvent:
@@ -48,6 +76,6 @@ def holds_exact_value(parts: tuple[object, ...]) -> bool:
     return any(
         part.startswith(EXACT)
         if isinstance(part, bytes)
-        else isinstance(part, msgspec.Struct) and holds_exact_value(msgspec.structs.astuple(part))
+        else isinstance(part, msgspec.Struct) and holds_exact_value(astuple(part))
         for part in parts
     )
