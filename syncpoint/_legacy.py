@@ -7,6 +7,9 @@ These modules are public under their 0.1.0 path and under their 0.2.0 path, whic
     participants.conformance, .http, .kafka, .kafka.embedded, .memory, .postgres, .postgres.embedded
     saga, saga.handles
 
+In `barrier`, `config`, `errors`, `model` and `participant`, only the names that they had in 0.6.0
+are public. A later name is public if the API reference has it, under the path that it has there.
+
 Of these modules only the listed names are public. A different 0.2.0 path is in parentheses.
 
     coordinator.blocking    BlockingCoordinator

@@ -17,6 +17,7 @@ import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
+from functools import cache
 from importlib.metadata import distribution
 from itertools import pairwise
 from pathlib import Path
@@ -70,6 +71,17 @@ PUBLIC = (
 
 A path of 0.1.0 also stands for the path below `syncpoint` that the same module has in a release.
 """
+FROZEN = (
+    "coordinator.barrier",
+    "coordinator.config",
+    "coordinator.errors",
+    "coordinator.model",
+    "coordinator.participant",
+)
+"""Public modules that gain no public names after 0.6.0, because they also define internal ones.
+
+A later name becomes public when a module of the API reference exports it, and is recorded there.
+"""
 IMPORTABLE = (
     "coordinator.cli:app",
     "coordinator.log.etcd",
@@ -118,7 +130,15 @@ def discover(entries: Iterable[str]) -> Iterator[str]:
             paths.append(module.__name__ if moved else f"syncpoint.{path}")
             module = importlib.import_module(paths[-1])
         for name in [single] if single else exported_names(module):
-            yield from (f"{module_path}:{name}" for module_path in paths)
+            if path not in FROZEN or f"{path}:{name}" in _recorded_names():
+                yield from (f"{module_path}:{name}" for module_path in paths)
+
+
+@cache
+def _recorded_names() -> frozenset[str]:
+    """Return `module:name` for every name in the record of any release."""
+    records = Path(__file__).parent.glob("*/surface.json")
+    return frozenset(name for path in records for name in json.loads(path.read_text())["names"])
 
 
 def exported_names(module: ModuleType) -> list[str]:

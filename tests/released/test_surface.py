@@ -19,7 +19,13 @@ from tests.released.record_surface import (
     observe_text,
 )
 from tests.released.surface_pages import generated_pages
-from tests.released.versions import COMMITS, RELEASE_0_1_0, RELEASE_0_2_0, RELEASE_0_3_0
+from tests.released.versions import (
+    COMMITS,
+    RELEASE_0_1_0,
+    RELEASE_0_2_0,
+    RELEASE_0_3_0,
+    RELEASE_0_6_0,
+)
 
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 OPENAPI_PROSE = ("description", "summary", "title", "version")
@@ -73,6 +79,21 @@ def test_log_events_configuration_keys_and_variables(present: Path) -> None:
     observed = observe_text(present, generated_pages())
     for release in COMMITS:
         assert_compatible(release, observed)
+
+
+def test_new_name_is_recorded_only_if_the_reference_has_it(v0_6_0: Path, tmp_path: Path) -> None:
+    later = shutil.copytree(v0_6_0, tmp_path / "later", symlinks=True)
+    additions = {
+        f"coordinator/{module}.py": "class Detail: ...\nclass Offered: ..."
+        for module in ("barrier", "config", "errors", "model", "participant")
+    }
+    additions["adapter.py"] = "from .coordinator.model import Offered\n__all__ += ['Offered']"
+    for file, code in additions.items():
+        with (later / "syncpoint" / file).open("a") as source:
+            source.write(f"{code}\n")
+    recorded = json.loads((RELEASE_0_6_0 / "surface.json").read_text())["names"]
+    observed = observe_python(later, tmp_path)["names"]
+    assert observed.keys() == {*recorded, "syncpoint.adapter:Offered"}
 
 
 PLANTED = (
