@@ -6,17 +6,20 @@ import asyncio
 import time
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import closing
+from typing import TYPE_CHECKING, Protocol, cast, runtime_checkable
 
 from ..config import Settings
 from ..model import TransactionId, id_time_ms
 from ..participant import Finding, Level
 from ..runtime.scheduling import stop_tasks
-from ..stores.etcd.messages import EtcdURL
-from ..stores.paxos.url import PaxosURL
 from ..stores.postgresql.url import PostgresURL
+from ..stores.url import StoreURL
 from ..time_format import format_hms
 from .base import Incident
 from .incidents import acknowledge_command, incident_kind, is_repaired, is_server_incident
+
+if TYPE_CHECKING:
+    from ..stores.etcd.messages import EtcdURL
 
 
 def must_change(subject: str, message: str, fix: str) -> Finding:
@@ -78,18 +81,26 @@ TOLERANCE_MS = 10_000
 """A smaller difference between clocks may be the delay of the response, and is ignored."""
 
 
+@runtime_checkable
+class _ReplicatedURL(Protocol):
+    """The URL of a log in several PostgreSQL databases."""
+
+    databases: tuple[PostgresURL, ...]
+
+
 async def read_server_clocks(location: object) -> list[int]:
     """Return the time of each server that responds in time, in milliseconds since the epoch.
 
     The list is empty for logs whose clock is not read: SQLite, memory, Consul and ZooKeeper.
     """
+    # Every coordinator loads this module, so it avoids the URL classes of the optional stores.
     requests: list[Awaitable[int]] = []
     if isinstance(location, PostgresURL):
         requests = [_read_postgresql_clock(location)]
-    elif isinstance(location, PaxosURL):
+    elif isinstance(location, _ReplicatedURL):
         requests = [_read_postgresql_clock(database) for database in location.databases]
-    elif isinstance(location, EtcdURL):
-        return await _read_etcd_clocks(location)
+    elif isinstance(location, StoreURL) and location.store == "etcd":
+        return await _read_etcd_clocks(cast("EtcdURL", location))
     results = await asyncio.gather(*requests, return_exceptions=True)
     return [result for result in results if isinstance(result, int)]
 
