@@ -10,6 +10,7 @@ import secrets
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from tests.integration.howto.page import blocks
 from tests.support.marks import long_except
 from tests.support.servers.clusters import STORES, shared_log
 from tests.support.servers.postgres import gids, query
+from tests.support.tools import TOOL_TIMEOUT
 from tests.support.virtual_time import virtual_clock
 
 ROOT = Path(__file__).parents[3]
@@ -74,6 +76,22 @@ def test_readme_example_runs_on_every_log(
     assert query(accounts, "SELECT balance FROM account") == [(70,)]
     assert query(ledger, "SELECT account, amount FROM entry") == [("bob", 30)]
     assert asyncio.run(decisions_in(log)) == [Verdict.COMMIT]
+
+
+def test_readme_transfer_loads_no_optional_package(environment: dict[str, str]) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    contracts = {each.get("id"): each for each in project["tool"]["importlinter"]["contracts"]}
+    optional = set(contracts["optional-packages"]["forbidden_modules"])
+    accounts, ledger = environment.values()
+    program = README_EXAMPLES[0].replace("postgresql://app@db1/accounts", accounts)
+    program = program.replace("postgresql://app@db2/ledger", ledger)
+    for url in environment.values():
+        query(url, TABLES)
+    command = [sys.executable, "-c", f"{program}\nimport sys; print(*sys.modules)"]
+    loaded = subprocess.check_output(command, text=True, timeout=TOOL_TIMEOUT).split()
+    assert query(ledger, "SELECT account, amount FROM entry") == [("bob", 30)]
+    assert "syncpoint.coordinator.protocol" in loaded
+    assert optional.intersection(loaded) == set()
 
 
 async def decisions_in(url: str) -> list[Verdict]:
