@@ -18,8 +18,8 @@ from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.values.plain import write_model
 
 from ..replay.runner import FunctionRunner
-from ..serialization.event_values import EventType
-from .options import MAX_SAGA_SECONDS, check_event_name, is_duration
+from ..serialization.event_values import EventType, check_event_name
+from .options import MAX_SAGA_SECONDS, is_duration
 
 MAX_PROGRESS_BYTES = 4096
 

@@ -19,7 +19,6 @@ NETWORK_ATTEMPTS = 8
 DEFAULT_BACKOFF = 0.5
 MAX_STEP_SECONDS = 24 * 3600.0
 MAX_SAGA_SECONDS = 10 * 365 * 24 * 3600.0
-MAX_EVENT_NAME_CHARACTERS = 200
 MAX_CONCURRENCY = 1_000_000
 MIN_RATE = 0.0001
 MAX_RATE = 1_000_000
@@ -163,14 +162,3 @@ def check_undeclared_errors(value: UndeclaredErrors, subject: str) -> Undeclared
             f"{subject}: undeclared_errors is {value!r:.80}: give 'compensate' or 'park'"
         )
     return value
-
-
-def check_event_name(name: object) -> None:
-    """Raise `ConfigurationError` unless `name` is a valid event name."""
-    if not isinstance(name, str) or not name.strip() or not name.isprintable():
-        raise ConfigurationError(f"an event's name is {name!r:.80}: give text, such as 'approved'")
-    if len(name) > MAX_EVENT_NAME_CHARACTERS:
-        raise ConfigurationError(
-            f"event name {name:.80}… has {len(name)} characters: use at most "
-            f"{MAX_EVENT_NAME_CHARACTERS}"
-        )

@@ -53,8 +53,7 @@ from ..core.model import (
 from ..core.service import ServiceIdentity
 from ..core.state import SagaJournalState
 from ..core.timeline import Timeline, read_timeline
-from ..definition.options import check_event_name
-from ..serialization.event_values import encode_event
+from ..serialization.event_values import check_event_name, encode_event
 from . import codec, envelopes
 from .envelopes import JournalOutline
 

@@ -23,8 +23,21 @@ from syncpoint.coordinator.values.tags import find_class, name_class, with_subcl
 from . import values
 from .values import MAX_VALUE_BYTES, RecordedValueCodec, make_codec
 
+MAX_EVENT_NAME_CHARACTERS = 200
+
 _types_by_schema: dict[bytes, EventType] = {}
 """The types that saga functions have waited for in this process."""
+
+
+def check_event_name(name: object) -> None:
+    """Raise `ConfigurationError` unless `name` is a valid event name."""
+    if not isinstance(name, str) or not name.strip() or not name.isprintable():
+        raise ConfigurationError(f"an event's name is {name!r:.80}: give text, such as 'approved'")
+    if len(name) > MAX_EVENT_NAME_CHARACTERS:
+        raise ConfigurationError(
+            f"event name {name:.80}… has {len(name)} characters: use at most "
+            f"{MAX_EVENT_NAME_CHARACTERS}"
+        )
 
 
 def encode_event(name: str, value: object) -> bytes:
