@@ -7,6 +7,9 @@ have optional dependencies, so they are in separate modules: `syncpoint.postgres
 
 from __future__ import annotations
 
+from importlib import import_module as _import_module
+from typing import TYPE_CHECKING
+
 from syncpoint.coordinator import (
     AlreadyDecided,
     AnotherRequest,
@@ -39,15 +42,49 @@ from syncpoint.coordinator import (
     TransactionError,
     TransactionId,
 )
+
+# `import syncpoint` provides this public module, which nothing else here imports.
+from syncpoint.coordinator import barrier as _barrier  # noqa: F401
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.locks.lock import AsyncLock, BlockingLock, LockHandle
 from syncpoint.coordinator.members.base import RELEASE as _RELEASE
-from syncpoint.saga import Limit, ListedSaga, Sagas, SagaState, State, Unknown
-from syncpoint.saga.definition.saga import SagaFunction
-from syncpoint.saga.definition.step import StepFunction
-from syncpoint.saga.handles import BlockingHandle, Handle
-from syncpoint.saga.worker.locks import SagaLock
-from syncpoint.saga.worker.steps.step_context import BarrierBlock
+
+if TYPE_CHECKING:
+    from syncpoint.saga import Limit, ListedSaga, Sagas, SagaState, State, Unknown
+    from syncpoint.saga.definition.saga import SagaFunction
+    from syncpoint.saga.definition.step import StepFunction
+    from syncpoint.saga.handles import BlockingHandle, Handle
+    from syncpoint.saga.worker.locks import SagaLock
+    from syncpoint.saga.worker.steps.step_context import BarrierBlock
+else:
+    _SAGA_NAMES = {
+        "BarrierBlock": "syncpoint.saga.worker.steps.step_context",
+        "BlockingHandle": "syncpoint.saga.handles",
+        "Handle": "syncpoint.saga.handles",
+        "Limit": "syncpoint.saga",
+        "ListedSaga": "syncpoint.saga",
+        "SagaFunction": "syncpoint.saga.definition.saga",
+        "SagaLock": "syncpoint.saga.worker.locks",
+        "SagaState": "syncpoint.saga",
+        "Sagas": "syncpoint.saga",
+        "State": "syncpoint.saga",
+        "StepFunction": "syncpoint.saga.definition.step",
+        "Unknown": "syncpoint.saga",
+    }
+
+    def __getattr__(name: str) -> object:
+        """Import the sagas on first use, so that a program without any does not load them."""
+        if name != "saga" and name not in _SAGA_NAMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        # The package comes first: threads that start at different submodules could deadlock.
+        package = _import_module("syncpoint.saga")
+        value = package if name == "saga" else getattr(_import_module(_SAGA_NAMES[name]), name)
+        globals()[name] = value
+        return value
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *_SAGA_NAMES, "saga"} - {"TYPE_CHECKING"})
+
 
 __version__: str = _RELEASE
 """The version of Syncpoint that this process runs."""

@@ -10,6 +10,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable
 from datetime import datetime, time
 from functools import reduce
+from importlib import import_module
 from operator import or_
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin
@@ -86,7 +87,7 @@ def find_class(tag: Any, expected: Iterable[type] = ()) -> Any:
     """Return the class with this tag, preferring `expected` classes and their subclasses.
 
     A class is still found after it has moved to another module, if its name is unambiguous.
-    No module is imported on behalf of a tag.
+    No module is imported on behalf of a tag, except Syncpoint's sagas, which load on first use.
 
     Raises:
         LookupError: This process has not loaded such a class.
@@ -105,6 +106,8 @@ def find_class(tag: Any, expected: Iterable[type] = ()) -> Any:
     if tag in _BUILTIN:
         return _BUILTIN[tag]
     tag = _CURRENT_NAMES.get(tag, tag)
+    if tag.startswith("syncpoint.saga."):
+        import_module("syncpoint.saga")
     expected = tuple(expected)
     recent = _recent.get(tag)
     for cls in expected:

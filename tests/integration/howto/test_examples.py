@@ -78,10 +78,10 @@ def test_readme_example_runs_on_every_log(
     assert asyncio.run(decisions_in(log)) == [Verdict.COMMIT]
 
 
-def test_readme_transfer_loads_no_optional_package(environment: dict[str, str]) -> None:
+def test_readme_transfer_loads_no_sagas_or_optional_package(environment: dict[str, str]) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     contracts = {each.get("id"): each for each in project["tool"]["importlinter"]["contracts"]}
-    optional = set(contracts["optional-packages"]["forbidden_modules"])
+    optional = {"syncpoint.saga", *contracts["optional-packages"]["forbidden_modules"]}
     accounts, ledger = environment.values()
     program = README_EXAMPLES[0].replace("postgresql://app@db1/accounts", accounts)
     program = program.replace("postgresql://app@db2/ledger", ledger)
