@@ -60,17 +60,11 @@ def active_transaction() -> GlobalTransaction | None:
     return None if transaction is None else _unless_ended(transaction)
 
 
-def check_remaining_work() -> GlobalTransaction | None:
-    """Return the aborted transaction that the calling task or thread has outlived, if any.
-
-    Raises:
-        TransactionError: The caller's work belongs to that transaction.
-    """
+def check_remaining_work() -> None:
+    """Raise `TransactionError` if the caller's work belongs to a transaction that has aborted."""
     transaction = _current.get()
-    if transaction is None or not transaction._has_failed:
-        return None
-    tasks.reject_remaining_work(transaction)
-    return transaction
+    if transaction is not None and transaction._has_failed:
+        tasks.reject_remaining_work(transaction)
 
 
 def note_write() -> None:

@@ -6,7 +6,7 @@ in it. After an abort, further work must fail if it would complete the aborted w
 - by default, inside a function that has joined, and in a task or thread that has written;
 - with the setting `own_tasks`, in every task or thread that the transaction has started.
 
-Any other work commits on its own, with a warning. Adapters reach this module through `context`.
+Any other work commits on its own, with a warning.
 """
 
 from __future__ import annotations
