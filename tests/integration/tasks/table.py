@@ -19,7 +19,7 @@ from syncpoint import TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
 from tests.integration.tasks.shop import INSERT
 from tests.support.deadlines import expire
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import PATIENCE, until, until_blocking
 
 CANCELLING_WAYS = ("TaskGroup", "wait_for", "timeout")
 TASK_WAYS = ("gather", "gather decorated", "create_task", "create_task decorated", "shield")
@@ -244,6 +244,7 @@ class Table:
                 raise Failure
         elif "deadline" in cell.end:
             expire(current())
+            until_blocking(lambda: current().is_over)  # or the body would return first
         else:
             raise cell.create_failure()
 

@@ -47,6 +47,8 @@ async def find_wrong_cells(table, cells, take_warnings, count=None):
         if cell.is_protected(own_tasks=own_tasks):
             has_remedy = cell.is_always_stopped or "TaskGroup" in str(cell.error)
             is_explained = has_remedy and cell not in warned
+        elif cell.late == "saga" and "step" in cell.end:  # outside a transaction it needs an id
+            is_explained = "give it an id" in str(cell.error)
         else:
             expected[-1] += 1
             is_explained = cell in warned
