@@ -123,12 +123,17 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
             terminalreporter.write_line(f"{duration / 60:5.1f} minutes in {directory}")
 
 
-@pytest.fixture(autouse=True, scope="module")
-def reset_memory_logs() -> Iterator[None]:
-    """Clear the named in-memory logs, so that each module starts with empty ones."""
+@pytest.fixture(autouse=True)
+def reset_memory_logs() -> None:
+    """Clear the named in-memory logs, so that no test inherits one by reusing its name."""
     log._named_memory_logs.clear()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def collect_garbage() -> Iterator[None]:
+    """Report a module's leaks in that module, not in a later one."""
     yield
-    _collect_and_freeze()  # report a module's leaks in that module, not in a later one
+    _collect_and_freeze()
 
 
 __all__ = [

@@ -6,6 +6,7 @@ The periods of takeovers and heartbeats are divided by `SCALE`, which keeps a hi
 from __future__ import annotations
 
 import asyncio
+import secrets
 from random import Random
 
 import pytest
@@ -41,7 +42,7 @@ class World:
     def __init__(self, seed: int, *, hangs: bool = False) -> None:
         self.draw = Random(seed)
         self.hangs = hangs
-        self.log = f"memory:long-steps-{id(self)}"
+        self.log = f"memory:long-steps-{secrets.token_hex(8)}"
         self.now = asyncio.get_running_loop().time
         self.violations: set[str] = set()
         self.not_before: dict[str, float] = {}

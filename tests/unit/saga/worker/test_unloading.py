@@ -129,7 +129,7 @@ async def launch(request, calls):
     async with AsyncExitStack() as stack:
 
         async def launch(**options):
-            process = Process(f"memory:{id(calls)}{request.node.name}", calls, **options)
+            process = Process(f"memory:{request.node.name}", calls, **options)
             await stack.enter_async_context(process.coordinator)
             return process
 

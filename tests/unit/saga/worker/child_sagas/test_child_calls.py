@@ -135,7 +135,7 @@ async def open_shop(request):
     async with AsyncExitStack() as stack:
 
         async def open_process(**options):
-            shop = ParentSagaService(f"memory:{id(calls)}{request.node.name}", calls, **options)
+            shop = ParentSagaService(f"memory:{request.node.name}", calls, **options)
             await stack.enter_async_context(shop.coordinator)
             return shop
 

@@ -35,7 +35,7 @@ async def open_service():
     async with AsyncExitStack() as stack:
 
         async def open_service(name):
-            coordinator = Coordinator(f"memory:{id(stack)}", cluster="shop")
+            coordinator = Coordinator("memory:shop", cluster="shop")
             sagas = Sagas(coordinator, service=name)
 
             @sagas.saga(name=f"{name} work")

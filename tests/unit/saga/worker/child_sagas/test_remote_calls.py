@@ -170,7 +170,7 @@ async def deploy(request):
     async with AsyncExitStack() as stack:
 
         async def open_service(cls, **options):
-            service = cls(f"memory:{id(stack)}{request.node.originalname}", **options)
+            service = cls(f"memory:{request.node.originalname}", **options)
             await stack.enter_async_context(service.coordinator)
             return service
 

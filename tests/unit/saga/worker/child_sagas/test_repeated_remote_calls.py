@@ -62,7 +62,7 @@ class Shop:
 
     def _create_sagas(self, service, **options):
         coordinator = Coordinator(
-            f"memory:{id(self)}",
+            "memory:shop",
             cluster="shop",
             settings=SETTINGS,
             payload_codec=self.payload_codec,
