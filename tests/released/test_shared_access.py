@@ -71,7 +71,7 @@ print(bool(directory.tokens.find(sys.argv[1])), bool(sessions.read(sys.argv[2]))
 def test_0_4_0_rejects_and_preserves_limited_token(v0_4_0: Path, tmp_path: Path, limit) -> None:
     server = ServerHarness(tmp_path)
     token, text = server.folder.create_token(TERMINAL, "web", Role.APP, 1, limit)
-    cookie = server.entrance.sessions.create(token)
+    cookie = server.authenticator.sessions.create(token)
     accepted = run(v0_4_0, "-c", AUTHENTICATE, text, cookie, cwd=tmp_path)
     assert accepted.split() == [str(limit is None)] * 2
     assert ServerHarness(tmp_path).folder.tokens.find(text).may_start == limit

@@ -43,15 +43,15 @@ async def serve(transactions: int, changes: int) -> None:
     with tempfile.TemporaryDirectory() as directory, listen("127.0.0.1", 0) as listener:
         harness = DashboardHarness(Path(directory))
         await harness.coordinator.open(sweep=False)
-        harness.house.desk.health.unready_reason = ""
+        harness.server.context.health.unready_reason = ""
         for _ in range(transactions):
             harness.leave(harness.stock)
         serving = asyncio.create_task(
-            DaemonHTTPServer(harness.house.app, None).serve(sockets=[listener])
+            DaemonHTTPServer(harness.server.app, None).serve(sockets=[listener])
         )
-        watching = asyncio.create_task(harness.house.desk.poller.run())
+        watching = asyncio.create_task(harness.server.context.poller.run())
         host, port = listener.getsockname()[:2]
-        print(f"http://{host}:{port} {harness.house.token(Role.READER, 'load')}", flush=True)
+        print(f"http://{host}:{port} {harness.server.token(Role.READER, 'load')}", flush=True)
         ticks = itertools.count(1)
         while not (serving.done() or watching.done()):
             await pace(TICK_SECONDS)

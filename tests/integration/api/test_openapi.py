@@ -56,12 +56,12 @@ class ApiHarness:
     async def _begin(self, directory: Any) -> None:
         self.dashboard = DashboardHarness(directory)
         await self.dashboard.coordinator.open(sweep=False)
-        self.dashboard.house.desk.health.unready_reason = ""
+        self.dashboard.server.context.health.unready_reason = ""
         self.targets = [self.dashboard.leave(self.dashboard.stock) for _ in range(3)]
         await self.dashboard.look()
 
     def request(self, method: str, path: str, **what: Any) -> httpx.Response:
-        client = self.dashboard.visitors[Role.ADMIN]
+        client = self.dashboard.clients[Role.ADMIN]
         return self.runner.run(client.request(method, path, **what))
 
     def close(self) -> None:
@@ -123,7 +123,7 @@ def test_openapi_document_is_complete(api: ApiHarness) -> None:
     assert names and names <= response.json()["components"]["schemas"].keys()
     routes = {
         route.path.replace(":path}", "}")
-        for route in api.dashboard.house.app.routes
+        for route in api.dashboard.server.app.routes
         if getattr(route, "path", "").startswith(API)
     }
     assert routes == {*response.json()["paths"], f"{API}/openapi.json"}

@@ -1,4 +1,4 @@
-"""`syncpoint demo --dashboard`, as a visitor uses it."""
+"""`syncpoint demo --dashboard`, as a new user runs it."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def demo(temp_root: Path) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
-def test_dashboard_demo_lets_visitor_resume_order_and_leaves_nothing(
+def test_dashboard_demo_lets_user_resume_order_and_leaves_nothing(
     browser: Browser, demo: subprocess.Popen[str], temp_root: Path
 ) -> None:
     output = _read_until(demo, "Ctrl-C")

@@ -48,8 +48,8 @@ async def server(tmp_path):
     await write_record(log, "settle", HOURLY, None)
     await write_record(log, "retired", replace(HOURLY, removed=True), None)
     harness = ServerHarness(tmp_path, coordinator, per_second=1e6)
-    harness.desk.health.unready_reason = ""
-    poller = harness.desk.poller
+    harness.context.health.unready_reason = ""
+    poller = harness.context.poller
     polling = asyncio.create_task(poller.run())
     await until(lambda: len(poller.due) == 2 and not poller.latest.problem)
     yield harness
@@ -58,7 +58,7 @@ async def server(tmp_path):
 
 
 async def test_overview_and_metrics_report_due_work(server):
-    reader = server.visitor(server.token(Role.READER))
+    reader = server.client(server.token(Role.READER))
     overview = (await reader.get("/api/v1/overview")).json()
     queued, schedule = overview["due"]
     assert (queued["kind"], queued["count"], queued["oldest_seconds"] // 3600) == ("queued", 2, 2)
@@ -87,8 +87,8 @@ async def test_unreadable_log_has_no_count(server, monkeypatch):
         raise LogUnavailable("the log is down")
 
     monkeypatch.setattr(server.coordinator.engine().log, "sagas", fail)
-    await until(lambda: server.desk.poller.due[0].problem)
-    metrics = (await server.visitor(server.token(Role.READER)).get("/metrics")).text
+    await until(lambda: server.context.poller.due[0].problem)
+    metrics = (await server.client(server.token(Role.READER)).get("/metrics")).text
     assert 'syncpoint_due_work_unknown{kind="queued",name=""} 1.0' in metrics
     assert 'syncpoint_due_work_queue_length{kind="queued"' not in metrics
 

@@ -50,8 +50,8 @@ async def server(journals, tmp_path):
 
 
 async def get(server, path):
-    server.desk.poller.latest = await server.desk.poller._poll()
-    return (await server.visitor(server.token(Role.READER)).get(f"/api/v1{path}")).json()
+    await server.poll()
+    return (await server.client(server.token(Role.READER)).get(f"/api/v1{path}")).json()
 
 
 async def run_command(journals, command):

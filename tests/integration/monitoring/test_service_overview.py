@@ -113,7 +113,7 @@ async def test_alert_for_absent_service_links_to_each_waiting_order_once(shop):
     assert alert["text"].endswith("work due and no live process") and alert["page"] == "/needs"
     example = overview["groups"][0]["example"]
     assert example["root"].startswith("order/")
-    label = shop.daemon.desk.poller.latest.services.label_saga(example["subject"])
+    label = shop.daemon.context.poller.latest.services.label_saga(example["subject"])
     assert label == f"reserve in {STOCK}, for {example['root']}"
 
 

@@ -214,8 +214,8 @@ async def test_needs_page_limits_the_sagas_of_one_group(shop):
     await shop.order.with_id("order-1").start("bug")
     await shop.until_sample('sagas_unfinished{function="order",state="parked"}', 1)
     await shop.poll()
-    shop.daemon.desk.poller.latest.survey.stuck[:] *= 150
-    shop.daemon.desk.poller.latest.survey.__dict__.pop("groups")
+    shop.daemon.context.poller.latest.survey.stuck[:] *= 150
+    shop.daemon.context.poller.latest.survey.__dict__.pop("groups")
     found = (await shop.get("/api/v1/needs")).json()
     assert len(found["needs"]) == found["groups"][0]["count"] == 150
     assert (await shop.get("/needs")).text.count("Holds locks") == 1
@@ -232,7 +232,7 @@ async def test_saga_is_due_after_a_cancellation_or_the_end_of_a_child(shop, kind
     await shop.until_sample('sagas_unfinished{function="order",state="waiting"}', waiting)
     await shop.coordinator.close()
     assert (await shop.poll())[0]["due"] == []
-    admin = shop.daemon.visitor(shop.daemon.token(Role.ADMIN))
+    admin = shop.daemon.client(shop.daemon.token(Role.ADMIN))
     path = f"/api/v1/sagas/{action}"
     request = {"reason": "not needed"}
     request["version"] = (await admin.post(path, json=request)).json()["version"]
@@ -251,7 +251,7 @@ async def test_waiting_sagas_are_stuck_only_when_due_without_a_worker(shop, monk
     overview, needs = await shop.poll()
     assert overview["healthy"] and not needs and overview["sagas"]["total"]["waiting"] == 4
 
-    sender = shop.daemon.visitor(shop.daemon.token(Role.ADMIN))
+    sender = shop.daemon.client(shop.daemon.token(Role.ADMIN))
     assert (await sender.post("/api/v1/sagas/event/send", json={"event": "go"})).is_success
     assert [item["subject"] for item in (await shop.poll())[1]] == ["event"]
     monkeypatch.setattr("syncpoint._operations.admin.sagas.now_ms", lambda: now_ms() + 7_300_000)
@@ -296,12 +296,12 @@ async def test_polling_reads_only_changed_journals_and_a_scrape_reads_none(shop,
     monkeypatch.setattr(log, "entries", read)
     monkeypatch.setattr(log, "sagas", listing)
     a, b = [(await log.find_saga(name)).start.run for name in "ab"]
-    await shop.daemon.desk.poller._sample_counters()
+    await shop.daemon.context.poller._sample_counters()
     samples = parse((await shop.get("/metrics")).text)
     assert samples['sagas_unfinished{function="order",state="waiting"}'] == 2
     await shop.poll()
     assert reads == [2, a, b, 2]
-    sender = shop.daemon.visitor(shop.daemon.token(Role.ADMIN))
+    sender = shop.daemon.client(shop.daemon.token(Role.ADMIN))
     await sender.post("/api/v1/sagas/b/send", json={"event": "other"})
     reads.clear()
     await shop.poll()
@@ -321,12 +321,12 @@ async def test_failing_lra_callback_needs_attention_without_client_labels(
         lra_coordinator(tmp_path, f"sqlite:///{tmp_path}/log.db") as client,
     ):
         daemon = ServerHarness(tmp_path, client.coordinator)
-        operator, poller = daemon.visitor(daemon.token(Role.OPERATOR)), daemon.desk.poller
+        operator, poller = daemon.client(daemon.token(Role.OPERATOR)), daemon.context.poller
         lra = await client.begin(ClientID="customer 4711")
         await client.join(lra, participants.link("hotel", "compensate after"))
         await client.cancel(lra)
         await until(lambda: client.coordinator.measures.sagas.lra_failures[callback] > 20)
-        poller.latest = await poller._poll()
+        await daemon.poll()
         (item,) = (await operator.get("/api/v1/needs")).json()["needs"]
         (failing,) = item["failing"]
         assert (item["kind"], failing["operation"]) == ("failing callback", callback)
@@ -341,7 +341,7 @@ async def test_failing_lra_callback_needs_attention_without_client_labels(
 
         participants.answers[f"hotel {callback}"] = [(200, "")]
         await until(lambda: not client.keeper.drivers)
-        poller.latest = await poller._poll()
+        await daemon.poll()
         samples = parse((await operator.get("/metrics")).text)
         assert not poller.latest.survey.stuck and samples["lras_failing"] == 0
         assert samples['lra_duration_seconds_count{status="Cancelled"}'] == 1

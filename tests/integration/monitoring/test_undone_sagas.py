@@ -97,7 +97,7 @@ async def test_step_error_is_grouped_searchable_and_alerts_until_the_fix(shop):
     shop.error = None
     await asyncio.gather(*(shop.order() for _ in range(10)))
     await shop.poll("/overview", lambda found: found["undone_sagas"][0]["completed_since"] == 10)
-    history = shop.daemon.desk.poller.history
+    history = shop.daemon.context.poller.history
     history.undone.update(history.saga_totals, now_ms() + MIN_QUIET_MS)
     assert not step_alerts((await shop.get("/api/v1/overview")).json())
 

@@ -104,7 +104,7 @@ def test_dashboard_shows_mysql_branch(shop, crash):
         await coordinator.open(sweep=False)
         try:
             server = ServerHarness(shop.path.parent, coordinator)
-            server.desk.poller.latest = await server.desk.poller._poll()
+            await server.poll()
             browser = await server.browser()
             paths = (f"/transactions/{transaction}", "/transactions", "/participants")
             return [(await browser.get(path)).raise_for_status().text for path in paths]

@@ -62,8 +62,8 @@ async def test_links_are_shown_both_ways_as_text(journals, tmp_path, capsys):
         assert f"child         {CHILD} (shipping, COMPLETED" in await show(journals, capsys, PARENT)
         assert f"parent        {PARENT} (order, COMPLETED" in await show(journals, capsys, CHILD)
 
-        house = ServerHarness(tmp_path, coordinator, per_second=1e6)
-        client = house.visitor(house.token(Role.OPERATOR))
+        server = ServerHarness(tmp_path, coordinator, per_second=1e6)
+        client = server.client(server.token(Role.OPERATOR))
         for saga, output, other in ((PARENT, parent, CHILD), (CHILD, child, PARENT)):
             path = f"/sagas/{quote(saga, safe='')}"
             response = (await client.get(f"/api/v1{path}")).json()

@@ -84,7 +84,7 @@ def test_documented_proxy_configuration_allows_login(
         response = client.post("/login", data={"token": running.token(name, Role.READER)})
         assert response.status_code == 200, response.text
         (record,) = [entry for entry in running.said("logged-in") if entry["by"] == name]
-        assert record["address"] == "127.0.0.2", "all visitors are one"
+        assert record["address"] == "127.0.0.2", "all clients have one address"
         cookie = response.headers["set-cookie"].partition(";")[0]
         client.headers["Cookie"] = cookie
         assert "Log out" in client.get("/").text

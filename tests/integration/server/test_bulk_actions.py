@@ -92,7 +92,7 @@ def read_fields(page: str, marker: str) -> dict[str, str]:
 async def test_bulk_action_on_another_daemon_takes_only_unchanged_previewed_sagas(
     server: ServerHarness, journals: JournalFile, tmp_path: Path, verb: str
 ) -> None:
-    client, url = server.visitor(server.token(Role.RESOLVER)), f"/api/v1/sagas/{verb}"
+    client, url = server.client(server.token(Role.RESOLVER)), f"/api/v1/sagas/{verb}"
     request = {"reason": "fixed", "error": "KeyError"}
     preview = (await client.post(url, json=request)).json()
     await append(server, "a", failed("KeyError", "second"))
@@ -105,14 +105,14 @@ async def test_bulk_action_on_another_daemon_takes_only_unchanged_previewed_saga
 
     (tmp_path / "replica").mkdir()
     replica = ServerHarness(tmp_path / "replica", server.coordinator, per_second=1e6)
-    client = replica.visitor(replica.token(Role.RESOLVER))
+    client = replica.client(replica.token(Role.RESOLVER))
     request |= {"version": preview["version"], "dry_run": False}
     done = (await client.post(url, json=request)).json()
     assert (done["matching"], done["done"]) == (3, 1)
     assert (done["needless"], done["refused"]) == {"retry": (1, 1), "cancel": (0, 2)}[verb]
     assert done["skipped"] == {"changed after the preview": ["b"], "has ended": ["c"]}
     assert await asyncio.to_thread(list_affected, journals, "late") == ["a"]
-    ended, announced = replica.desk.audit.read().entries[:2]
+    ended, announced = replica.context.audit.read().entries[:2]
     assert (set(announced.targets), ended.targets) == ({"a", "b", "c"}, ("a",))
 
 
@@ -120,7 +120,7 @@ async def test_bulk_action_on_another_daemon_takes_only_unchanged_previewed_saga
 async def test_bulk_action_is_needless_for_sagas_that_reached_its_goal_meanwhile(
     server: ServerHarness, verb: str, needless: list[str]
 ) -> None:
-    client = server.visitor(server.token(Role.RESOLVER))
+    client = server.client(server.token(Role.RESOLVER))
     url = f"/api/v1/sagas/{verb}"
     preview = (await client.post(url, json={"reason": "fixed"})).json()
     for saga in "abc":
@@ -138,7 +138,7 @@ async def test_bulk_action_is_needless_for_sagas_that_reached_its_goal_meanwhile
 async def test_bulk_version_confirms_only_its_own_dry_run(
     server: ServerHarness, journals: JournalFile
 ) -> None:
-    client, request = server.visitor(server.token(Role.RESOLVER)), {"reason": "fixed"}
+    client, request = server.client(server.token(Role.RESOLVER)), {"reason": "fixed"}
     version = (await client.post("/api/v1/sagas/retry", json=request)).json()["version"]
     request |= {"version": version, "dry_run": False}
     assert (await client.post("/api/v1/sagas/cancel", json=request)).status_code == 409
@@ -246,7 +246,7 @@ def test_command_rejects_blank_filter(journals: JournalFile, capsys, blank: str)
 
 @pytest.mark.parametrize("blank", ["", " \t"])
 async def test_api_and_dashboard_reject_blank_filter(server: ServerHarness, blank: str) -> None:
-    client = server.visitor(server.token(Role.RESOLVER))
+    client = server.client(server.token(Role.RESOLVER))
     cases = [(action.path, name) for action in ACTION_ENDPOINTS for name in action.filters]
     assert {("/sagas/cancel", "prefix"), ("/transactions/abort", "owner")} <= set(cases)
     for path, name in cases:
@@ -266,7 +266,7 @@ async def test_generated_client_may_send_empty_defaults(
         (Path(__file__).parents[2] / f"released/{release}/surface.json").read_bytes()
     )
     schemas = surface["daemon"]["api"]["components"]["schemas"]
-    client = server.visitor(server.token(Role.RESOLVER))
+    client = server.client(server.token(Role.RESOLVER))
     for path, schema in (("transactions/abort", "AskMany"), ("sagas/cancel", "AskManySagas")):
         fields = schemas[schema]["properties"]
         request = {name: field.get("default") for name, field in fields.items()} | {"reason": "why"}
@@ -319,7 +319,7 @@ def test_command_asks_on_a_terminal(journals: JournalFile, options, answer, affe
 
 async def test_state_without_a_word_does_not_select_every_saga(server: ServerHarness) -> None:
     """A script's `"${FIRST}_${SECOND}"` leaves only the separator if both variables are unset."""
-    client = server.visitor(server.token(Role.RESOLVER))
+    client = server.client(server.token(Role.RESOLVER))
     response = await client.post("/api/v1/sagas/cancel", json={"state": "_", "reason": "why"})
     assert response.status_code == 400
     assert "use one of" in response.text

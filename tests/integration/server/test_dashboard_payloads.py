@@ -18,8 +18,11 @@ async def test_daemon_reads_and_sends_payloads_only_with_codec(tmp_path, has_cod
     codec = aes_codec(OLD_KEY) if has_codec else None
     log = f"sqlite:///{tmp_path}/log.db"
     async with Coordinator(log, cluster="clinic", payload_codec=codec) as coordinator:
-        house = ServerHarness(tmp_path, coordinator, per_second=1e6)
-        browser, api = await house.browser(Role.RESOLVER), house.visitor(house.token(Role.RESOLVER))
+        server = ServerHarness(tmp_path, coordinator, per_second=1e6)
+        browser, api = (
+            await server.browser(Role.RESOLVER),
+            server.client(server.token(Role.RESOLVER)),
+        )
         for response in (await browser.get("/sagas/t1"), await api.get("/api/v1/sagas/t1")):
             assert response.status_code == 200
             assert ("private diagnosis" in response.text) is has_codec
@@ -35,9 +38,9 @@ async def test_daemon_reads_and_sends_payloads_only_with_codec(tmp_path, has_cod
 async def test_secrets_are_masked_for_every_role(tmp_path):
     await run_service(tmp_path)
     async with Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="bank") as coordinator:
-        house = ServerHarness(tmp_path, coordinator, per_second=1e6)
+        server = ServerHarness(tmp_path, coordinator, per_second=1e6)
         for role in Role:
-            browser, api = await house.browser(role), house.visitor(house.token(role))
+            browser, api = await server.browser(role), server.client(server.token(role))
             for path in ("/sagas/done", "/sagas/failed", "/sagas?ended=true"):
                 for response in (await browser.get(path), await api.get(f"/api/v1{path}")):
                     assert response.status_code == 200

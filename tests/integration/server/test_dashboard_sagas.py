@@ -48,15 +48,15 @@ def journals(tmp_path: Path) -> JournalFile:
 
 
 @pytest.fixture
-async def house(journals: JournalFile, tmp_path: Path) -> AsyncIterator[ServerHarness]:
+async def server(journals: JournalFile, tmp_path: Path) -> AsyncIterator[ServerHarness]:
     coordinator = Coordinator.from_config(journals.config)
     await coordinator.open(sweep=False)
     yield ServerHarness(tmp_path, coordinator, per_second=1e6)
     await coordinator.close()
 
 
-async def test_bulk_resume_matches_preview(house: ServerHarness, journals: JournalFile) -> None:
-    operator = house.visitor(house.token(Role.OPERATOR))
+async def test_bulk_resume_matches_preview(server: ServerHarness, journals: JournalFile) -> None:
+    operator = server.client(server.token(Role.OPERATOR))
     request = {"state": "parked", "reason": "the old function is back"}
 
     async def resume(**more: object) -> dict[str, object]:
@@ -74,14 +74,16 @@ async def test_bulk_resume_matches_preview(house: ServerHarness, journals: Journ
     for saga in (*PARKED, "late"):
         assert isinstance((await asyncio.to_thread(journals.events, saga))[-1], SagaResumed)
     assert (await resume())["matching"] == 0
-    written = [(item.by, item.reason) for item in (await house.desk.audit.page(None, 50)).entries]
+    written = [
+        (item.by, item.reason) for item in (await server.context.audit.page(None, 50)).entries
+    ]
     assert ("ann", request["reason"]) in written
 
 
 async def test_bulk_cancel_continues_past_rejected_sagas(
-    house: ServerHarness, journals: JournalFile
+    server: ServerHarness, journals: JournalFile
 ) -> None:
-    browser = await house.browser(Role.RESOLVER)
+    browser = await server.browser(Role.RESOLVER)
     page = await browser.get("/sagas")
     assert "Act on all unfinished sagas" in page.text
     csrf = page.text.partition('name="csrf" value="')[2].partition('"')[0]
@@ -97,53 +99,53 @@ async def test_bulk_cancel_continues_past_rejected_sagas(
     assert isinstance((await asyncio.to_thread(journals.events, "runs"))[-1], CancelRequested)
 
 
-async def test_bulk_resume_counts_unaffected_sagas_separately(house: ServerHarness) -> None:
-    resolver = house.visitor(house.token(Role.RESOLVER))
+async def test_bulk_resume_counts_unaffected_sagas_separately(server: ServerHarness) -> None:
+    resolver = server.client(server.token(Role.RESOLVER))
     preview = (await resolver.post("/api/v1/sagas/resume", json={"reason": "why"})).json()
     assert (preview["matching"], preview["done"], preview["needless"]) == (4, 3, 1)
     messages = {item["target"]: item["said"] for item in preview["planned"]}
     assert messages["runs"] == "saga runs is not parked: there is nothing to resume"
     assert messages[PARKED[0]] == f"saga {PARKED[0]} would be resumed"
 
-    browser = await house.browser(Role.RESOLVER)
+    browser = await server.browser(Role.RESOLVER)
     csrf = (await browser.get("/sagas")).text.partition('name="csrf" value="')[2].partition('"')[0]
     page = await browser.post("/sagas/resume", data={"csrf": csrf, "reason": "why"})
     assert "3 of 4 would be processed; 1 need no action." in page.text
 
 
 async def test_bulk_resume_continues_past_unreadable_journal(
-    house: ServerHarness, journals: JournalFile
+    server: ServerHarness, journals: JournalFile
 ) -> None:
     never_began = StepEnded(StepId("reserve:1:0"), StepResult(b"1"), 0)
     await asyncio.to_thread(journals.write, "odd", never_began)
-    operator = house.visitor(house.token(Role.OPERATOR))
+    operator = server.client(server.token(Role.OPERATOR))
     preview = (await operator.post("/api/v1/sagas/resume", json={"reason": "why"})).json()
     assert (preview["done"], preview["refused"]) == (3, 1)
 
 
 @pytest.mark.parametrize("field", ["limit", "after", "ended"])
-async def test_bulk_action_rejects_paging_fields(house: ServerHarness, field: str) -> None:
-    operator = house.visitor(house.token(Role.OPERATOR))
+async def test_bulk_action_rejects_paging_fields(server: ServerHarness, field: str) -> None:
+    operator = server.client(server.token(Role.OPERATOR))
     response = await operator.post("/api/v1/sagas/resume", json={"reason": "why", field: 1})
     assert response.status_code == 400 and f"`{field}`" in response.json()["detail"]
 
 
 async def test_saga_id_with_special_characters_has_page(
-    house: ServerHarness, journals: JournalFile
+    server: ServerHarness, journals: JournalFile
 ) -> None:
     odd = "two\nlines/?#%\n"
     await asyncio.to_thread(journals.write, odd, started("reserve"))
-    reader = house.visitor(house.token(Role.READER))
+    reader = server.client(server.token(Role.READER))
     response = await reader.get(f"/api/v1/sagas/{quote(odd, safe='')}")
     assert response.status_code == 200 and response.json()["saga"] == odd
 
 
 async def test_bidi_and_control_characters_are_escaped(
-    house: ServerHarness, journals: JournalFile
+    server: ServerHarness, journals: JournalFile
 ) -> None:
     odd = "a\u202eb\x1b\nשלם"
     await asyncio.to_thread(journals.write, odd, started("reserve"), SagaParked("\u2066why"))
-    browser = await house.browser(Role.OPERATOR)
+    browser = await server.browser(Role.OPERATOR)
     for path in ("/sagas", f"/sagas/{quote(odd, safe='')}"):
         page = (await browser.get(path)).text
         assert r"a\u202eb\x1b\nשלם" in page and r"\u2066why" in page
@@ -155,8 +157,8 @@ async def test_bidi_and_control_characters_are_escaped(
     assert 'name="reason" value="why\u202e"' in preview.text, "the form must bring it back whole"
 
 
-async def test_saga_list_pagination(house: ServerHarness) -> None:
-    reader = house.visitor(house.token(Role.READER))
+async def test_saga_list_pagination(server: ServerHarness) -> None:
+    reader = server.client(server.token(Role.READER))
     page = (await reader.get("/api/v1/sagas?limit=3")).json()
     rest = (await reader.get(f"/api/v1/sagas?after={page['after']}")).json()
     assert [item["saga"] for item in rest["sagas"]] == ["runs"]
@@ -164,31 +166,33 @@ async def test_saga_list_pagination(house: ServerHarness) -> None:
     assert response.status_code == 400 and "after" in response.json()["detail"]
 
 
-async def test_member_with_sagas_is_not_drained(house: ServerHarness) -> None:
+async def test_member_with_sagas_is_not_drained(server: ServerHarness) -> None:
     drained = Heartbeat(now_ms() - 60_000, 1, drain_order=DrainOrder(1, drains=True))
     snapshot = ClusterSnapshot(members={OWNER: drained})
-    poller = house.desk.poller
+    poller = server.context.poller
     poll_result = msgspec.structs.replace(await poller._poll(), snapshot=snapshot)
-    (member,) = list_members(house.coordinator, poll_result)
+    (member,) = list_members(server.coordinator, poll_result)
     assert (member.work, member.sagas) == (MemberWorkState.DRAINING, 1)
     assert member.clock_seconds <= -60, "it is told by the present, not by the latest look"
     (member,) = list_members(
-        house.coordinator, msgspec.structs.replace(poll_result, sagas=Counter())
+        server.coordinator, msgspec.structs.replace(poll_result, sagas=Counter())
     )
     assert member.work is MemberWorkState.DRAINED
 
 
-async def test_bulk_action_rejects_unknown_state(house: ServerHarness) -> None:
-    operator = house.visitor(house.token(Role.OPERATOR))
+async def test_bulk_action_rejects_unknown_state(server: ServerHarness) -> None:
+    operator = server.client(server.token(Role.OPERATOR))
     response = await operator.post("/api/v1/sagas/resume", json={"state": "x", "reason": "why"})
     assert (response.status_code, response.json()["detail"]) == (400, "state is 'x'")
 
 
-async def test_send_event_by_api_and_dashboard(house: ServerHarness, journals: JournalFile) -> None:
+async def test_send_event_by_api_and_dashboard(
+    server: ServerHarness, journals: JournalFile
+) -> None:
     awaited = EventAwaited(StepId("event:approved:0"), "approved", encode_schema(dict[str, str]))
     waits = (ProgressReported(b'"in the <b>office</b>"'), awaited, SagaIdle(("approved",)))
     await asyncio.to_thread(journals.write, "42", waits)
-    reader, service = (house.visitor(house.token(item)) for item in (Role.READER, Role.APP))
+    reader, service = (server.client(server.token(item)) for item in (Role.READER, Role.APP))
     event = {"event": "approved", "value": {"by": "ada"}, "key": "7"}
     url = "/api/v1/sagas/42/send"
     assert (await reader.post(url, json=event)).status_code == 403
@@ -208,7 +212,7 @@ async def test_send_event_by_api_and_dashboard(house: ServerHarness, journals: J
     (line,) = (await reader.get("/api/v1/sagas/42")).json()["line"]["events"]
     assert (line["name"], line["value"], line["by"]) == ("approved", "shown to operators", "ann")
 
-    browser = await house.browser(Role.OPERATOR)
+    browser = await server.browser(Role.OPERATOR)
     page = (await browser.get("/sagas/42")).text
     assert "in the &lt;b&gt;office&lt;/b&gt;" in page and "waits for event approved" in page
     fields = dict(re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)">', page))

@@ -32,24 +32,24 @@ class Operator:
         self._log, self._urls = f"sqlite:///{directory}/log.db", urls
         self.owner, self.observer = self.coordinator(), self.coordinator()
         self.accounts, self.ledger = self.owner.participants
-        self.house = ServerHarness(directory, self.observer, per_second=1e6)
+        self.server = ServerHarness(directory, self.observer, per_second=1e6)
 
     def coordinator(self):
         participants = [PostgreSQL(name, url) for name, url in self._urls.items()]
         return Coordinator(self._log, cluster="bank", participants=participants, settings=SETTINGS)
 
     async def read(self, transaction, field):
-        api = self.house.visitor(self.house.token(Role.OPERATOR))
+        api = self.server.client(self.server.token(Role.OPERATOR))
         return (await api.get(f"/api/v1/transactions/{transaction}")).json().get(field)
 
     async def check_displays(self, transaction, other, capsys):
         """Check the link to `other`, and that the statement is text that a reader does not see."""
         path = f"/transactions/{transaction}"
-        page = (await (await self.house.browser(Role.OPERATOR)).get(path)).text
+        page = (await (await self.server.browser(Role.OPERATOR)).get(path)).text
         assert f'href="/transactions/{other}"' in page
         assert "&lt;b&gt;[red]private" in page and MARKUP not in page
-        reader = await self.house.browser(Role.READER)
-        api = self.house.visitor(self.house.token(Role.READER))
+        reader = await self.server.browser(Role.READER)
+        api = self.server.client(self.server.token(Role.READER))
         for response in (await reader.get(path), await api.get(f"/api/v1{path}")):
             assert other in response.text and "[red]" not in response.text
         for as_json in (False, True):
@@ -133,5 +133,5 @@ async def test_victim_is_listed_and_its_cycle_links_to_the_survivor(operator, ca
     survivor = (await describe_transaction(operator.observer, other["transaction"])).detail
     assert (survivor.decision[:6], survivor.view.description.name) == ("commit", other["name"])
     await operator.check_displays(error.transaction_id, other["transaction"], capsys)
-    listed = await (await operator.house.browser()).get("/transactions?state=aborted")
+    listed = await (await operator.server.browser()).get("/transactions?state=aborted")
     assert error.transaction_id in listed.text and "Deadlock" in listed.text

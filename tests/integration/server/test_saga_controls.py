@@ -87,9 +87,9 @@ async def test_api_action_needs_role_reason_and_version(
     server: ServerHarness, journals: JournalFile, verb: str
 ) -> None:
     lower, role = (Role.APP, Role.OPERATOR) if verb == "retry" else (Role.OPERATOR, Role.RESOLVER)
-    url, client = f"/api/v1{URL}/{verb}", server.visitor(server.token(role))
+    url, client = f"/api/v1{URL}/{verb}", server.client(server.token(role))
     request = {"reason": "ticket 7"}
-    assert (await server.visitor(server.token(lower)).post(url, json=request)).status_code == 403
+    assert (await server.client(server.token(lower)).post(url, json=request)).status_code == 403
     for invalid in ({}, {"reason": " \n"}, request | {"dry_run": False}):
         assert (await client.post(url, json=invalid)).status_code == 400
     preview = (await client.post(url, json=request)).json()
@@ -99,7 +99,7 @@ async def test_api_action_needs_role_reason_and_version(
     await append(server, REJECTED)
     done = await client.post(url, json=request | {"version": preview["version"], "dry_run": False})
     assert done.status_code == 200 and len(await recorded(journals, RECORDED[verb])) == 1
-    entry = (await server.desk.audit.page(None, 2)).entries[1]  # the newest is its outcome
+    entry = (await server.context.audit.page(None, 2)).entries[1]  # the newest is its outcome
     assert (entry.by, entry.reason) == ("ann", "ticket 7") and entry.action.startswith(verb)
 
 
@@ -110,7 +110,7 @@ async def test_api_action_needs_role_reason_and_version(
 async def test_version_survives_only_repeated_failures(
     server: ServerHarness, journals: JournalFile, source: str, event: object, status: int
 ) -> None:
-    client, request = server.visitor(server.token(Role.RESOLVER)), {"reason": "why"}
+    client, request = server.client(server.token(Role.RESOLVER)), {"reason": "why"}
     url = f"/api/v1{URL}/terminate"
     seen = client.get(f"/api/v1{URL}") if source == "saga" else client.post(url, json=request)
     version = (await seen).json()["version"]
@@ -123,7 +123,7 @@ async def test_version_survives_only_repeated_failures(
 async def test_bulk_retry_selects_failing_sagas_and_survives_their_failures(
     server: ServerHarness, journals: JournalFile
 ) -> None:
-    client, request = server.visitor(server.token(Role.OPERATOR)), {"reason": "it is back"}
+    client, request = server.client(server.token(Role.OPERATOR)), {"reason": "it is back"}
     await asyncio.to_thread(journals.write, "healthy", STUCK)
     preview = (await client.post("/api/v1/sagas/retry", json=request)).json()
     assert [item["target"] for item in preview["planned"]] == [SAGA]
@@ -151,7 +151,7 @@ async def test_form_keeps_typed_text_and_result_stays_out_of_audit_log(
     assert "Done" in (await browser.post(f"{URL}/succeed", data=fields)).text
     (mark,) = await recorded(journals, StepMarked)
     assert (mark.result, mark.reason) == (b'{"id":"canary","amount":1.10}', '"><i>paid')
-    assert "canary" not in repr(await server.desk.audit.page(None, 50))
+    assert "canary" not in repr(await server.context.audit.page(None, 50))
 
 
 async def test_rejected_result_is_explained_but_stays_out_of_audit_log(
@@ -160,10 +160,10 @@ async def test_rejected_result_is_explained_but_stays_out_of_audit_log(
     await append(server, ResultSchemaRecorded("charge", b'{"enum":["paid"]}'))
     version = str((await server.coordinator.engine().log.find_saga(SAGA)).entries)
     request = {"reason": "why", "result": "canary", "version": version, "dry_run": False}
-    client = server.visitor(server.token(Role.RESOLVER))
+    client = server.client(server.token(Role.RESOLVER))
     response = await client.post(f"/api/v1{URL}/succeed", json=request)
     assert response.status_code == 409 and "canary" in response.text
-    audit = repr(await server.desk.audit.page(None, 50))
+    audit = repr(await server.context.audit.page(None, 50))
     assert "expects a different result" in audit and "canary" not in audit
 
 
@@ -186,7 +186,7 @@ async def test_transaction_page_names_the_role_that_is_lacking(tmp_path: Path) -
     await dashboard.coordinator.open(sweep=False)
     transaction = dashboard.leave(dashboard.stock)
     await dashboard.look()
-    page = await (await dashboard.house.browser(Role.READER)).get(f"/transactions/{transaction}")
+    page = await (await dashboard.server.browser(Role.READER)).get(f"/transactions/{transaction}")
     await dashboard.coordinator.close()
     assert "<b>Retry now</b> needs the role operator; you have the role reader" in page.text
 

@@ -232,7 +232,7 @@ class Site:
         self.server = ServerHarness(self.directory, oidc=OIDCConfig(**self.settings | changes))
 
     async def get(self, url: str) -> httpx.Response:
-        async with self.server.visitor() as client:
+        async with self.server.client() as client:
             client.cookies = self.cookies
             response = await client.get(url)
             self.cookies = client.cookies
@@ -250,8 +250,8 @@ class Site:
     @property
     def user(self) -> str:
         """The name and role of the session, or an empty string."""
-        entrance = self.server.entrance
-        session = entrance.sessions.read(self.cookies.get(entrance.cookie_name) or "")
+        authenticator = self.server.authenticator
+        session = authenticator.sessions.read(self.cookies.get(authenticator.cookie_name) or "")
         return f"{session.token.name} {session.token.role}" if session else ""
 
 
@@ -360,7 +360,7 @@ async def test_session_follows_mapping_and_lifetime(site: Site) -> None:
     assert site.user == "oidc:ann@example.com resolver"
     site.restart(roles={"reader": ("developers",)})
     assert site.user == "oidc:ann@example.com reader"
-    async with site.server.visitor() as client:
+    async with site.server.client() as client:
         client.cookies = site.cookies
         assert "a group with that role" in (await client.post("/sagas/x/cancel")).text
         assert (await client.get("/api/v1/audit")).status_code == 401

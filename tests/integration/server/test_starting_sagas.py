@@ -49,7 +49,7 @@ async def double(number: int) -> int:
 
 
 @pytest.fixture
-async def house(tmp_path: Path) -> AsyncIterator[ServerHarness]:
+async def server(tmp_path: Path) -> AsyncIterator[ServerHarness]:
     coordinator = Coordinator.from_config(JournalFile(tmp_path).config)
     await coordinator.open(sweep=False)
     yield ServerHarness(tmp_path, coordinator, per_second=1e6)
@@ -57,7 +57,7 @@ async def house(tmp_path: Path) -> AsyncIterator[ServerHarness]:
 
 
 @pytest.fixture
-def run(house: ServerHarness, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Any:
+def run(server: ServerHarness, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Any:
     async def run(*arguments: str, code: int = 0) -> str:
         command = [*arguments, "--config", str(tmp_path / "syncpoint.toml")]
         assert await run_in_thread(*command) == code
@@ -66,9 +66,9 @@ def run(house: ServerHarness, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     return run
 
 
-async def declare(house: ServerHarness, name: str, since_ms: int) -> None:
+async def declare(server: ServerHarness, name: str, since_ms: int) -> None:
     record = ScheduleRecord(name, ServiceIdentity("shop"), Schedule("0 * * * *"), "", 0, since_ms)
-    assert await write_record(house.coordinator.engine().log, name, record, None)
+    assert await write_record(server.coordinator.engine().log, name, record, None)
 
 
 def test_start_time_is_a_delay_or_a_date() -> None:
@@ -81,8 +81,8 @@ def test_start_time_is_a_delay_or_a_date() -> None:
             parse_start_time(text, 5)
 
 
-async def test_api_enqueues_once_and_reveals_no_arguments(house: ServerHarness) -> None:
-    app, reader = (house.visitor(house.token(role, role)) for role in (Role.APP, Role.READER))
+async def test_api_enqueues_once_and_reveals_no_arguments(server: ServerHarness) -> None:
+    app, reader = (server.client(server.token(role, role)) for role in (Role.APP, Role.READER))
 
     async def start(**changes: object) -> Any:
         return await app.post("/api/v1/sagas", json=ORDER | changes)
@@ -103,19 +103,19 @@ async def test_api_enqueues_once_and_reveals_no_arguments(house: ServerHarness) 
     assert "4242-private" not in conflict.text + audit.text
 
 
-async def test_api_and_command_give_a_head_start(house: ServerHarness, run: Any) -> None:
-    app = house.visitor(house.token("app", Role.APP))
+async def test_api_and_command_give_a_head_start(server: ServerHarness, run: Any) -> None:
+    app = server.client(server.token("app", Role.APP))
     for invalid in ("high", "5", "-1h", "400d"):
         response = await app.post("/api/v1/sagas", json=ORDER | {"ahead": invalid})
         assert response.status_code == 400 and "such as 30m" in response.text
     await run("sagas", "start", "ship", "--id", "ordinary")
     await run("sagas", "start", "ship", "--id", "command", "--ahead", " 1H 30m")
     await app.post("/api/v1/sagas", json=ORDER | {"id": "api", "ahead": "2 hours"})
-    queue = await house.coordinator.engine().log.runnable_sagas(now_ms(), None, 3)
+    queue = await server.coordinator.engine().log.runnable_sagas(now_ms(), None, 3)
     assert [queued.start.saga for queued in queue] == ["api", "command", "ordinary"]
 
 
-async def test_enqueued_sagas_wait_and_are_not_stuck(house: ServerHarness, run: Any) -> None:
+async def test_enqueued_sagas_wait_and_are_not_stuck(server: ServerHarness, run: Any) -> None:
     await run("sagas", "start", "ship", '{"n": 1}', "--id", "now", "--service", "shop")
     await run("sagas", "start", "ship", "--id", "later", "--at", "2999-01-01T10:00")
     assert "new id" in await run("sagas", "start", "pack", "--id", "now", code=4)
@@ -130,25 +130,25 @@ async def test_enqueued_sagas_wait_and_are_not_stuck(house: ServerHarness, run: 
         }
         await run("sagas", "send", "later", "paid")  # an entry does not start it
     assert "A worker starts it at 2999-01-01" in await run("sagas", "show", "later")
-    reader = house.visitor(house.token(Role.READER))
-    house.desk.poller.latest = await house.desk.poller._poll()
+    reader = server.client(server.token(Role.READER))
+    await server.poll()
     assert (await reader.get("/api/v1/needs")).json()["needs"] == []
     assert "waiting for a worker since" in (await reader.get("/sagas/now")).text
 
 
-async def test_saga_that_no_worker_picks_up_is_diagnosed(house: ServerHarness) -> None:
+async def test_saga_that_no_worker_picks_up_is_diagnosed(server: ServerHarness) -> None:
     body = starts.build_input_record("plaec_order", {}, "shop", 0)
     start = starts.build_start("plaec_order", "typo", RunId(id_floor(now_ms() - HOUR_MS)), body)
-    await house.coordinator.engine().log.start_saga(start)
-    reader = house.visitor(house.token(Role.READER))
-    house.desk.poller.latest = await house.desk.poller._poll()
+    await server.coordinator.engine().log.start_saga(start)
+    reader = server.client(server.token(Role.READER))
+    await server.poll()
     (need,) = (await reader.get("/api/v1/needs")).json()["needs"]
     assert need["kind"] == "not picked up"
     assert "no worker of service shop takes function plaec_order" in need["evidence"]
     assert "check both names" in (await reader.get("/sagas/typo")).text
 
 
-async def test_schedule_commands(house: ServerHarness, run: Any) -> None:
+async def test_schedule_commands(server: ServerHarness, run: Any) -> None:
     async def states() -> dict[str, str]:
         listed = json.loads(await run("schedules", "list", "--json"))["schedules"]
         return {each["name"]: each["state"] for each in listed}
@@ -157,8 +157,8 @@ async def test_schedule_commands(house: ServerHarness, run: Any) -> None:
         command = "schedules", verb, name, "--reason", "why", "--json", *more
         return json.loads(await run(*command, code=code))
 
-    await declare(house, "hourly", now_ms() + HOUR_MS)
-    await declare(house, "retired", now_ms() - 2 * HOUR_MS)
+    await declare(server, "hourly", now_ms() + HOUR_MS)
+    await declare(server, "retired", now_ms() - 2 * HOUR_MS)
     assert not (await act("pause", "hourly", "--dry-run"))["recorded"]
     assert await states() == {"hourly": "active", "retired": "overdue"}
     assert "No worker runs an overdue schedule" in await run("schedules", "list")
@@ -172,9 +172,9 @@ async def test_schedule_commands(house: ServerHarness, run: Any) -> None:
     assert await states() == {"hourly": "active"}
 
 
-async def test_schedule_actions_need_a_reason_and_a_csrf_token(house: ServerHarness) -> None:
-    await declare(house, "hourly", now_ms() + HOUR_MS)
-    api, session = house.visitor(house.token(Role.OPERATOR)), await house.browser(Role.OPERATOR)
+async def test_schedule_actions_need_a_reason_and_a_csrf_token(server: ServerHarness) -> None:
+    await declare(server, "hourly", now_ms() + HOUR_MS)
+    api, session = server.client(server.token(Role.OPERATOR)), await server.browser(Role.OPERATOR)
     request, path = {"reason": "why", "dry_run": False}, "/schedules/hourly/pause"
     assert (await session.post(path, data=request)).status_code == 403
     assert (await api.post(f"/api/v1{path}", json=request | {"reason": " "})).status_code == 400
@@ -183,9 +183,9 @@ async def test_schedule_actions_need_a_reason_and_a_csrf_token(house: ServerHarn
     assert (await api.get("/api/v1/schedules/hourly")).json()["schedule"]["state"] == "active"
 
 
-async def test_trigger_that_is_confirmed_twice_starts_one_saga(house: ServerHarness) -> None:
-    await declare(house, "eu/hourly", now_ms() + HOUR_MS)
-    api, path = house.visitor(house.token(Role.OPERATOR)), "/api/v1/schedules/eu%2Fhourly/trigger"
+async def test_trigger_that_is_confirmed_twice_starts_one_saga(server: ServerHarness) -> None:
+    await declare(server, "eu/hourly", now_ms() + HOUR_MS)
+    api, path = server.client(server.token(Role.OPERATOR)), "/api/v1/schedules/eu%2Fhourly/trigger"
     for count in (1, 2):
         version = (await api.post(path, json={"reason": "why"})).json()["version"]
         request = {"reason": "why", "dry_run": False, "version": version}
@@ -239,7 +239,7 @@ def test_operator_controls_a_workers_schedule(browser: Browser, tmp_path: Path) 
 
 
 async def test_limited_token_starts_only_its_sagas(
-    house: ServerHarness, run: Any, tmp_path: Path
+    server: ServerHarness, run: Any, tmp_path: Path
 ) -> None:
     with (tmp_path / "syncpoint.toml").open("a") as config:
         config.write('\n[serve]\nfolder = "access"\n')
@@ -249,12 +249,14 @@ async def test_limited_token_starts_only_its_sagas(
         created = json.loads(await run(*command, "--json"))
         assert created["may_start"] == allowed
         token = created["token"]
-        session = house.visitor()
+        session = server.client()
         await session.post("/login", data={"token": token})
-        csrf = house.entrance.sessions.read(session.cookies[house.entrance.cookie_name]).csrf
+        csrf = server.authenticator.sessions.read(
+            session.cookies[server.authenticator.cookie_name]
+        ).csrf
         for function in ("refund", "pay_out"):
             request = {"function": function}
-            api = await house.visitor(token).post("/api/v1/sagas", json=request)
+            api = await server.client(token).post("/api/v1/sagas", json=request)
             form = await session.post("/sagas", data=request | {"csrf": csrf, "dry_run": "false"})
             assert api.status_code == form.status_code == (200 if function in allowed else 403)
             await run("sagas", "start", function, "--token", token, code=0 if api.is_success else 2)

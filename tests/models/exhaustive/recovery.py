@@ -174,7 +174,7 @@ class Sweeping(Deliveries):
             yield self.follow(draft, sender, following), "recovers", draft
         if not due and self.bounds.rules:
             yield (
-                self.house(state.log, SweepStage(old=stage.old, clears=clears)),
+                self.start_housekeeping(state.log, SweepStage(old=stage.old, clears=clears)),
                 "rests",
                 Draft(state),
             )
@@ -212,7 +212,7 @@ class Sweeping(Deliveries):
             return stage
         if self.cores.cores[stage.core].phase is Phase.UNKNOWN and stage.seen:
             return stage._replace(kind="look", core=-1)
-        return self.house(draft.log, stage)
+        return self.start_housekeeping(draft.log, stage)
 
     def _look(self, state: State, stage: SweepStage) -> tuple[SweepStage, str, Draft]:
         """Recheck each branch after a rejection, and quarantine those still prepared."""
@@ -220,7 +220,7 @@ class Sweeping(Deliveries):
         index, rest = stage.seen[0], stage.seen[1:]
         if self.is_still_there(state, index):
             self.quarantine(draft, index)
-        following = stage._replace(seen=rest) if rest else self.house(draft.log, stage)
+        following = stage._replace(seen=rest) if rest else self.start_housekeeping(draft.log, stage)
         return following, f"looks at {self.specs[index].name} again", draft
 
     def is_still_there(self, state: State, index: int) -> bool:
@@ -240,7 +240,7 @@ class Sweeping(Deliveries):
 
     # Purging by the rules of `coordinator.engine.recovery_rules`.
 
-    def house(self, log: int, stage: SweepStage) -> SweepStage:
+    def start_housekeeping(self, log: int, stage: SweepStage) -> SweepStage:
         """End a round with housekeeping, unless the rules are off or everything is purged."""
         forgotten = self.logs.registers[log].horizon >= self.everything_forgotten
         if not self.bounds.rules or forgotten:

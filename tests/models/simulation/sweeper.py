@@ -51,7 +51,7 @@ class Sweeper:
         self.world: World = process.world
         self.log = process.log
         self.watch = self.world.parts.watch(TIMEOUT_MAX)
-        self.kept_house = float("-inf")
+        self.housekeeping_at = float("-inf")
         self.rounds = 0
         self._round = 0
         self._reset()
@@ -264,17 +264,17 @@ class Sweeper:
     def _case_done(self) -> None:
         self.waiting -= 1
         if self.waiting == 0:
-            self._step(self._keep_house)
+            self._step(self._run_housekeeping)
 
     # Purging.
 
-    def _keep_house(self) -> None:
+    def _run_housekeeping(self) -> None:
         self.rounds += 1
         now = self.process.monotonic()
-        if now - self.kept_house < HOUSEKEEPING:
+        if now - self.housekeeping_at < HOUSEKEEPING:
             self._rest()
             return
-        self.kept_house = now
+        self.housekeeping_at = now
         marks = []
         for name, branches in self.found.items():
             clear = self.world.parts.clear_mark(

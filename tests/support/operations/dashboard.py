@@ -30,8 +30,8 @@ class DashboardHarness:
         self.coordinator = Coordinator(
             log, cluster="shop", participants=participants, settings=FAST_SETTINGS
         )
-        self.house = ServerHarness(directory, self.coordinator, per_second=1e6)
-        self.visitors = {role: self.house.visitor(self.house.token(role)) for role in Role}
+        self.server = ServerHarness(directory, self.coordinator, per_second=1e6)
+        self.clients = {role: self.server.client(self.server.token(role)) for role in Role}
         self._ids = itertools.count(1)
 
     def leave(
@@ -48,13 +48,13 @@ class DashboardHarness:
 
     async def look(self) -> None:
         """Refresh the snapshot, as the poller does periodically."""
-        self.house.desk.poller.latest = await self.house.desk.poller._poll()
+        await self.server.poll()
 
     async def get(self, path: str, role: Role = Role.READER, **query: Any) -> httpx.Response:
-        return await self.visitors[role].get(API + path, params=query)
+        return await self.clients[role].get(API + path, params=query)
 
     async def post(self, path: str, body: object, role: Role = Role.RESOLVER) -> httpx.Response:
-        return await self.visitors[role].post(API + path, json=body)
+        return await self.clients[role].post(API + path, json=body)
 
     async def version(self, transaction: str) -> str:
         version: str = (await self.get(f"/transactions/{transaction}")).json()["version"]

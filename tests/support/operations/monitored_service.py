@@ -17,11 +17,10 @@ class MonitoredService:
         self.coordinator = Coordinator(log, cluster="shop", settings=settings, payload_codec=codec)
         self.sagas = Sagas(self.coordinator, service="shop")
         self.daemon = ServerHarness(directory, Coordinator(log, cluster="shop", settings=settings))
-        self.daemon.desk.health.unready_reason = ""
+        self.daemon.context.health.unready_reason = ""
 
     async def get(self, path, role=Role.OPERATOR):
-        return await self.daemon.visitor(self.daemon.token(role)).get(path)
+        return await self.daemon.client(self.daemon.token(role)).get(path)
 
     async def refresh_daemon(self):
-        poller = self.daemon.desk.poller
-        poller.latest = await poller._poll()
+        await self.daemon.poll()

@@ -35,15 +35,22 @@ class ServerHarness:
     ) -> None:
         self.folder = StateDirectory(directory / "access")
         config = ServerConfig(requests_per_second=per_second, **options)
-        self.entrance = Authenticator(self.folder, config, loopback=loopback, secure=secure)
+        self.authenticator = Authenticator(self.folder, config, loopback=loopback, secure=secure)
         self.coordinator = coordinator or Coordinator("memory:", cluster="shop")
-        self.desk = APIContext(self.coordinator, HealthMonitor(self.coordinator), self.folder.audit)
-        self.app: Starlette = create_app(self.desk, self.entrance)
+        self.context = APIContext(
+            self.coordinator, HealthMonitor(self.coordinator), self.folder.audit
+        )
+        self.app: Starlette = create_app(self.context, self.authenticator)
+
+    async def poll(self) -> None:
+        """Read the cluster's state once, as the running daemon does periodically."""
+        poller = self.context.poller
+        poller.latest = await poller._poll()
 
     def token(self, role: Role, name: str = "ann", days: float = 1) -> str:
         return self.folder.create_token(TERMINAL, name, role, days)[1]
 
-    def visitor(self, token: str = "", **headers: str) -> httpx.AsyncClient:
+    def client(self, token: str = "", **headers: str) -> httpx.AsyncClient:
         """Return a client that sends this token, if any, and these headers."""
         if token:
             headers["Authorization"] = f"Bearer {token}"
@@ -54,7 +61,7 @@ class ServerHarness:
 
     async def browser(self, role: Role = Role.READER, **headers: str) -> httpx.AsyncClient:
         """Return a client that is logged in with a session cookie."""
-        client = self.visitor(**headers)
+        client = self.client(**headers)
         response = await client.post("/login", data={"token": self.token(role)})
         assert response.status_code == 200 and client.cookies
         return client

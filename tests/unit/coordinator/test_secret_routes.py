@@ -169,9 +169,9 @@ async def test_failure_secrets_are_not_served_logged_or_traced(tmp_path, caplog,
             async with coordinator.transaction(labels={"jwt": CANARY}) as transaction:
                 await stock.put("a", 1)
     async with coordinator:
-        house = ServerHarness(tmp_path, coordinator, per_second=1e6)
-        house.desk.poller.latest = await house.desk.poller._poll()
-        api, browser = house.visitor(house.token(Role.ADMIN)), await house.browser(Role.ADMIN)
+        server = ServerHarness(tmp_path, coordinator, per_second=1e6)
+        await server.poll()
+        api, browser = server.client(server.token(Role.ADMIN)), await server.browser(Role.ADMIN)
         pages = [
             (await client.get(prefix + path)).text
             for client, prefix in ((api, "/api/v1"), (browser, ""))

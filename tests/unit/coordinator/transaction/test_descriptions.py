@@ -345,9 +345,9 @@ async def test_dashboard_shows_names_as_text_and_hides_messages_from_readers(tmp
     await shop.operator.open(sweep=False)
     ((xid, _),) = shop.stock.store.prepared.values()
     await shop.operator.engine().log.report(Incident(str(xid), "stock", None, "forgotten", 1))
-    house = ServerHarness(tmp_path, shop.operator, per_second=1e6)
-    house.desk.poller.latest = await house.desk.poller._poll()
-    reader, browser = house.visitor(house.token(Role.READER)), await house.browser(Role.OPERATOR)
+    server = ServerHarness(tmp_path, shop.operator, per_second=1e6)
+    await server.poll()
+    reader, browser = server.client(server.token(Role.READER)), await server.browser(Role.OPERATOR)
     for path in ("/transactions?state=aborted", f"/transactions/{txn.id_in_logs}"):
         page, response = (await browser.get(path)).text, (await reader.get(f"/api/v1{path}")).text
         assert all(text in page for text in ("&lt;b&gt;", "&lt;script&gt;", "canary"))

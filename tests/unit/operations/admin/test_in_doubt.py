@@ -73,11 +73,10 @@ class Shop:
         await self.daemon.open(sweep=False)
         self.stack.push_async_callback(self.daemon.close)
         self.server = ServerHarness(self.directory, self.daemon, per_second=1e6)
-        self.client = self.server.visitor(self.server.token(Role.READER))
+        self.client = self.server.client(self.server.token(Role.READER))
 
     async def get(self, path):
-        poller = self.server.desk.poller
-        poller.latest = await poller._poll()
+        await self.server.poll()
         return (await self.client.get(f"/api/v1{path}")).json()
 
     async def list_alerts(self):
@@ -192,7 +191,7 @@ async def test_first_poll_alerts_of_a_half_commit(shop, caller_alive, age_ms, na
     if not caller_alive:
         await orders.close()
     await shop.start_daemon()
-    shop.server.desk.health.unready_reason = ""
+    shop.server.context.health.unready_reason = ""
 
     overview = await shop.get("/overview")
     assert not overview["healthy"]

@@ -150,7 +150,7 @@ async def test_incremental_counts_match_snapshot(tmp_path: Path) -> None:
     for _ in range(100):
         await troubled.change()
         await dashboard.look()
-        poll_result = dashboard.house.desk.poller.latest
+        poll_result = dashboard.server.context.poller.latest
         counts = Counter(view.state for view in poll_result.views)
         assert poll_result.counts == {state: counts[state] for state in TransactionViewState}
         assert poll_result.in_doubt_counts == Counter(
@@ -161,7 +161,7 @@ async def test_incremental_counts_match_snapshot(tmp_path: Path) -> None:
 
 async def test_idle_sample_counts_only_transactions_without_a_live_owner(tmp_path, monkeypatch):
     dashboard = DashboardHarness(tmp_path)
-    coordinator, ours, samples = dashboard.coordinator, dashboard.house.desk.poller, []
+    coordinator, ours, samples = dashboard.coordinator, dashboard.server.context.poller, []
     await coordinator.open(sweep=False)
     monkeypatch.setattr(ours.history, "add", lambda _, in_doubt, *rest: samples.append(in_doubt))
     dashboard.leave(dashboard.stock, member=coordinator.engine().member)
@@ -180,7 +180,7 @@ async def test_daemon_polls_only_while_clients_watch(
     monkeypatch.setattr(poller, "IDLE_POLL_INTERVAL", 0.001)
     dashboard = DashboardHarness(tmp_path)
     await dashboard.coordinator.open(sweep=False)
-    ours = dashboard.house.desk.poller
+    ours = dashboard.server.context.poller
     looks, notes, look_around, note = 0, 0, ours._poll, ours._sample_counters
 
     async def count_look() -> PollResult:

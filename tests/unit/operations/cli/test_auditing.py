@@ -111,7 +111,7 @@ def test_command_on_another_machine_appears_in_dashboard(
     async def read_daemon() -> tuple[list[dict], str]:
         async with Coordinator(laptop.log, cluster="shop") as coordinator:
             server = ServerHarness(tmp_path, coordinator)
-            async with server.visitor(server.token(Role.READER)) as client:
+            async with server.client(server.token(Role.READER)) as client:
                 entries = (await client.get("/api/v1/audit")).json()["entries"]
                 return entries, (await client.get("/audit")).text
 

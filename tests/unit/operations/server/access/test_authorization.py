@@ -110,32 +110,32 @@ async def stub_endpoint(request: Request) -> Response:
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> ServerHarness:
+def server(tmp_path: Path) -> ServerHarness:
     """A daemon whose endpoints are stubs that return status 299."""
-    house = ServerHarness(tmp_path, per_second=1e6)
-    for app_route in house.app.routes:
+    server = ServerHarness(tmp_path, per_second=1e6)
+    for app_route in server.app.routes:
         if isinstance(app_route, GuardedRoute | GuardedMount):
             app_route.app = Route("/", stub_endpoint).app
-    return house
+    return server
 
 
-def test_role_table_lists_exactly_the_routes(house: ServerHarness) -> None:
-    assert declared_roles(house.app.routes) == REQUIRED_ROLES
+def test_role_table_lists_exactly_the_routes(server: ServerHarness) -> None:
+    assert declared_roles(server.app.routes) == REQUIRED_ROLES
 
 
-def test_route_without_role_is_detected(house: ServerHarness) -> None:
+def test_route_without_role_is_detected(server: ServerHarness) -> None:
     with pytest.raises(AssertionError, match="declares no role"):
-        declared_roles([*house.app.routes, Route("/hidden", stub_endpoint)])
+        declared_roles([*server.app.routes, Route("/hidden", stub_endpoint)])
     with pytest.raises(TypeError, match="role"):
         route("/hidden", stub_endpoint)  # type: ignore[call-arg]
 
 
 async def test_each_role_reaches_only_its_routes(
-    house: ServerHarness, monkeypatch: pytest.MonkeyPatch
+    server: ServerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An expired token gives the same access as no token."""
-    clients = {None: house.visitor(), **{r: house.visitor(house.token(r)) for r in Role}}
-    expired = house.visitor(house.token(Role.ADMIN, days=-1))
+    clients = {None: server.client(), **{r: server.client(server.token(r)) for r in Role}}
+    expired = server.client(server.token(Role.ADMIN, days=-1))
     monkeypatch.setattr(limits, "INITIAL_LOGIN_DELAY", 0)
     for name, needed in REQUIRED_ROLES.items():
         method, _, path = name.partition(" ")

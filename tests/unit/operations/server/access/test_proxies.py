@@ -33,22 +33,22 @@ def no_login_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("syncpoint._operations.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
 
 
-async def login(house: ServerHarness, role: Role = Role.READER, **headers: str) -> httpx.Response:
-    return await house.visitor(**headers).post("/login", data={"token": house.token(role)})
+async def login(server: ServerHarness, role: Role = Role.READER, **headers: str) -> httpx.Response:
+    return await server.client(**headers).post("/login", data={"token": server.token(role)})
 
 
 @pytest.mark.parametrize(
     "passed_on", ["Basic YW5uOnNlY3JldA==", "Bearer eyJhbGciOi.J9.x", "Negotiate YII=", "Basic"]
 )
 async def test_forwarded_authorization_header_is_ignored(passed_on: str, tmp_path: Path) -> None:
-    house = ServerHarness(tmp_path)
-    client = await house.browser(Role.OPERATOR, Authorization=passed_on, **HTML_HEADERS)
+    server = ServerHarness(tmp_path)
+    client = await server.browser(Role.OPERATOR, Authorization=passed_on, **HTML_HEADERS)
     page = await client.get("/")
     assert page.status_code == 200 and "Log out" in page.text
-    assert (await house.visitor(Authorization=passed_on).get("/healthz")).status_code == 200
-    anonymous = await house.visitor(Authorization=passed_on, **HTML_HEADERS).get("/")
+    assert (await server.client(Authorization=passed_on).get("/healthz")).status_code == 200
+    anonymous = await server.client(Authorization=passed_on, **HTML_HEADERS).get("/")
     assert anonymous.status_code == 303, "who has to log in is not sent there"
-    refused = await house.visitor(Authorization=passed_on).get("/api/v1/overview")
+    refused = await server.client(Authorization=passed_on).get("/api/v1/overview")
     assert refused.status_code == 401 and "leave out /api/" in refused.json()["next_step"]
     # Browsers send it for pages elsewhere too.
     response = await client.post("/logout", headers={"Origin": "https://evil.example"})
@@ -103,40 +103,40 @@ async def test_rejected_login_names_the_fix(
 async def test_metrics_require_authentication_by_default(
     tmp_path: Path,
 ) -> None:
-    house = ServerHarness(tmp_path)
-    assert (await house.visitor().get("/metrics")).status_code == 401
-    metrics = await house.visitor(house.token(Role.READER)).get("/metrics")
+    server = ServerHarness(tmp_path)
+    assert (await server.client().get("/metrics")).status_code == 401
+    metrics = await server.client(server.token(Role.READER)).get("/metrics")
     assert "syncpoint_members" in metrics.text
     (tmp_path / "open").mkdir()
     is_open = ServerHarness(tmp_path / "open", open_metrics=True)
-    assert (await is_open.visitor().get("/metrics")).status_code == 200
+    assert (await is_open.client().get("/metrics")).status_code == 200
 
 
 async def test_rate_limit_is_per_forwarded_client(tmp_path: Path) -> None:
-    house = ServerHarness(tmp_path, proxies=("127.0.0.1",), per_second=0.01)
-    one, other = (house.visitor(**{"X-Forwarded-For": f"192.0.2.{n}"}) for n in (1, 2))
+    server = ServerHarness(tmp_path, proxies=("127.0.0.1",), per_second=0.01)
+    one, other = (server.client(**{"X-Forwarded-For": f"192.0.2.{n}"}) for n in (1, 2))
     assert [(await one.get("/login")).status_code for _ in range(2)] == [200, 429]
     assert (await other.get("/login")).status_code == 200
 
 
 async def test_health_probes_bypass_rate_limit(tmp_path: Path) -> None:
     """Load balancers probe by IP address, and restart a daemon whose probe fails."""
-    house = ServerHarness(tmp_path, per_second=0.01)
-    statuses = [(await house.visitor().get("/login")).status_code for _ in range(2)]
+    server = ServerHarness(tmp_path, per_second=0.01)
+    statuses = [(await server.client().get("/login")).status_code for _ in range(2)]
     assert statuses == [200, 429]
-    refused = await house.visitor(**HTML_HEADERS).get("/login")
+    refused = await server.client(**HTML_HEADERS).get("/login")
     assert "`proxies` of the table [serve]" in refused.text
     for host in ("127.0.0.1", "10.0.0.7:7979"):
-        assert (await house.visitor(Host=host).get("/healthz")).status_code == 200
-        assert (await house.visitor(Host=host).get("/readyz")).status_code == 503
+        assert (await server.client(Host=host).get("/healthz")).status_code == 200
+        assert (await server.client(Host=host).get("/readyz")).status_code == 503
 
 
 async def test_untrusted_proxy_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    house = ServerHarness(tmp_path, per_second=0.01)
+    server = ServerHarness(tmp_path, per_second=0.01)
     for number, status in enumerate((200, 429, 429)):
-        client = house.visitor(**{"X-Forwarded-For": f"192.0.2.{number}"})
+        client = server.client(**{"X-Forwarded-For": f"192.0.2.{number}"})
         assert (await client.get("/login")).status_code == status, "a stranger is believed"
     (warning,) = [
         record for record in caplog.records if getattr(record, "what", "") == "unnamed-proxy"
@@ -145,7 +145,7 @@ async def test_untrusted_proxy_is_logged_once(
 
 
 @pytest.mark.parametrize(
-    ("headers", "visitor"),
+    ("headers", "client"),
     [
         ([], "10.0.0.1"),
         ([("x-forwarded-for", "192.0.2.1")], "192.0.2.1"),
@@ -168,11 +168,11 @@ async def test_untrusted_proxy_is_logged_once(
     ],
 )
 def test_client_address_from_forwarding_headers(
-    headers: list[tuple[str, str]], visitor: str
+    headers: list[tuple[str, str]], client: str
 ) -> None:
     raw = [(name.encode(), value.encode()) for name, value in headers]
     named = TrustedProxies(("10.0.0.0/8", "localhost"))
-    assert named.client_address("10.0.0.1", Headers(raw=raw)) == visitor
+    assert named.client_address("10.0.0.1", Headers(raw=raw)) == client
     assert TrustedProxies().client_address("10.0.0.1", Headers(raw=raw)) == "10.0.0.1"
     assert named.client_address("192.0.2.9", Headers(raw=raw)) == "192.0.2.9"
 
@@ -185,14 +185,14 @@ async def test_path_prefix_applies_to_all_links(tmp_path: Path) -> None:
         )
 
 
-async def check_links_under_prefix(house: ServerHarness) -> None:
-    login_response = await login(house, Role.OPERATOR, **PROXY_HEADERS)
+async def check_links_under_prefix(server: ServerHarness) -> None:
+    login_response = await login(server, Role.OPERATOR, **PROXY_HEADERS)
     assert 'content="0; url=/syncpoint/"' in login_response.text
     cookie = login_response.headers["set-cookie"]
     assert cookie.startswith("__Secure-syncpoint-") and "Path=/syncpoint;" in cookie
-    client = house.visitor(**PROXY_HEADERS, **HTML_HEADERS, Cookie=cookie.partition(";")[0])
+    client = server.client(**PROXY_HEADERS, **HTML_HEADERS, Cookie=cookie.partition(";")[0])
     for before in ("", "/syncpoint"):
-        anonymous = await house.visitor(**HTML_HEADERS).get(f"{before}/sagas?state=RUNNING")
+        anonymous = await server.client(**HTML_HEADERS).get(f"{before}/sagas?state=RUNNING")
         target = "/syncpoint/login?next=%2Fsagas%3Fstate%3DRUNNING"
         assert anonymous.headers["location"] == target
         pages = [
@@ -212,7 +212,7 @@ async def check_links_under_prefix(house: ServerHarness) -> None:
         assert (await client.get(f"{before}/static/live.js")).status_code == 200
         slash = await client.get(f"{before}/members/?a=b")
         assert (slash.status_code, slash.headers["location"]) == (307, "/syncpoint/members?a=b")
-        program = house.visitor(house.token(Role.READER))
+        program = server.client(server.token(Role.READER))
         described = (await program.get(f"{before}/api/v1/openapi.json")).json()
         assert described["servers"] == [{"url": "/syncpoint"}]
     assert (await client.get("/syncpoint")).status_code == 200
@@ -220,24 +220,24 @@ async def check_links_under_prefix(house: ServerHarness) -> None:
 
 
 async def test_unconfigured_path_prefix_is_reported_at_login(tmp_path: Path) -> None:
-    house = ServerHarness(tmp_path, hosts=HOSTS)
-    sent = await house.visitor(**HTML_HEADERS).get("/transactions/a")
+    server = ServerHarness(tmp_path, hosts=HOSTS)
+    sent = await server.client(**HTML_HEADERS).get("/transactions/a")
     assert sent.headers["location"].startswith("../login?")
     below = {"Referer": "https://sync.example/syncpoint/login?next=%2F"}
-    refused = await login(house, **PROXY_HEADERS, **below)
+    refused = await login(server, **PROXY_HEADERS, **below)
     assert refused.status_code == 421
     assert 'set `path = "/syncpoint"` in the table [serve]' in refused.text.replace("&#34;", '"')
     for fine in ("https://sync.example/login?next=%2F", "https://sync.example/", "http://[evil"):
-        assert (await login(house, **PROXY_HEADERS, Referer=fine)).status_code == 200
+        assert (await login(server, **PROXY_HEADERS, Referer=fine)).status_code == 200
     for path in ("/syncpoint", "/syncpoint/"):  # nginx adds the slash, and must not get it back
-        passed_on = await house.visitor(**PROXY_HEADERS, **HTML_HEADERS).get(path)
+        passed_on = await server.client(**PROXY_HEADERS, **HTML_HEADERS).get(path)
         assert passed_on.status_code == 404 and "`path` of the table [serve]" in passed_on.text
-    page = await house.visitor(**PROXY_HEADERS, **HTML_HEADERS).get("/members/a/b")
+    page = await server.client(**PROXY_HEADERS, **HTML_HEADERS).get("/members/a/b")
     assert 'href="../../login.css"' in page.text
 
 
 async def test_trailing_slash_redirect_stays_on_host(tmp_path: Path) -> None:
-    client = ServerHarness(tmp_path).visitor()
+    client = ServerHarness(tmp_path).client()
     for path in ("/members/", "//evil.example/", "/%5Cevil.example/", "//evil.example//", "///"):
         response = await client.get(f"http://127.0.0.1:7979{path}")
         assert response.status_code == (307 if path in ("/members/", "///") else 404)
@@ -252,24 +252,24 @@ async def test_session_cookies_of_daemons_on_one_host_coexist(tmp_path: Path) ->
         tmp_path
     )  # shares the state directory, like the daemons in the compose file
     cookies = httpx.Cookies()
-    for house in (one, other, one):
-        client = house.visitor()
+    for server in (one, other, one):
+        client = server.client()
         client.cookies = cookies
-        login_response = await client.post("/login", data={"token": house.token(Role.READER)})
+        login_response = await client.post("/login", data={"token": server.token(Role.READER)})
         assert login_response.status_code == 200
         cookies = client.cookies
-    for house in (one, other, replica):
-        client = house.visitor(**HTML_HEADERS)
+    for server in (one, other, replica):
+        client = server.client(**HTML_HEADERS)
         client.cookies = cookies
         assert (await client.get("/")).status_code == 200, "it has been logged out"
 
 
 async def test_readyz_hides_details_from_anonymous_clients(tmp_path: Path) -> None:
-    house = ServerHarness(tmp_path)
-    house.desk.health.unready_reason = "canary-2291"
-    anonymous = await house.visitor().get("/readyz")
+    server = ServerHarness(tmp_path)
+    server.context.health.unready_reason = "canary-2291"
+    anonymous = await server.client().get("/readyz")
     assert (anonymous.status_code, anonymous.json()) == (503, {"ready": False})
-    for client in (house.visitor(house.token(Role.READER)), await house.browser()):
+    for client in (server.client(server.token(Role.READER)), await server.browser()):
         assert (await client.get("/readyz")).json()["problems"] == ["canary-2291"]
 
 
@@ -299,7 +299,7 @@ async def test_host_entries_are_normalized(entry: str, authority: str, tmp_path:
     assert [repr(entry) in item for item in messages] == ([] if authority else [True])
     if authority:
         response = (
-            await ServerHarness(tmp_path, hosts=(entry,)).visitor(Host=authority).get("/login")
+            await ServerHarness(tmp_path, hosts=(entry,)).client(Host=authority).get("/login")
         )
         assert response.status_code == 200
 

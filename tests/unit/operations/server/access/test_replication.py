@@ -108,10 +108,10 @@ async def test_known_token_and_session_work_in_a_log_outage(log: MemoryLog, tmp_
     one = StateDirectory(tmp_path / "one")
     _, text = one.create_token(TERMINAL, "ann", Role.READER, 1)
     server = ServerHarness(tmp_path, shared_secret=SECRET)
-    replicating = asyncio.create_task(server.entrance.replicate(lambda: log))
+    replicating = asyncio.create_task(server.authenticator.replicate(lambda: log))
     await synchronize(one, log, SECRET)
     await asyncio.sleep(0)
-    async with server.visitor(text) as client, server.visitor() as browser:
+    async with server.client(text) as client, server.client() as browser:
         assert (await client.get("/api/v1/overview")).status_code == 200
         await log.close()
         assert (await browser.post("/login", data={"token": text})).status_code == 200
@@ -128,7 +128,7 @@ async def test_only_scrapes_behind_a_proxy_may_use_an_address(is_proxied, tmp_pa
     server = ServerHarness(
         tmp_path, loopback=False, hosts=("sync.example",), behind_tls_proxy=is_proxied
     )
-    async with server.visitor(server.token(Role.READER)) as client:
+    async with server.client(server.token(Role.READER)) as client:
         for host, path, is_served in (
             ("10.1.2.3:7979", "/metrics", is_proxied),
             ("[fd00::7]:7979", "/metrics", is_proxied),

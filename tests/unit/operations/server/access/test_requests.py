@@ -39,10 +39,10 @@ async def fail(request: Request) -> Response:
 
 
 @pytest.fixture
-def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerHarness:
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerHarness:
     monkeypatch.setattr("syncpoint._operations.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
-    house = ServerHarness(tmp_path)
-    house.app.router.routes += [
+    server = ServerHarness(tmp_path)
+    server.app.router.routes += [
         route("/who", whoami, role=Role.READER),
         route("/who/{id}", whoami, role=Role.READER),
         route("/api/who", whoami, role=Role.READER),
@@ -50,19 +50,19 @@ def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerHarness:
         route("/fail", fail, role=None),
         route("/api/fail", fail, role=None),
     ]
-    return house
+    return server
 
 
-async def test_token_or_session_identifies_principal(house: ServerHarness) -> None:
-    response = await house.visitor(house.token(Role.READER)).get("/api/who")
+async def test_token_or_session_identifies_principal(server: ServerHarness) -> None:
+    response = await server.client(server.token(Role.READER)).get("/api/who")
     assert response.text == "ann token "
-    client = await house.browser()
+    client = await server.browser()
     assert (await client.get("/who")).text.startswith("ann session ")
     assert (await client.get("/api/who")).status_code == 401, "a cookie counts on the API"
 
 
-async def test_login_redirect_returns_to_requested_page(house: ServerHarness) -> None:
-    client = house.visitor(**HTML_HEADERS)
+async def test_login_redirect_returns_to_requested_page(server: ServerHarness) -> None:
+    client = server.client(**HTML_HEADERS)
     sent = await client.get("/who?a=1&b=/x")
     assert (sent.status_code, sent.headers["location"]) == (
         303,
@@ -72,24 +72,24 @@ async def test_login_redirect_returns_to_requested_page(house: ServerHarness) ->
     assert odd.headers["location"] == "../login?next=%2Fwho%2Fa%253Fb"
     form = await client.get(sent.headers["location"])
     assert 'value="/who?a=1&amp;b=/x"' in form.text
-    fields = {"token": house.token(Role.READER), "next": "/who?a=1&b=/x"}
+    fields = {"token": server.token(Role.READER), "next": "/who?a=1&b=/x"}
     login_response = await client.post("/login", data=fields)
     assert 'content="0; url=./who?a=1&amp;b=/x"' in login_response.text
-    part = await house.visitor(**{"HX-Request": "true", "HX-Current-URL": "http://a/who?x=1"}).get(
+    part = await server.client(**{"HX-Request": "true", "HX-Current-URL": "http://a/who?x=1"}).get(
         "/who"
     )
     assert part.headers["hx-redirect"] == "./login?next=%2Fwho%3Fx%3D1"
-    odd = house.visitor(**{"HX-Request": "true", "HX-Current-URL": "http://[evil"})
+    odd = server.client(**{"HX-Request": "true", "HX-Current-URL": "http://[evil"})
     assert (await odd.get("/who")).headers["hx-redirect"] == "./login?next="
-    alone = await house.visitor().get("/who")
+    alone = await server.client().get("/who")
     assert (alone.status_code, alone.headers["www-authenticate"]) == (401, "Bearer")
 
 
-async def test_login_redirect_after_form_post_returns_to_its_page(house: ServerHarness) -> None:
-    house.app.router.routes.append(
+async def test_login_redirect_after_form_post_returns_to_its_page(server: ServerHarness) -> None:
+    server.app.router.routes.append(
         route("/who/{id}/change", change, role=Role.OPERATOR, methods=["POST"])
     )
-    client = house.visitor(**HTML_HEADERS)
+    client = server.client(**HTML_HEADERS)
     sent = await client.post("/who/a%3Fb/change?what=it", data={"reason": "it hangs"})
     assert (sent.status_code, sent.headers["location"]) == (
         303,
@@ -103,9 +103,9 @@ async def test_login_redirect_after_form_post_returns_to_its_page(house: ServerH
     ["//evil.example", "/\\evil.example", "https://evil.example", "javascript:alert(1)",
      "/\r\nSet-Cookie: a=b", "", "who", "/\t/evil.example", "/login?once=evil"],
 )  # fmt: skip
-async def test_login_has_no_open_redirect(target: str, house: ServerHarness) -> None:
-    fields = {"token": house.token(Role.READER), "next": target}
-    login_response = await house.visitor().post("/login", data=fields)
+async def test_login_has_no_open_redirect(target: str, server: ServerHarness) -> None:
+    fields = {"token": server.token(Role.READER), "next": target}
+    login_response = await server.client().post("/login", data=fields)
     assert 'content="0; url=./"' in login_response.text and "evil" not in login_response.text
     assert set(login_response.headers.get_list("set-cookie")[0].split("; ")) >= {
         "HttpOnly",
@@ -114,24 +114,24 @@ async def test_login_has_no_open_redirect(target: str, house: ServerHarness) -> 
 
 
 async def test_login_link_is_single_use_and_expires(
-    house: ServerHarness, monkeypatch: pytest.MonkeyPatch
+    server: ServerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    link, client = house.entrance.create_login_link(TERMINAL), house.visitor()
+    link, client = server.authenticator.create_login_link(TERMINAL), server.client()
     assert (await client.head(link)).status_code == 200 and not client.cookies
     assert (await client.get(f"{link}x")).status_code == 401
-    responses = await asyncio.gather(client.get(link), house.visitor().get(link))
+    responses = await asyncio.gather(client.get(link), server.client().get(link))
     assert sorted(item.status_code for item in responses) == [200, 401]
-    entries = [(item.by, item.action) for item in house.folder.audit.read().entries]
+    entries = [(item.by, item.action) for item in server.folder.audit.read().entries]
     assert entries == [("tests", "create token")] * 2, "announced, and done"
     monkeypatch.setattr(authenticator, "LINK_SECONDS", -1.0)
-    late = house.entrance.create_login_link(TERMINAL)
-    assert (await house.visitor().get(late)).status_code == 401
+    late = server.authenticator.create_login_link(TERMINAL)
+    assert (await server.client().get(late)).status_code == 401
 
 
-async def test_csrf_rejects_cross_site_requests(house: ServerHarness) -> None:
-    client = await house.browser(Role.OPERATOR)
+async def test_csrf_rejects_cross_site_requests(server: ServerHarness) -> None:
+    client = await server.browser(Role.OPERATOR)
     token = (await client.get("/who")).text.split()[-1]
-    other = (await (await house.browser(Role.OPERATOR)).get("/who")).text.split()[-1]
+    other = (await (await server.browser(Role.OPERATOR)).get("/who")).text.split()[-1]
     for fields in ({}, {"csrf": ""}, {"csrf": "é"}, {"csrf": other}, {"csrf": token[:-1]}):
         refused = await client.post("/change", data={"what": "it", **fields})
         assert refused.status_code == 403, fields
@@ -143,33 +143,33 @@ async def test_csrf_rejects_cross_site_requests(house: ServerHarness) -> None:
     for origin in ("http://evil.example", "null", "http://127.0.0.1:80", "http://[evil", ""):
         headers = {"Origin": origin, "X-CSRF-Token": token}
         assert (await client.post("/change", headers=headers)).status_code == 403, origin
-        fields = {"token": house.token(Role.READER)}
-        login_response = await house.visitor(Origin=origin).post("/login", data=fields)
+        fields = {"token": server.token(Role.READER)}
+        login_response = await server.client(Origin=origin).post("/login", data=fields)
         assert login_response.status_code == 403, "a page elsewhere can log somebody in as another"
     headers = {"Origin": "http://127.0.0.1:7979", "X-CSRF-Token": token}
     assert (await client.post("/change", headers=headers)).status_code == 200
 
 
-async def test_login_replaces_existing_session(house: ServerHarness) -> None:
+async def test_login_replaces_existing_session(server: ServerHarness) -> None:
     """The login page may have been opened before the first login, so it has no CSRF token."""
-    client = await house.browser(Role.READER)
-    again = await client.post("/login", data={"token": house.token(Role.OPERATOR, "bob")})
+    client = await server.browser(Role.READER)
+    again = await client.post("/login", data={"token": server.token(Role.OPERATOR, "bob")})
     assert again.status_code == 200
     assert (await client.get("/who")).text.startswith("bob session ")
 
 
-async def test_foreign_host_header_is_rejected(house: ServerHarness) -> None:
-    token = house.token(Role.ADMIN)
+async def test_foreign_host_header_is_rejected(server: ServerHarness) -> None:
+    token = server.token(Role.ADMIN)
     for host in ("evil.example", "127.0.0.1.evil.example:7979", "", "[evil", "[::1", "a/b?c#d"):
-        response = await house.visitor(token, Host=host).get("/api/who")
+        response = await server.client(token, Host=host).get("/api/who")
         assert response.status_code == 421 and response.json()["next_step"]
-        assert (await house.visitor(Host=host, **HTML_HEADERS).get("/who")).status_code == 421
-    assert (await house.visitor(token, Host="localhost:1").get("/api/who")).status_code == 200
+        assert (await server.client(Host=host, **HTML_HEADERS).get("/who")).status_code == 421
+    assert (await server.client(token, Host="localhost:1").get("/api/who")).status_code == 200
 
 
-async def test_logout_invalidates_copied_cookie(house: ServerHarness) -> None:
-    client = await house.browser()
-    thief = house.visitor()
+async def test_logout_invalidates_copied_cookie(server: ServerHarness) -> None:
+    client = await server.browser()
+    thief = server.client()
     thief.cookies.update(client.cookies)
     assert (await thief.get("/who")).status_code == 200
     csrf = (await client.get("/who")).text.split()[-1]
@@ -178,37 +178,37 @@ async def test_logout_invalidates_copied_cookie(house: ServerHarness) -> None:
     assert not client.cookies and (await thief.get("/who")).status_code == 401
 
 
-async def test_session_ends_when_token_is_revoked(house: ServerHarness) -> None:
-    client = await house.browser()
+async def test_session_ends_when_token_is_revoked(server: ServerHarness) -> None:
+    client = await server.browser()
     client.headers.update(HTML_HEADERS)
     assert (await client.get("/who")).status_code == 200
-    house.folder.revoke_token(TERMINAL, "ann")
+    server.folder.revoke_token(TERMINAL, "ann")
     assert (await client.get("/who")).headers["location"] == "./login?next=%2Fwho"
 
 
-async def test_stream_ends_when_token_is_revoked(house: ServerHarness) -> None:
+async def test_stream_ends_when_token_is_revoked(server: ServerHarness) -> None:
     sent = []
 
     async def numbers() -> AsyncIterator[bytes]:
         for number in range(100):
             if number == 3:
-                house.folder.revoke_token(TERMINAL, "ann")
+                server.folder.revoke_token(TERMINAL, "ann")
             sent.append(number)
             yield b"%d " % number
 
     async def stream(request: Request) -> Response:
         return StreamingResponse(numbers())
 
-    house.app.router.routes.append(route("/stream", stream, role=Role.READER))
-    response = await house.visitor(house.token(Role.READER)).get("/stream")
+    server.app.router.routes.append(route("/stream", stream, role=Role.READER))
+    response = await server.client(server.token(Role.READER)).get("/stream")
     assert response.text == "0 1 2 " and len(sent) < 10
 
 
 async def test_oversized_body_is_rejected_early(
-    house: ServerHarness, monkeypatch: pytest.MonkeyPatch
+    server: ServerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "MAX_BODY_BYTES", 1_000)
-    client = house.visitor(house.token(Role.OPERATOR))
+    client = server.client(server.token(Role.OPERATOR))
     assert (await client.post("/change", content=b"x" * 1_000)).status_code == 200
     assert (await client.post("/change", content=b"x" * 1_001)).status_code == 413
     taken = 0
@@ -228,39 +228,39 @@ async def test_oversized_body_is_rejected_early(
 
 
 async def test_rate_limited_response_has_retry_after(tmp_path: Path) -> None:
-    house = ServerHarness(tmp_path, per_second=0.01)
-    client = house.visitor(house.token(Role.READER))
+    server = ServerHarness(tmp_path, per_second=0.01)
+    client = server.client(server.token(Role.READER))
     assert (await client.get("/healthz")).status_code == 200
     refused = await client.get("/healthz")
     assert refused.status_code == 429 and 0 < int(refused.headers["retry-after"]) <= 97
-    assert (await house.visitor().get("/login")).status_code == 200, "one holds up the others"
-    assert (await house.visitor().get("/login")).status_code == 429
+    assert (await server.client().get("/login")).status_code == 200, "one holds up the others"
+    assert (await server.client().get("/login")).status_code == 429
 
 
 async def test_wrong_token_response_is_delayed(tmp_path: Path) -> None:
-    wrong = ServerHarness(tmp_path).visitor("syncpoint_" + "0" * 12 + "_" + "0" * 64)
+    wrong = ServerHarness(tmp_path).client("syncpoint_" + "0" * 12 + "_" + "0" * 64)
     started = time.monotonic()
     assert (await wrong.get("/")).status_code == 401
     assert time.monotonic() - started >= INITIAL_LOGIN_DELAY
 
 
 async def test_internal_error_leaks_no_details(
-    house: ServerHarness, caplog: pytest.LogCaptureFixture
+    server: ServerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    page = await house.visitor(**HTML_HEADERS).get("/fail")
-    problem = await house.visitor().get("/api/fail")
+    page = await server.client(**HTML_HEADERS).get("/fail")
+    problem = await server.client().get("/api/fail")
     assert (page.status_code, problem.status_code) == (500, 500)
     assert problem.headers["content-type"] == "application/problem+json"
     assert "ValueError" in caplog.text
     assert "canary" not in page.text + problem.text + caplog.text
-    assert (await house.visitor().get("/api/none")).json()["status"] == 404
-    other = await house.visitor().post("/api/fail")
+    assert (await server.client().get("/api/none")).json()["status"] == 404
+    other = await server.client().post("/api/fail")
     assert (other.status_code, other.json()["next_step"]) == (405, "use GET, HEAD")
 
 
-async def test_unreadable_token_file_rejects_all_logins(house: ServerHarness) -> None:
-    client = house.visitor(house.token(Role.ADMIN))
-    house.folder.tokens.path.write_text("{")
+async def test_unreadable_token_file_rejects_all_logins(server: ServerHarness) -> None:
+    client = server.client(server.token(Role.ADMIN))
+    server.folder.tokens.path.write_text("{")
     refused = await client.get("/api/who")
     assert refused.status_code == 500 and "every login is refused" in refused.json()["detail"]
     assert (await client.get("/healthz")).status_code == 200

@@ -24,7 +24,7 @@ pytestmark = virtual_clock
 async def place(tmp_path):
     dashboard = DashboardHarness(tmp_path)
     await dashboard.coordinator.open(sweep=False)
-    dashboard.house.desk.health.unready_reason = ""
+    dashboard.server.context.health.unready_reason = ""
     await dashboard.look()
     yield dashboard
     await dashboard.coordinator.close()
@@ -129,13 +129,13 @@ async def test_only_aborts_that_the_application_did_not_choose_count(place, how,
 async def test_outcomes_must_be_frequent_and_recent(place, counters, minutes_ago, expected):
     for sample in (MemberCounters(), counters):
         members = {"other": Heartbeat(0, 1, counters=sample)}
-        place.house.desk.poller.history.add(members, 0, now_ms() - minutes_ago * 60_000)
+        place.server.context.poller.history.add(members, 0, now_ms() - minutes_ago * 60_000)
     assert await read_alerts(place) == expected
 
 
 async def test_stalled_transactions_of_all_processes_are_summed(place):
     members = dict.fromkeys("abc", Heartbeat(0, 1, stalled=1, slot_wait=2))
-    place.house.desk.poller.history.add(members, 0, now_ms())
+    place.server.context.poller.history.add(members, 0, now_ms())
     assert await read_alerts(place) == ["commits stalled"]
 
 

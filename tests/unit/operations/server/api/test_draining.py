@@ -90,7 +90,7 @@ async def test_member_is_drained_and_resumed_from_dashboard(
     monkeypatch.setattr(members, "CONFIRM_TIMEOUT", 100)
     await place.look()
     member = place.coordinator.engine().member
-    browser = await place.house.browser(Role.OPERATOR)
+    browser = await place.server.browser(Role.OPERATOR)
     assert f'href="/members/{member}"' in (await browser.get("/members")).text
     for action, message, drained in (
         ("drain", "is draining, with", True),
@@ -113,7 +113,7 @@ async def test_member_is_drained_and_resumed_from_dashboard(
 async def test_release_is_shown_in_api_pages_and_metrics(place: DashboardHarness) -> None:
     release = __version__
     await place.look()
-    browser = await place.house.browser(Role.READER)
+    browser = await place.server.browser(Role.READER)
     path = f"/members/{place.coordinator.engine().member}"
     assert (await place.get(path)).json()["release"] == release
     assert f'"Release">{release}<' in (await browser.get("/members")).text

@@ -37,7 +37,7 @@ MANY = 5_000
 async def place(tmp_path: Path) -> AsyncIterator[DashboardHarness]:
     dashboard = DashboardHarness(tmp_path)
     await dashboard.coordinator.open(sweep=False)
-    dashboard.house.desk.health.unready_reason = ""
+    dashboard.server.context.health.unready_reason = ""
     yield dashboard
     await dashboard.coordinator.close()
 
@@ -92,7 +92,7 @@ async def test_finished_transactions_are_listed_by_outcome_newest_first(
     assert {item["phase"] for item in aborted} == {"aborted"} and len(aborted) == 6
     some = (await place.get("/transactions", state="finished", participant="stock")).json()
     assert {item["branches"][0]["participant"] for item in some["transactions"]} == {"stock"}
-    browser = await place.house.browser()
+    browser = await place.server.browser()
     assert committed[-1] in (await browser.get("/transactions?state=committed")).text
 
 
@@ -151,7 +151,7 @@ async def test_bulk_retry_matches_its_preview(place: DashboardHarness) -> None:
     assert late in left and other in next(iter(place.bins.prepared))
     again = (await place.post("/transactions/retry", body)).json()
     assert again["done"] == 0 and set(again["skipped"]["has finished"]) == in_doubt
-    ended, announced = place.house.desk.audit.read().entries[2:4]
+    ended, announced = place.server.context.audit.read().entries[2:4]
     assert announced.target == "all with participant=stock" and not announced.outcome
     assert set(announced.targets) == in_doubt == set(ended.targets) and ended.outcome == "20 of 20"
 
@@ -267,7 +267,7 @@ async def test_participant_name_is_not_repeated_in_messages(
         BranchOutcomeKind.HEURISTIC_COMMIT, "it was typed"
     )
     body = {"reason": "why", "version": await place.version(transaction), "dry_run": False}
-    logger, timelines = logging.getLogger("syncpoint"), place.house.desk.poller.timelines
+    logger, timelines = logging.getLogger("syncpoint"), place.server.context.poller.timelines
     logger.addHandler(timelines)
     try:
         await place.post(f"/transactions/{transaction}/retry", body)
@@ -296,7 +296,7 @@ async def test_pagination_parameters_are_validated(place: DashboardHarness) -> N
 
 async def test_responses_escape_terminal_control_characters(place: DashboardHarness) -> None:
     odd = "\x9b2J\u202e"  # control characters that a terminal would interpret
-    await place.house.folder.audit.record(TERMINAL, "abort", odd)
+    await place.server.folder.audit.record(TERMINAL, "abort", odd)
     audit, missing = await place.get("/audit"), await place.get(f"/members/{odd}")
     assert audit.json()["entries"][0]["target"] == odd and odd in missing.json()["detail"]
     assert escape_text(audit.text + missing.text) == audit.text + missing.text
@@ -304,7 +304,7 @@ async def test_responses_escape_terminal_control_characters(place: DashboardHarn
 
 async def test_daemon_reports_unavailable_log(tmp_path: Path) -> None:
     dashboard = DashboardHarness(tmp_path)
-    dashboard.house.desk.health.unready_reason = "etcd does not answer"
+    dashboard.server.context.health.unready_reason = "etcd does not answer"
     for path in ("/overview", "/transactions", "/members", "/needs"):
         assert (await dashboard.get(path)).status_code == 200
     assert not (await dashboard.get("/overview")).json()["healthy"]
@@ -318,7 +318,7 @@ async def test_bulk_action_from_filter_page_shows_preview(place: DashboardHarnes
     for _ in range(3):
         place.leave(place.stock)
     await place.look()
-    browser = await place.house.browser(Role.OPERATOR)
+    browser = await place.server.browser(Role.OPERATOR)
     page = await browser.get("/transactions?participant=stock")
     assert "Act on all 3 that match" in page.text and "Abort" not in page.text
     form = {

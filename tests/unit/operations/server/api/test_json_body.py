@@ -38,7 +38,7 @@ async def test_every_route_rejects_invalid_json(
         limits, "INITIAL_LOGIN_DELAY", 0.0
     )  # failed logins would otherwise be delayed
     dashboard = DashboardHarness(tmp_path)
-    admin = dashboard.visitors[Role.ADMIN]
+    admin = dashboard.clients[Role.ADMIN]
     for endpoint in ACTION_ENDPOINTS:
         path = API + endpoint.path.replace("{target:path}", "x").replace("{target}", "x")
         for name, body in INVALID_BODIES.items():
@@ -51,7 +51,7 @@ async def test_every_route_rejects_invalid_json(
             page = await admin.post(path.removeprefix(API), content=body)
             assert page.status_code != 500, page.text
     for body in INVALID_BODIES.values():
-        assert (await dashboard.house.visitor().post("/login", content=body)).status_code == 401
+        assert (await dashboard.server.client().post("/login", content=body)).status_code == 401
 
 
 @pytest.mark.parametrize("text", ["", "  \n", "\ufeff{}"])

@@ -33,7 +33,7 @@ async def server(tmp_path):
         tmp_path, Coordinator("memory:", participants=[stock, bins], cluster="shop")
     )
     await harness.coordinator.open(sweep=False)
-    harness.desk.health.unready_reason = ""
+    harness.context.health.unready_reason = ""
     harness.log, harness.stock, harness.bins = harness.coordinator.engine().log, stock, bins
     kinds = {"order-1": "parked", "order-10": "parked", "order-2": "completed", "<b>/?": "running"}
     harness.sagas = [
@@ -47,7 +47,7 @@ async def server(tmp_path):
 
 
 async def test_search_finds_every_kind_of_id(server):
-    coordinator, client = server.coordinator, server.visitor(server.token(Role.READER))
+    coordinator, client = server.coordinator, server.client(server.token(Role.READER))
     engine = coordinator.engine()
     async with coordinator.transaction(key="pay 7", labels={"customer": "ada"}) as txn:
         await server.stock.put("a", 1)
@@ -88,7 +88,7 @@ async def test_search_finds_run_by_prefix_whatever_its_last_digits(server, endin
     run = f"{start}5{ending}"
     for saga, id in {"before": f"{start}4ff", "wanted": run, "after": f"{start}600"}.items():
         await server.log.start_saga(SagaStart(saga, id, "place"))
-    client = server.visitor(server.token(Role.READER))
+    client = server.client(server.token(Role.READER))
     result = (await client.get("/api/v1/search", params={"q": run[:-2]})).json()
     assert [match["id"] for match in result["matches"]] == ["wanted"]
 
@@ -105,7 +105,7 @@ async def test_search_page_redirects_lists_or_explains(server):
 
 
 async def test_saga_filters_apply_to_lists_and_bulk_actions(server):
-    client = server.visitor(server.token(Role.OPERATOR))
+    client = server.client(server.token(Role.OPERATOR))
     query = {"prefix": "order", "ended": "true", "order": "newest", "since": "1h", "limit": 2}
     first = (await client.get("/api/v1/sagas", params=query)).json()
     last = (await client.get("/api/v1/sagas", params=query | {"after": first["after"]})).json()
@@ -126,7 +126,7 @@ async def test_search_finds_transaction_by_trace_id(server):
             await server.stock.put("a", 1)
             await server.bins.put("a", 1)
     await server.coordinator.engine().flush_completions()
-    client, trace = server.visitor(server.token(Role.READER)), span.get_span_context().trace_id
+    client, trace = server.client(server.token(Role.READER)), span.get_span_context().trace_id
     for typed in (f"{trace:032x}", f'"{trace:032X}",', f"00-{trace:032x}-{1:016x}-01"):
         matches = (await client.get("/api/v1/search", params={"q": typed})).json()["matches"]
         assert [(match["id"], match["matched"]) for match in matches] == [(txn.id, "trace id")]
@@ -137,7 +137,7 @@ async def test_saga_list_reports_log_outage_instead_of_parked_sagas(server, monk
         raise LogUnavailable("the log did not respond")
 
     monkeypatch.setattr(type(server.log), "entries", fail)
-    client = server.visitor(server.token(Role.READER))
+    client = server.client(server.token(Role.READER))
     for query in ("sagas?state=parked", "sagas?state=running", "search?q=order-2"):
         assert (await client.get(f"/api/v1/{query}")).status_code == 503, query
 
@@ -163,12 +163,12 @@ async def write_sagas(journal, *arguments) -> None:
 
 async def test_search_of_arguments_needs_the_operator_role(server):
     await write_sagas(server.log, {"customer": "Globex"})
-    server.desk.poller.latest = await server.desk.poller._poll()
+    await server.poll()
     operator = await server.browser(Role.OPERATOR)
     assert (await operator.get("/search?q=globex")).headers["location"] == "/sagas/new-0"
     page = (await operator.get("/sagas?containing=globex")).text
     assert "new-0<" in page and "order-1<" not in page and "Act on all" not in page
-    reader = server.visitor(server.token(Role.READER))
+    reader = server.client(server.token(Role.READER))
     assert (await reader.get("/api/v1/sagas?containing=globex")).status_code == 403
     assert not (await reader.get("/api/v1/search?q=globex")).json()["matches"]
     reader = await server.browser(Role.READER)
@@ -191,7 +191,7 @@ async def test_search_answers_right_and_wrong_guesses_of_a_secret_alike(
         {"address": "postgresql://ada:sesame@db/shop"},
         {"note": "token=sesame**"},
     )
-    client = server.visitor(server.token(Role.OPERATOR))
+    client = server.client(server.token(Role.OPERATOR))
     for query in ("search?q=", "sagas?order=newest&limit=1&containing="):
         wrong = (await client.get(f"/api/v1/{query}sesamo")).text
         right = (await client.get(f"/api/v1/{query}sesame")).text
@@ -204,7 +204,7 @@ async def test_search_answers_right_and_wrong_guesses_of_a_secret_alike(
 async def test_search_that_stops_early_says_so_and_continues(server, monkeypatch):
     monkeypatch.setattr(text_search, "MAX_SAGAS_PER_REQUEST", 3)
     await write_sagas(server.log, {"name": "Globex"}, {}, {})
-    client = server.visitor(server.token(Role.OPERATOR))
+    client = server.client(server.token(Role.OPERATOR))
     first = (await client.get("/api/v1/sagas?containing=globex")).json()
     assert (first["sagas"], first["matching"]) == ([], None)
     assert first["incomplete"] == ["The search stopped early, after 3 sagas."]
@@ -223,6 +223,6 @@ async def test_search_and_filters_name_the_missing_codec(server):
     browser = await server.browser(Role.OPERATOR)
     for path in ("/search?q=globex", "/sagas?containing=globex", "/sagas?error=KeyError"):
         assert "set payload_codec" in (await browser.get(path)).text, path
-    client = server.visitor(server.token(Role.OPERATOR))
+    client = server.client(server.token(Role.OPERATOR))
     preview = await client.post("/api/v1/sagas/resume", json={"reason": "x", "error": "KeyError"})
     assert "set payload_codec" in preview.json()["incomplete"][0]

@@ -41,7 +41,7 @@ class Shop(AsyncExitStack):
         daemon = await self.enter_async_context(self._create_coordinator())
         self.server = ServerHarness(self.directory, daemon, per_second=1e6)
         self.browser = await self.server.browser(Role.OPERATOR)
-        self.client = self.server.visitor(self.server.token(Role.OPERATOR))
+        self.client = self.server.client(self.server.token(Role.OPERATOR))
         return self
 
     def _create_coordinator(self):
@@ -186,7 +186,7 @@ async def test_undone_order_shows_its_descendants_error(shop, capsys, form, sku,
     assert not RAW_NAMES.search("".join(outputs))
     assert PASSWORD not in f"{saga}{page}{shown}{await shop.api('?ended=true&function=order')}"
     assert not saga["blocker_options"]
-    reader = shop.server.visitor(shop.server.token(Role.READER))
+    reader = shop.server.client(shop.server.token(Role.READER))
     for path in ("/sagas/ORD-400", "/api/v1/sagas/ORD-400", "/api/v1/sagas?ended=true"):
         body = (await reader.get(path)).text
         assert "LookupError" in body and not re.search("no table|, in book", body)
@@ -223,7 +223,7 @@ async def test_order_offers_the_action_on_its_grandchild(shop, capsys, options, 
 async def test_previews_name_the_called_function(shop):
     await shop.place("remote", "chair")
     await shop.until_status("has no worker")
-    client = shop.server.visitor(shop.server.token(Role.RESOLVER))
+    client = shop.server.client(shop.server.token(Role.RESOLVER))
     for verb in ("succeed", "fail", "terminate"):
         preview = text((await client.post(f"/sagas/ORD-400/{verb}", data={"reason": "x"})).text)
         assert "reserve in stock" in preview and not RAW_NAMES.search(preview)

@@ -17,7 +17,7 @@ async def test_timeline_over_several_days_shows_dates(tmp_path: Path) -> None:
     await dashboard.coordinator.open(sweep=False)
     transaction = dashboard.leave(dashboard.stock, ago_ms=2 * 86_400_000)
     await dashboard.look()
-    page = await (await dashboard.house.browser()).get(f"/transactions/{transaction}")
+    page = await (await dashboard.server.browser()).get(f"/transactions/{transaction}")
     await dashboard.coordinator.close()
     started = datetime.now(UTC) - timedelta(days=2)
     assert f">{started:%Y-%m-%d}<" in page.text

@@ -37,7 +37,7 @@ class Theatre(AsyncExitStack):
     async def __aenter__(self):
         daemon = await self.enter_async_context(self.create_coordinator())
         self.server = ServerHarness(self.directory, daemon, per_second=1e6)
-        self.client = self.server.visitor(self.server.token(Role.RESOLVER))
+        self.client = self.server.client(self.server.token(Role.RESOLVER))
         return self
 
     def create_coordinator(self):
@@ -101,8 +101,7 @@ class Theatre(AsyncExitStack):
         assert not (await self.client.post(path, json=request)).json()["needless"]
 
     async def page(self, path):
-        poller = self.server.desk.poller
-        poller.latest = await poller._poll()
+        await self.server.poll()
         return text(await self.client.get(path))
 
 
@@ -211,8 +210,8 @@ async def test_parent_of_compensated_child_completes_with_code_that_catches(thea
 
 @pytest.mark.parametrize("responses", [["park"], ["compensate"], ["park", "compensate"]])
 async def test_overview_reports_a_bug_separately_only_if_it_undid_sagas(theatre, responses):
-    theatre.server.desk.health.unready_reason = ""
-    poller = theatre.server.desk.poller
+    theatre.server.context.health.unready_reason = ""
+    poller = theatre.server.context.poller
     await theatre.page("/")
     await poller._sample_counters()
     for response in responses:

@@ -60,7 +60,7 @@ class Viewer:
         return response.text
 
     async def api(self, saga, role=Role.OPERATOR):
-        client = self.server.visitor(self.server.token(role))
+        client = self.server.client(self.server.token(role))
         return (await client.get(f"/api/v1/sagas/{saga}")).json()
 
 

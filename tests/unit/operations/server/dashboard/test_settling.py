@@ -44,7 +44,7 @@ class Shop(AsyncExitStack):
         daemon = await self.enter_async_context(self.create_coordinator())
         self.server = ServerHarness(self.directory, daemon, per_second=1e6)
         self.browser = await self.server.browser(Role.RESOLVER)
-        self.client = self.server.visitor(self.server.token(Role.RESOLVER))
+        self.client = self.server.client(self.server.token(Role.RESOLVER))
         return self
 
     def create_coordinator(self):

@@ -30,7 +30,7 @@ CLAIMS = {
 async def dashboard(tmp_path):
     harness = DashboardHarness(tmp_path)
     await harness.coordinator.open(sweep=False)
-    harness.house.desk.health.unready_reason = ""
+    harness.server.context.health.unready_reason = ""
     await harness.look()
     yield harness
     await harness.coordinator.close()
@@ -44,7 +44,7 @@ async def disconnect(dashboard):
 
 @pytest.mark.parametrize("fault", ["poll fails", "poll hangs", "participants unreachable"])
 async def test_pages_do_not_claim_unchecked_absence(dashboard, fault):
-    browser, poller = await dashboard.house.browser(), dashboard.house.desk.poller
+    browser, poller = await dashboard.server.browser(), dashboard.server.context.poller
     for path, claim in CLAIMS.items():
         assert claim in (await browser.get(path)).text
     if fault == "poll fails":
@@ -64,7 +64,7 @@ async def test_blocked_sessions_are_unknown_without_a_report(dashboard):
     dashboard.bins.failures["recover"] = 1_000_000
     unknown = (await dashboard.get(f"/transactions/{transaction}")).json()["blocked_unknown"]
     assert "does not list" in unknown["stock"] and "cannot be reached" in unknown["bins"]
-    page = await (await dashboard.house.browser()).get(f"/transactions/{transaction}")
+    page = await (await dashboard.server.browser()).get(f"/transactions/{transaction}")
     assert "blocks no sessions" not in page.text
 
 
@@ -90,13 +90,13 @@ async def test_outage_leads_the_banner_and_each_page_prints_its_error_once(dashb
         "in doubt for long",
     ]
     error = escape(overview["participants"][0]["why_away"])
-    browser = await dashboard.house.browser()
+    browser = await dashboard.server.browser()
     for path in ("/locks", "/transactions", f"/transactions/{transaction}"):
         assert (await browser.get(path)).text.count(error) == 1, path
 
 
 async def test_charts_count_a_short_process_while_a_poll_hangs(dashboard):
-    poller = dashboard.house.desk.poller
+    poller = dashboard.server.context.poller
     scanning = asyncio.Event()
 
     async def hang():
