@@ -21,8 +21,8 @@ import msgspec
 
 from ..errors import ConfigurationError, LogFull, LogUnavailable
 from ..runtime.retry import Backoff
+from .evaluation import collect_access_set
 from .operations import Get, GetResult, KVOperation, KVTransaction, KVTransactionResult, PutIfAbsent
-from .snapshot import collect_access_set
 
 REQUEST_SECONDS = 5.0
 """Default time for which a failed request is retried. A leader election takes up to 2 s."""

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from ..errors import ConfigurationError, LogUnavailable, ProtocolError
 from ..runtime.retry import Backoff
 from .base import RetryingStore, StoreLimits, StoreRolledBack
+from .evaluation import AccessSet, KVSnapshot, collect_access_set
 from .operations import (
     Get,
     GetResult,
@@ -29,7 +30,6 @@ from .operations import (
     Put,
     PutIfAbsent,
 )
-from .snapshot import AccessSet, KVSnapshot, collect_access_set
 from .url import StoreURL
 
 _MAX_CONFLICT_BACKOFF = 0.02

@@ -36,7 +36,7 @@ from syncpoint.saga.core.model import AttemptRetried, CompensationStarted, StepS
 from syncpoint.saga.journal import store
 from syncpoint.saga.journal.envelopes import with_payload_codec
 
-from .snapshot import ClusterSnapshot, TransactionViewState, build_view
+from .transaction_views import ClusterSnapshot, TransactionViewState, build_view
 
 BATCH_SIZE = 500
 """Number of transactions that are processed before other tasks may run."""

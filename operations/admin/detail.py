@@ -41,7 +41,7 @@ from syncpoint.coordinator.transaction.fingerprint_codec import split_attachment
 
 from .collect import take_snapshot
 from .next_action import NextTransactionAction, predict_next_action
-from .snapshot import (
+from .transaction_views import (
     COMPLETED_BRANCH_STATES,
     BranchView,
     BranchViewState,

@@ -57,7 +57,12 @@ from .sagas import (
     iter_selected_sagas,
     survey_sagas,
 )
-from .snapshot import TransactionView, TransactionViewState, iter_finished_records, view_from_record
+from .transaction_views import (
+    TransactionView,
+    TransactionViewState,
+    iter_finished_records,
+    view_from_record,
+)
 
 MAX_SEARCH_BYTES = 2000
 MAX_MATCHES = 50

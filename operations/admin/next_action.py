@@ -15,7 +15,7 @@ from syncpoint.coordinator.log.base import DecisionRecord, Incident, OperatorDec
 from syncpoint.coordinator.log.incidents import is_repaired
 from syncpoint.coordinator.model import MemberId, TransactionId, Verdict, Xid
 
-from .snapshot import (
+from .transaction_views import (
     AwaitedService,
     BranchViewState,
     ClusterSnapshot,

@@ -64,7 +64,7 @@ from syncpoint.coordinator.time_format import format_age
 from .collect import strip_unreachable_prefix, take_snapshot
 from .detail import parse_id
 from .next_action import forget_command, incident_commands
-from .snapshot import ClusterSnapshot
+from .transaction_views import ClusterSnapshot
 
 logger = logging.getLogger("syncpoint.commands")
 

@@ -31,7 +31,7 @@ from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from ..admin.collect import take_snapshot
 from ..admin.log_contents import LogContents, read_log_contents
 from ..admin.roles import Role
-from ..admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState
+from ..admin.transaction_views import ClusterSnapshot, TransactionView, TransactionViewState
 from .auditing import Recording, audited, require_role, set_outcome
 from .identity import terminal_principal
 from .loader import open_coordinator

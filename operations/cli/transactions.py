@@ -45,7 +45,7 @@ from ..admin.detail import (
 from ..admin.find import SearchMatch, SearchResult, describe_unreachable, find, parse_search
 from ..admin.resolve import format_decision
 from ..admin.sagas import SagaGroup, classify_stuck, explain_stuck, list_locks_by_run, survey_sagas
-from ..admin.snapshot import (
+from ..admin.transaction_views import (
     ClusterSnapshot,
     StateFilter,
     TransactionView,

@@ -28,8 +28,8 @@ from ...stores.base import (
     is_transient,
     retry_until_timeout,
 )
+from ...stores.evaluation import collect_access_set
 from ...stores.operations import KVOperation, KVTransaction, KVTransactionResult, Put, PutIfAbsent
-from ...stores.snapshot import collect_access_set
 from ..base import (
     BelowHorizon,
     ClaimHeld,

@@ -13,12 +13,12 @@ from ...errors import LogFull
 from ...runtime.log_setup import emit
 from ...runtime.scheduling import now_ms
 from ...stores.base import REQUEST_SECONDS, StoreRolledBack
+from ...stores.evaluation import collect_access_set
 from ...stores.operations import Get, KVTransaction
 from ...stores.postgresql.client import build_snapshot
 from ...stores.postgresql.session import StoreSession
 from ...stores.postgresql.sql import select_keys
 from ...stores.postgresql.url import PostgresURL
-from ...stores.snapshot import collect_access_set
 from ..incidents import (
     DECISION_LOG,
     advance_timeline,

@@ -29,9 +29,9 @@ import msgspec
 
 from ...errors import ConfigurationError, LogUnavailable, install_command, one_line
 from ..base import StoreLimits, check_not_forked
+from ..evaluation import BUCKET_DIGITS, SMALL_TABLE, AccessSet, KeyRange, choose_batch, plan_reads
 from ..operations import KeyValue, KVTransaction, KVTransactionResult
 from ..optimistic import ChunkedStore, VersionedKey
-from ..snapshot import BUCKET_DIGITS, SMALL_TABLE, AccessSet, KeyRange, choose_batch, plan_reads
 from .keys import ConsulKeyCodec, ConsulURL
 
 if TYPE_CHECKING:

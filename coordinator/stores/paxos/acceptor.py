@@ -15,11 +15,11 @@ import msgspec
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...runtime.scheduling import IdleTimeout, get_deadline_timer
+from ..evaluation import collect_access_set
 from ..operations import Compare, KVTransaction, KVTransactionResult, PutIfAbsent, PutResult
 from ..postgresql.client import build_snapshot
 from ..postgresql.session import Rows, SessionConnector, StoreSession, TransactionConflict
 from ..postgresql.url import PostgresURL
-from ..snapshot import collect_access_set
 from .messages import (
     Accept,
     AcceptorRequest,

@@ -21,6 +21,7 @@ from ...errors import ConfigurationError, LogUnavailable
 from ...runtime.log_setup import emit
 from ...runtime.scheduling import log_task_failure, stop_tasks
 from ..base import RetryingStore, StoreLimits, check_not_forked, is_transient, retry_until_timeout
+from ..evaluation import collect_access_set
 from ..operations import Get, KVTransaction, KVTransactionResult, Put, PutIfAbsent
 from ..postgresql.client import check_log_table, query_server_state, run_create_script, table_exists
 from ..postgresql.session import (
@@ -32,7 +33,6 @@ from ..postgresql.session import (
 )
 from ..postgresql.sql import LIST_CONNECTIONS, select_readers
 from ..postgresql.url import PostgresURL
-from ..snapshot import collect_access_set
 from .acceptor import Acceptor
 from .messages import Accept, AcceptorRequest, AcceptorState, GetState, JoinBallot, LogPosition
 from .proposer import BallotView, Broadcast, Plan, Proposer, RandomDelay, is_marked_stale

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
+from ..evaluation import AccessSet
 from ..operations import Compare
 from ..postgresql.ddl import READ_WRITE, Grant, TableGroup
 from ..postgresql.sql import (
@@ -26,7 +27,6 @@ from ..postgresql.sql import (
     select_keys,
     unnest_sql,
 )
-from ..snapshot import AccessSet
 from .messages import Accept, AcceptorState, Append, EntryRow, LogPosition, StartBallot
 
 _CREATE = """\

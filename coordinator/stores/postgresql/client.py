@@ -41,6 +41,13 @@ from ..base import (
     check_not_forked,
 )
 from ..batching import ReadBatcher
+from ..evaluation import (
+    AccessSet,
+    KVSnapshot,
+    collect_access_set,
+    match_conditional_deletes,
+    match_inserts,
+)
 from ..operations import (
     Compare,
     Delete,
@@ -53,13 +60,6 @@ from ..operations import (
     Put,
     PutIfAbsent,
     PutResult,
-)
-from ..snapshot import (
-    AccessSet,
-    KVSnapshot,
-    collect_access_set,
-    match_conditional_deletes,
-    match_inserts,
 )
 from .continuity import ContinuityChecker, RecordKeys, ServerState
 from .ddl import ADMIN_FIX

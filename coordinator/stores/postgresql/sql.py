@@ -41,8 +41,8 @@ from operator import attrgetter
 
 import msgspec
 
+from ..evaluation import AccessSet, Inserts
 from ..operations import Compare, CompareOperator, CompareTarget, Get, KeyValue, Put, PutIfAbsent
-from ..snapshot import AccessSet, Inserts
 from .ddl import READ_WRITE, Grant, TableGroup
 
 # Values, as literals or as parameters of prepared statements.

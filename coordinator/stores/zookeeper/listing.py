@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from string import hexdigits
 from typing import NamedTuple
 
-from ..snapshot import BUCKET_DIGITS, SMALL_TABLE, KeyRange, choose_batch
+from ..evaluation import BUCKET_DIGITS, SMALL_TABLE, KeyRange, choose_batch
 from . import messages
 from .messages import (
     CLAIMS,

@@ -20,7 +20,7 @@ from syncpoint.saga.journal.monitor import StuckSaga
 
 from ...admin.find import get_saga_page
 from ...admin.sagas import classify_stuck, explain_stuck
-from ...admin.snapshot import ClusterSnapshot
+from ...admin.transaction_views import ClusterSnapshot
 from ..monitor.poller import PollResult
 from .schemas import AttentionGroup, AttentionItem, AttentionList
 

@@ -24,7 +24,7 @@ from ...admin.find import SearchMatch, SearchResult
 from ...admin.locks import LockView, LockWaiterView
 from ...admin.next_action import IncidentChoice, NextActor, NextTransactionAction
 from ...admin.sagas import SagaView
-from ...admin.snapshot import BranchView, StateFilter, TransactionViewState
+from ...admin.transaction_views import BranchView, StateFilter, TransactionViewState
 from ..access.tokens import Role
 from ..audit import AuditEntry, AuditPage
 from ..monitor.history import TimeBucket

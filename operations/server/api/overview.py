@@ -30,7 +30,7 @@ from syncpoint.coordinator.time_format import format_age
 from ...admin.check import run_checks
 from ...admin.due import describe_due
 from ...admin.find import get_saga_page
-from ...admin.snapshot import TransactionView, TransactionViewState
+from ...admin.transaction_views import TransactionView, TransactionViewState
 from ..monitor.history import TimeSeries, quantile
 from ..monitor.poller import ClusterPoller, PollResult
 from ..monitor.services import ServiceSurvey

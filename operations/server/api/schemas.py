@@ -31,7 +31,7 @@ from ...admin.next_action import NextTransactionAction
 from ...admin.saga_blockers import Blocker
 from ...admin.saga_summary import SagaSummary
 from ...admin.sagas import SagaView
-from ...admin.snapshot import BranchView, TransactionViewState
+from ...admin.transaction_views import BranchView, TransactionViewState
 from ..access.tokens import Role
 from ..monitor.history import TimeBucket
 from ..monitor.timelines import TimelineEvent

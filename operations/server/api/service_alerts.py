@@ -15,7 +15,7 @@ from syncpoint.saga.core.status import SagaStatus
 
 from ...admin.due import describe_due
 from ...admin.find import get_saga_page
-from ...admin.snapshot import COMPLETED_BRANCH_STATES, AwaitedService, TransactionView
+from ...admin.transaction_views import COMPLETED_BRANCH_STATES, AwaitedService, TransactionView
 from ..monitor.services import ServiceState, ServiceSurvey, WaitReason
 from .schemas import Alert, AlertDetail
 

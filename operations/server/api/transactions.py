@@ -36,7 +36,7 @@ from ...admin.resolve import (
     parse_reason,
     resolve,
 )
-from ...admin.snapshot import (
+from ...admin.transaction_views import (
     ClusterSnapshot,
     ObservedPhase,
     StateFilter,

@@ -38,7 +38,7 @@ from ...admin.bulk import BulkResult
 from ...admin.saga_labels import apply_labels, label_step
 from ...admin.saga_summary import find_last_failure, name_operation
 from ...admin.saga_values import format_arguments, format_indented, format_inline, parse_step_result
-from ...admin.snapshot import TransactionViewState
+from ...admin.transaction_views import TransactionViewState
 from ..access.authorization import mount, require_principal
 from ..access.csrf import get_csrf_token
 from ..access.pages import create_template_environment

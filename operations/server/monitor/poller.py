@@ -32,7 +32,7 @@ from syncpoint.saga.journal.monitor import SagaMonitor
 from ...admin.collect import take_snapshot
 from ...admin.due import list_unknown_sagas, measure_schedules_and_outboxes
 from ...admin.sagas import SagaSurvey, list_locks_by_run, survey_sagas
-from ...admin.snapshot import (
+from ...admin.transaction_views import (
     ClusterSnapshot,
     TransactionView,
     TransactionViewState,

@@ -15,7 +15,7 @@ import msgspec
 from syncpoint.coordinator.model import Outcome, TransactionId
 from syncpoint.coordinator.runtime.log_setup import get_raw_message
 
-from ...admin.snapshot import BranchView, TransactionView, TransactionViewState
+from ...admin.transaction_views import BranchView, TransactionView, TransactionViewState
 
 MAX_TRANSACTIONS = 2_000
 MAX_EVENTS = 60

@@ -12,7 +12,7 @@ from syncpoint._operations.admin.next_action import (
     NextTransactionAction,
     predict_next_action,
 )
-from syncpoint._operations.admin.snapshot import (
+from syncpoint._operations.admin.transaction_views import (
     BranchView,
     ClusterSnapshot,
     TransactionView,

@@ -14,8 +14,8 @@ import apsw
 import psycopg
 
 from syncpoint.coordinator.log.sqlite import lock_file, writer
+from syncpoint.coordinator.stores.evaluation import collect_access_set
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
-from syncpoint.coordinator.stores.snapshot import collect_access_set
 from tests.integration.overlaps.checker import LogUnderTest
 from tests.integration.overlaps.client import Client
 

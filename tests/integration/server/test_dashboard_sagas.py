@@ -12,7 +12,7 @@ from urllib.parse import quote
 import msgspec
 import pytest
 
-from syncpoint._operations.admin.snapshot import ClusterSnapshot
+from syncpoint._operations.admin.transaction_views import ClusterSnapshot
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.api.members import list_members
 from syncpoint._operations.server.api.schemas import MemberWorkState

@@ -16,7 +16,7 @@ import pytest
 
 from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint._operations.admin.collect import take_snapshot
-from syncpoint._operations.admin.snapshot import TransactionViewState, iter_all_views
+from syncpoint._operations.admin.transaction_views import TransactionViewState, iter_all_views
 from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import (

@@ -8,9 +8,9 @@ from syncpoint.coordinator.log.kv.log import KeyValueLog
 from syncpoint.coordinator.participant import LogCheck
 from syncpoint.coordinator.stores.base import StoreIdentity, StoreLimits
 from syncpoint.coordinator.stores.etcd.messages import EtcdURL
+from syncpoint.coordinator.stores.evaluation import AccessSet
 from syncpoint.coordinator.stores.operations import KeyValue
 from syncpoint.coordinator.stores.optimistic import OptimisticStore, VersionedKey
-from syncpoint.coordinator.stores.snapshot import AccessSet
 
 
 class MemoryStoreState:

@@ -16,12 +16,12 @@ from syncpoint.coordinator.errors import ConfigurationError, LogFull, LogUnavail
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, Decision, TransactionId, Verdict
+from syncpoint.coordinator.stores.evaluation import collect_access_set
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.coordinator.stores.postgresql.client import PostgresStore
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.sql import StoreSQL, create_tables_sql
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
-from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.durability import assert_acknowledged_decisions_survive

@@ -15,10 +15,10 @@ from syncpoint.coordinator.log.polls import polling
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.stores import batching
+from syncpoint.coordinator.stores.evaluation import collect_access_set
 from syncpoint.coordinator.stores.operations import Get, KVTransaction
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.sql import PreparingBinder, create_tables_sql
-from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.saga.journal import codec
 from syncpoint.saga.worker.discovery import queue
 from tests.support.servers.postgres import new_database, new_server, query

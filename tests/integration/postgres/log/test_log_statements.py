@@ -11,6 +11,7 @@ import psycopg
 import pytest
 
 from syncpoint.coordinator.errors import LogUnavailable
+from syncpoint.coordinator.stores.evaluation import collect_access_set
 from syncpoint.coordinator.stores.operations import (
     Compare,
     CompareOperator,
@@ -25,7 +26,6 @@ from syncpoint.coordinator.stores.postgresql import session as store_session
 from syncpoint.coordinator.stores.postgresql.client import PostgresStore
 from syncpoint.coordinator.stores.postgresql.sql import LOCK_BUCKETS
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
-from syncpoint.coordinator.stores.snapshot import collect_access_set
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import new_log, query
 

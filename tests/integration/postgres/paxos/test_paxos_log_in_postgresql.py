@@ -16,10 +16,10 @@ from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Recorded
 from syncpoint.coordinator.log.journal import RunSearch
 from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.model import SagaStart, TransactionId
+from syncpoint.coordinator.stores.evaluation import collect_access_set
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.coordinator.stores.paxos import sql
 from syncpoint.coordinator.stores.paxos.messages import Append
-from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance.log_suite import LogHarness
 from tests.integration.postgres.logs import COMMIT, get_schema, open_log_with_harness

@@ -10,7 +10,7 @@ import pytest
 from syncpoint import ConfigurationError, Coordinator, LogUnavailable, Settings
 from syncpoint._operations.admin.collect import take_snapshot
 from syncpoint._operations.admin.rollback import find_blockers
-from syncpoint._operations.admin.snapshot import BranchViewState
+from syncpoint._operations.admin.transaction_views import BranchViewState
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.housekeeping import MAX_IDLE_SECONDS
 from syncpoint.coordinator.engine.recovery_rules import RecoveryCase

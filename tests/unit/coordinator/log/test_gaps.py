@@ -8,8 +8,8 @@ import pytest
 
 from syncpoint.coordinator.log.kv.gaps import MAX_GAPS, choose_gaps, join_results, split_read
 from syncpoint.coordinator.log.kv.store import KeyRange
+from syncpoint.coordinator.stores.evaluation import KVSnapshot
 from syncpoint.coordinator.stores.operations import Get, KeyValue, KVTransaction
-from syncpoint.coordinator.stores.snapshot import KVSnapshot
 
 KEYS = [b"%d" % number for number in range(10)]
 GAPS = [KeyRange(b"1", b"3"), KeyRange(b"3", b"4"), KeyRange(b"6", b"7")]

@@ -8,8 +8,8 @@ import pytest
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.stores.batching import WAIT_ITERATIONS, ReadBatcher
+from syncpoint.coordinator.stores.evaluation import KVSnapshot
 from syncpoint.coordinator.stores.operations import Get, KeyValue
-from syncpoint.coordinator.stores.snapshot import KVSnapshot
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock

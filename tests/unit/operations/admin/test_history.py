@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint._operations.admin import snapshot
-from syncpoint._operations.admin.snapshot import iter_finished_records
+from syncpoint._operations.admin import transaction_views
+from syncpoint._operations.admin.transaction_views import iter_finished_records
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor
@@ -21,7 +21,7 @@ DAY_MS = 86_400_000
 async def test_finished_records_are_yielded_once_at_any_density(
     page: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshot, "PAGE_SIZE", page)
+    monkeypatch.setattr(transaction_views, "PAGE_SIZE", page)
     log = MemoryLog()
     await log.open()
     assert [record async for record in iter_finished_records(log, None)] == []

@@ -13,7 +13,7 @@ from syncpoint._operations.admin.collect import take_snapshot
 from syncpoint._operations.admin.detail import describe_transaction
 from syncpoint._operations.admin.next_action import NextActor
 from syncpoint._operations.admin.resolve import parse_order, resolve
-from syncpoint._operations.admin.snapshot import (
+from syncpoint._operations.admin.transaction_views import (
     BranchView,
     BranchViewState,
     ClusterSnapshot,
