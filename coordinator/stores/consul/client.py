@@ -29,7 +29,8 @@ import msgspec
 
 from ...errors import ConfigurationError, LogUnavailable, install_command, one_line
 from ..base import StoreLimits, check_not_forked
-from ..evaluation import BUCKET_DIGITS, SMALL_TABLE, AccessSet, KeyRange, choose_batch, plan_reads
+from ..buckets import BUCKET_DIGITS, SMALL_TABLE, choose_batch, plan_reads
+from ..evaluation import AccessSet, KeyRange
 from ..operations import KeyValue, KVTransaction, KVTransactionResult
 from ..optimistic import ChunkedStore, VersionedKey
 from .keys import ConsulKeyCodec, ConsulURL

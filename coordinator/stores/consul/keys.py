@@ -11,7 +11,7 @@ from itertools import takewhile
 from typing import ClassVar
 from urllib.parse import unquote
 
-from ..evaluation import BUCKET_DIGITS
+from ..buckets import BUCKET_DIGITS
 from ..url import StoreURL
 
 _TERMINATOR = "."

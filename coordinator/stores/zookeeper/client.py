@@ -21,7 +21,8 @@ from ...errors import ConfigurationError, LogFull, LogUnavailable, one_line
 from ...runtime.connecting import CONNECT_SECONDS, Connector
 from ...runtime.scheduling import run_background_job
 from ..base import MIN_RESPONSE_SECONDS, StoreLimits, StoreRolledBack, check_not_forked
-from ..evaluation import AccessSet, KeyRange, RangeRead, plan_reads
+from ..buckets import RangeRead, plan_reads
+from ..evaluation import AccessSet, KeyRange
 from ..operations import KeyValue
 from ..optimistic import INLINE, ChunkedStore, VersionedKey
 from ..tls import explain_tls_error, is_misconfigured, tls_context

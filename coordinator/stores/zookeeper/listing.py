@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from string import hexdigits
 from typing import NamedTuple
 
-from ..evaluation import BUCKET_DIGITS, SMALL_TABLE, KeyRange, choose_batch
+from ..buckets import BUCKET_DIGITS, SMALL_TABLE, choose_batch
+from ..evaluation import KeyRange
 from . import messages
 from .messages import (
     CLAIMS,

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from ..evaluation import BUCKET_DIGITS
+from ..buckets import BUCKET_DIGITS
 
 NO_NODE = -101
 NO_AUTH = -102
