@@ -17,9 +17,10 @@ from .blocking import BlockingCoordinator
 from .engine import status
 from .engine.engine import TransactionEngine, generate_member_id
 from .engine.participants import LogBackedMetadata, ParticipantRegistry, find_by_name, index_by_name
-from .engine.recovery import RECOVERY_WAIT_SECONDS, RecoveryLoop, SweepResult
+from .engine.recovery import SweepResult
+from .engine.recovery.sweeps import RECOVERY_WAIT_SECONDS, RecoveryLoop
 from .engine.registration import Registrar
-from .engine.stats import CoordinatorStats
+from .engine.statistics.stats import CoordinatorStats
 from .errors import ConfigurationError, CoordinatorClosed, TransactionError
 from .locks.lock import AsyncLock, check_seconds
 from .log import open_log

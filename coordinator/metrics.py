@@ -67,8 +67,8 @@ from prometheus_client.registry import Collector
 from .coordinator import Coordinator
 from .engine.engine import TransactionEngine
 from .engine.recovery import SweepResult
-from .engine.saga_metrics import SAGA_METRICS, MetricValues, SagaMetric
-from .engine.stats import CoordinatorStats, DueWork, Histogram
+from .engine.statistics.saga_metrics import SAGA_METRICS, MetricValues, SagaMetric
+from .engine.statistics.stats import CoordinatorStats, DueWork, Histogram
 from .log.incidents import incident_kind
 from .members.base import RELEASE
 from .model import Outcome, TransactionId, id_floor, id_time_ms

@@ -23,7 +23,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from .engine.locator import BranchLocator
-from .engine.stats import CoordinatorStats
+from .engine.statistics.stats import CoordinatorStats
 from .errors import (
     ConfigurationError,
     CoordinatorClosed,

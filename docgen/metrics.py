@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from docgen.markdown import code_list, details, table
 from syncpoint.coordinator import metrics
-from syncpoint.coordinator.engine.saga_metrics import SAGA_METRICS
+from syncpoint.coordinator.engine.statistics.saga_metrics import SAGA_METRICS
 
 
 def render() -> str:

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from syncpoint.coordinator import log
 from syncpoint.coordinator.embedded.etcd import PREFER_DEBIAN
 from syncpoint.coordinator.embedded.process import ProcessGroup
-from syncpoint.coordinator.engine import recovery
+from syncpoint.coordinator.engine.recovery import sweeps
 from tests.support.coordinator.background_jobs import no_periodic_sweeps, no_slow_transactions
 from tests.support.coordinator.deadlock_detection import deadlock_detection, no_lock_wait_queries
 from tests.support.coordinator.demo_databases import config, made_log, stage
@@ -90,7 +90,7 @@ def no_background_marker_checks() -> Iterator[None]:
     Its requests, connections and warnings would appear at random among those that a test observes.
     """
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(recovery, "MARKER_CHECK_SECONDS", 86_400.0)
+        patch.setattr(sweeps, "MARKER_CHECK_SECONDS", 86_400.0)
         yield
 
 

@@ -107,7 +107,7 @@ from ..runtime.temporary_errors import classify, classify_sqlstate
 from ..sanitize import get_error_message
 from ..tracing import TransactionSpans
 from .names import RegisteredName
-from .stats import CoordinatorStats
+from .statistics.stats import CoordinatorStats
 from .transaction_logging import LOG_TARGET, DebugTransactionLogger, TransactionLogger
 
 CATALOG_WAIT_SECONDS = 0.25

@@ -74,9 +74,8 @@ from ..runtime.scheduling import log_task_failure, now_ms, run_background_job, s
 from . import transaction_logging
 from .aborts import AbortRecorder
 from .branch_sessions import BranchSessionLister
-from .circuit_breaker import CircuitBreakerContext, UnlistedParticipant
 from .clock import CheckedClock
-from .deadlocks import DeadlockDetector
+from .deadlocks.detector import DeadlockDetector
 from .driver import TransactionDriver
 from .limiter import ConcurrencyLimiter
 from .locator import BranchLocator
@@ -85,8 +84,9 @@ from .participants import LeftOutParticipant
 from .prepare_support import PrepareSupport
 from .reachability import ReachabilityMonitor
 from .read_only import ReadOnlyReporter
-from .recovery_rules import RecoveryCase
-from .stats import CoordinatorStats, count_stalled
+from .recovery.circuit_breaker import CircuitBreakerContext, UnlistedParticipant
+from .recovery.rules import RecoveryCase
+from .statistics.stats import CoordinatorStats, count_stalled
 
 logger = logging.getLogger("syncpoint.engine")
 

@@ -40,7 +40,7 @@ class SagaCounters(msgspec.Struct, omit_defaults=True):
     """Cumulative counters of sagas over all functions.
 
     `finished` is by ending and `failures` by operation. `durations` is a histogram with the buckets
-    of `coordinator.engine.stats`, and `seconds` its sum. `undeclared` counts the undeclared
+    of `engine.statistics.stats`, and `seconds` its sum. `undeclared` counts the undeclared
     exceptions of each saga function, and `completed` its completed sagas. `undone` counts the sagas
     that a step's undeclared error made compensate, by the joined function, step and error class.
     """
@@ -76,7 +76,7 @@ class MemberCounters(msgspec.Struct, frozen=True):
 
     `committed`, `aborted` and `unknown` count the transactions that the member started, by outcome.
     `durations` and `long_durations` are a histogram of their times until all branches completed;
-    see `coordinator.engine.stats.split_counts`. `recovered` counts the transactions that its sweep
+    see `engine.statistics.stats.split_counts`. `recovered` counts the transactions that its sweep
     completed. `failed` and `deadlocks` are described in `CoordinatorStats`.
     """
 

@@ -18,7 +18,7 @@ import msgspec
 
 from .. import tracing
 from ..description import CycleMember
-from ..engine.deadlocks import REQUEST_TIMEOUT, explain_cycle
+from ..engine.deadlocks.detector import REQUEST_TIMEOUT, explain_cycle
 from ..engine.driver import TransactionDriver
 from ..engine.names import NameKind
 from ..errors import ConfigurationError, TransactionAborted, TransactionError

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from msgspec.structs import replace
 
 from ..description import AbortCause, AbortReason, CycleMember, label_transaction
-from ..engine.deadlocks import explain_cycle
+from ..engine.deadlocks.detector import explain_cycle
+from ..engine.deadlocks.wait_graph import Waiter
 from ..engine.limiter import ConcurrencySlot
-from ..engine.wait_graph import Waiter
 from ..errors import (
     ConfigurationError,
     HeuristicOutcome,

@@ -33,7 +33,7 @@ from rich.progress import Progress
 
 from syncpoint._console import notify
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.recovery_rules import get_sole_last_resource
+from syncpoint.coordinator.engine.recovery.rules import get_sole_last_resource
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import LogFreeze, RegisteredResource

@@ -19,12 +19,12 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import TransactionDescription, decode_description
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.engine.names import NameKind
-from syncpoint.coordinator.engine.recovery import read_record, scan_participants
-from syncpoint.coordinator.engine.recovery_rules import (
+from syncpoint.coordinator.engine.recovery.rules import (
     IN_DOUBT_AFTER_MS,
     find_completing,
     list_pending,
 )
+from syncpoint.coordinator.engine.recovery.sweeps import read_record, scan_participants
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.base import Log, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.log.incidents import is_restore, pending_promotions

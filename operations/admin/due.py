@@ -12,7 +12,7 @@ from itertools import islice, takewhile
 from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.stats import DueKind, DueWork, LabelLimiter
+from syncpoint.coordinator.engine.statistics.stats import DueKind, DueWork, LabelLimiter
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.log.registers import RegisterSpace
 from syncpoint.coordinator.runtime.scheduling import now_ms

@@ -19,8 +19,8 @@ import msgspec
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import AbortCause, AbortReason
 from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.engine.recovery import read_record, scan_participants
-from syncpoint.coordinator.engine.recovery_rules import RecoveryCase, get_sole_last_resource
+from syncpoint.coordinator.engine.recovery.rules import RecoveryCase, get_sole_last_resource
+from syncpoint.coordinator.engine.recovery.sweeps import read_record, scan_participants
 from syncpoint.coordinator.errors import (
     ConfigurationError,
     OutcomeUnknown,

@@ -15,7 +15,7 @@ import msgspec
 
 from syncpoint.coordinator.config import OIDCConfig
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.recovery_rules import get_sole_last_resource
+from syncpoint.coordinator.engine.recovery.rules import get_sole_last_resource
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.log import base, open_log
 from syncpoint.coordinator.log.base import KEY_SPACE, PAGE_SIZE, DecisionRecord, Log

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.stats import DueWork, SagaCensus
+from syncpoint.coordinator.engine.statistics.stats import DueWork, SagaCensus
 from syncpoint.coordinator.errors import PayloadCodecError, ProtocolError, TransactionError
 from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.log.journal import Journal, SagaRun

@@ -10,7 +10,7 @@ from rich import box
 from rich.table import Table
 
 from syncpoint._console import ExitCode, print_json, print_line, print_table, stdout_console
-from syncpoint.coordinator.engine.stats import DueWork
+from syncpoint.coordinator.engine.statistics.stats import DueWork
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.saga.journal.monitor import SagaMonitor

@@ -27,7 +27,7 @@ from syncpoint._console import (
 )
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.recovery import SweepResult
-from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
+from syncpoint.coordinator.engine.recovery.rules import RecoveryCase
 from syncpoint.coordinator.errors import LogUnavailable, one_line
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import (

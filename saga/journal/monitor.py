@@ -16,7 +16,12 @@ from contextlib import suppress
 
 import msgspec
 
-from syncpoint.coordinator.engine.stats import FunctionCensus, LabelLimiter, SagaCensus, StepCensus
+from syncpoint.coordinator.engine.statistics.stats import (
+    FunctionCensus,
+    LabelLimiter,
+    SagaCensus,
+    StepCensus,
+)
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms

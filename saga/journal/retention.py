@@ -19,7 +19,7 @@ import msgspec
 
 from syncpoint.coordinator.barrier import BarrierProvider, BarrierStore, _RangePurger
 from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.recovery_rules import smallest_clock_ms
+from syncpoint.coordinator.engine.recovery.rules import smallest_clock_ms
 from syncpoint.coordinator.errors import LogFull, LogUnavailable, SagaPurged, TransactionError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.check import TOLERANCE_MS

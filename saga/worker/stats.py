@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from syncpoint.coordinator.engine.stats import SagaStats, StepStats
+from syncpoint.coordinator.engine.statistics.stats import SagaStats, StepStats
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause

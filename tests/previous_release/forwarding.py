@@ -22,6 +22,11 @@ RENAMED = {
 }
 """The current names of internal objects that a release's support code uses."""
 
+MOVED_CONSTANTS = {
+    "syncpoint.coordinator.engine.recovery": "syncpoint.coordinator.engine.recovery.sweeps",
+}
+"""For a module that was split, the part that has the constants that a release's tests patch."""
+
 # Aliases are resolved on first use, so they add no import cycle.
 _ALIASES = """
 
@@ -56,6 +61,22 @@ _MODULE_ALIAS = """
 import importlib, sys
 
 sys.modules[__name__] = importlib.import_module({target!r})
+"""
+
+_CONSTANT_ALIASES = """
+import importlib, sys, types
+
+class _SplitModule(types.ModuleType):
+    def __getattr__(self, name):
+        if not name.isupper():
+            raise AttributeError(name)
+        return getattr(importlib.import_module({target!r}), name)
+
+    def __setattr__(self, name, value):
+        has_moved = name.isupper() and name not in vars(self)
+        vars(importlib.import_module({target!r}) if has_moved else self)[name] = value
+
+sys.modules[__name__].__class__ = _SplitModule
 """
 
 
@@ -93,6 +114,10 @@ def forward_moved_names(tree: Path, public: Collection[str]) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("a", encoding="utf-8") as file:
             file.write(f"\n_FORWARDED = {targets!r}\n{_ALIASES}")
+
+    for module in MOVED_CONSTANTS.keys() & files.keys():
+        with files[module].open("a", encoding="utf-8") as file:
+            file.write(_CONSTANT_ALIASES.format(target=MOVED_CONSTANTS[module]))
 
 
 def _find_patched_modules(tree: Path) -> set[str]:

@@ -8,7 +8,7 @@ import pytest
 from syncpoint._operations.lra import journal
 from syncpoint._operations.lra.model import ParticipantResponded
 from syncpoint._operations.server.monitor.history import TimeSeries
-from syncpoint.coordinator.engine.stats import CoordinatorStats
+from syncpoint.coordinator.engine.statistics.stats import CoordinatorStats
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters, SagaCounters
 from syncpoint.participants.lra.protocol import ParticipantStatus
 from tests.released.versions import run

@@ -17,8 +17,8 @@ from urllib.parse import urlencode
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.engine.recovery_rules import IN_DOUBT_AFTER_MS
-from syncpoint.coordinator.engine.stats import DueWork, Histogram
+from syncpoint.coordinator.engine.recovery.rules import IN_DOUBT_AFTER_MS
+from syncpoint.coordinator.engine.statistics.stats import DueWork, Histogram
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.log.incidents import incident_kind, is_restore
 from syncpoint.coordinator.members.base import LABEL_SEPARATOR

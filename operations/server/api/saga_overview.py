@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
-from syncpoint.coordinator.engine.stats import FunctionCensus, SagaCensus
+from syncpoint.coordinator.engine.statistics.stats import FunctionCensus, SagaCensus
 from syncpoint.saga.core.status import ACTIVITIES, SagaActivity
 
 MAX_FUNCTIONS = 20

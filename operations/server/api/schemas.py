@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from syncpoint.coordinator.description import UNNAMED, AbortCause, TransactionDescription
-from syncpoint.coordinator.engine.stats import DueWork
+from syncpoint.coordinator.engine.statistics.stats import DueWork
 from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.members.base import DrainOrder
 from syncpoint.coordinator.participant import Finding

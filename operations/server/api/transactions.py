@@ -19,7 +19,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.recovery import FailedAttempts
-from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
+from syncpoint.coordinator.engine.recovery.rules import RecoveryCase
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, TransactionError
 from syncpoint.coordinator.model import Phase, TransactionId, id_floor, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import now_ms

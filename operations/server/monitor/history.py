@@ -11,7 +11,7 @@ from itertools import accumulate, zip_longest
 
 import msgspec
 
-from syncpoint.coordinator.engine.stats import (
+from syncpoint.coordinator.engine.statistics.stats import (
     BUCKET_BOUNDS,
     SHORT_BUCKETS,
     CoordinatorStats,

@@ -13,7 +13,7 @@ from functools import cached_property
 
 import msgspec
 
-from syncpoint.coordinator.engine.stats import DueWork
+from syncpoint.coordinator.engine.statistics.stats import DueWork
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters, SagaCounters
 from syncpoint.coordinator.model import MemberId
 from syncpoint.saga.core.status import QUEUED, SagaStatus

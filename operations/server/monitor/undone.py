@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import msgspec
 from msgspec.structs import replace
 
-from syncpoint.coordinator.engine.stats import OTHER
+from syncpoint.coordinator.engine.statistics.stats import OTHER
 from syncpoint.coordinator.members.base import LABEL_SEPARATOR, SagaCounters
 
 UNDECLARED_ALERT_MINUTES = 15

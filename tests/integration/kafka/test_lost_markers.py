@@ -16,7 +16,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, TopicPartition
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.engine import recovery
+from syncpoint.coordinator.engine.recovery import sweeps
 from syncpoint.coordinator.log.base import OperatorDecision
 from syncpoint.coordinator.model import TransactionId
 from syncpoint.kafka import Kafka
@@ -246,7 +246,7 @@ async def test_late_marker_does_not_end_later_transaction(
 async def test_lost_marker_is_repaired_in_background_by_own_log_only(
     shop: MarkerlessProducer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(recovery, "MARKER_CHECK_SECONDS", 0.1)
+    monkeypatch.setattr(sweeps, "MARKER_CHECK_SECONDS", 0.1)
     await shop.send(shop.topic, b"lost")
     await shop.coordinator.engine().flush_completions()  # or the first check skips the branch
     (tmp_path / "stranger").mkdir()

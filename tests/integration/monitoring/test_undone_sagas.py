@@ -10,7 +10,7 @@ import pytest
 
 from syncpoint import SagaCompensated, Settings
 from syncpoint._operations.server.monitor.undone import MIN_QUIET_MS, UndoneSagaTracker
-from syncpoint.coordinator.engine.stats import MAX_ERROR_LABELS, LabelLimiter
+from syncpoint.coordinator.engine.statistics.stats import MAX_ERROR_LABELS, LabelLimiter
 from syncpoint.coordinator.members.base import SagaCounters
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.support.operations.monitored_service import MonitoredService

@@ -17,7 +17,7 @@ import pytest
 from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint._operations.admin.collect import take_snapshot
 from syncpoint._operations.admin.transaction_views import TransactionViewState, iter_all_views
-from syncpoint.coordinator.engine import recovery
+from syncpoint.coordinator.engine.recovery import sweeps
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import (
     CompletionRecord,
@@ -344,7 +344,7 @@ async def test_horizon_advances_past_unreadable_record(
     leftovers: Leftovers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The record is kept below the horizon, so the transaction cannot be decided again."""
-    monkeypatch.setattr(recovery, "HOUSEKEEPING_SECONDS", 0.0)
+    monkeypatch.setattr(sweeps, "HOUSEKEEPING_SECONDS", 0.0)
     bad = leftovers.damage(1, 3)
     coordinator = leftovers.coordinator()
     await coordinator.open(sweep=False)

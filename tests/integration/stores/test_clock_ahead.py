@@ -11,7 +11,7 @@ import pytest
 from syncpoint import Coordinator, LogUnavailable, Sagas
 from syncpoint._operations.cli.loader import ConfigOptions
 from syncpoint._operations.cli.log import restored
-from syncpoint.coordinator.engine.recovery import RecoveryLoop
+from syncpoint.coordinator.engine.recovery.sweeps import RecoveryLoop
 from syncpoint.coordinator.locks.acquire import build_renewal, ticket_after
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, KeyAttempt, Proposal, Recorded

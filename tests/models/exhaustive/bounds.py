@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from syncpoint.coordinator.engine.recovery_rules import horizon_candidate, low_watermark
+from syncpoint.coordinator.engine.recovery.rules import horizon_candidate, low_watermark
 from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import Branch, BranchId, Claim, LogId, MemberId, TransactionId, Xid
 from syncpoint.coordinator.protocol import TransactionStateMachine

@@ -238,7 +238,7 @@ class Sweeping(Deliveries):
             raise Violation("I9", f"{name} was forgotten although its transaction committed")
         draft.branches[index] = QUARANTINED
 
-    # Purging by the rules of `coordinator.engine.recovery_rules`.
+    # Purging by the rules of `coordinator.engine.recovery.rules`.
 
     def start_housekeeping(self, log: int, stage: SweepStage) -> SweepStage:
         """End a round with housekeeping, unless the rules are off or everything is purged."""

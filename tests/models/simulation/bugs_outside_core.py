@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from syncpoint.coordinator.engine.recovery_rules import InDoubtTracker, RecoveryCase
+from syncpoint.coordinator.engine.recovery.rules import InDoubtTracker, RecoveryCase
 from syncpoint.coordinator.events import (
     Commit,
     Decide,

@@ -21,7 +21,7 @@ from syncpoint._operations.lra import rules
 from syncpoint._operations.lra.manager import LRAManager, parse_run_id
 from syncpoint._operations.lra.model import LongRunningAction, LRAOutcome
 from syncpoint._operations.lra.rules import LRARequestError, ParticipantResponse
-from syncpoint.coordinator.engine.stats import CoordinatorStats
+from syncpoint.coordinator.engine.statistics.stats import CoordinatorStats
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.retention import RetentionRegistry
 from syncpoint.coordinator.model import MemberId, TransactionId

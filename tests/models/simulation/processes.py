@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
+from syncpoint.coordinator.engine.recovery.rules import RecoveryCase
 from syncpoint.coordinator.log.base import CompletionRecord, ReadResult
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
 from syncpoint.coordinator.model import Claim, MemberId, TransactionId, id_floor, id_time_ms

@@ -1,4 +1,4 @@
-"""The simulated sweep, with the same order of effects as `coordinator.engine.recovery`.
+"""The simulated sweep, with the same order of effects as `coordinator.engine.recovery.sweeps`.
 
 A round reads the live members, the incidents, the participants' branches, the records and the live
 members again, then selects cases and drives them. After a rejection it rechecks and quarantines.
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from syncpoint.coordinator.engine.recovery_rules import RecoveryCase, smallest_clock_ms
+from syncpoint.coordinator.engine.recovery.rules import RecoveryCase, smallest_clock_ms
 from syncpoint.coordinator.events import AbortRequested
 from syncpoint.coordinator.log.base import (
     DecisionRecord,

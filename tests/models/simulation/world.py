@@ -12,7 +12,7 @@ from heapq import heappop, heappush
 from random import Random
 from typing import Any, NamedTuple
 
-from syncpoint.coordinator.engine.recovery_rules import (
+from syncpoint.coordinator.engine.recovery.rules import (
     InDoubtTracker,
     RecoveryCase,
     horizon_candidate,

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from syncpoint.coordinator.engine.deadlocks import DeadlockDetector
-from syncpoint.coordinator.engine.wait_graph import WaitReport
+from syncpoint.coordinator.engine.deadlocks.detector import DeadlockDetector
+from syncpoint.coordinator.engine.deadlocks.wait_graph import WaitReport
 
 detects_deadlocks = pytest.mark.usefixtures("deadlock_detection")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.engine.recovery_rules import InDoubtTracker
+from syncpoint.coordinator.engine.recovery.rules import InDoubtTracker
 from syncpoint.coordinator.events import AbortRequested, Commit, Decided
 from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint import Coordinator, HeuristicOutcome
-from syncpoint.coordinator.engine import recovery
+from syncpoint.coordinator.engine.recovery import sweeps
 from syncpoint.coordinator.model import BranchOutcomeKind, Xid
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.participants.postgres.durable_bank import DurableBank
@@ -52,7 +52,7 @@ async def test_commit_missing_from_restored_server_is_hazard(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(recovery, "HOUSEKEEPING_SECONDS", 0.0)
+    monkeypatch.setattr(sweeps, "HOUSEKEEPING_SECONDS", 0.0)
     bank = DurableBank(tmp_path, clean_database(server), database)
     query(bank.urls[0], "UPDATE account SET balance = 1000")
     copy = Copy(server)
@@ -112,7 +112,7 @@ async def test_sweep_that_detects_restore_returns_its_incidents(
 async def test_recover_detects_restore_soon_after_another_sweep(
     tmp_path: Path, server: EmbeddedServer, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(recovery, "HOUSEKEEPING_SECONDS", 3600.0)
+    monkeypatch.setattr(sweeps, "HOUSEKEEPING_SECONDS", 3600.0)
     bank = DurableBank(tmp_path, clean_database(server), database)
     copy = Copy(server)
     try:

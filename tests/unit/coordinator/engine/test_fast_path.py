@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
+from syncpoint.coordinator.engine.recovery.rules import RecoveryCase
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import (

@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from syncpoint import AlreadyDecided
-from syncpoint.coordinator.engine.recovery import RecoveryLoop
+from syncpoint.coordinator.engine.recovery.sweeps import RecoveryLoop
 from syncpoint.coordinator.log.base import (
     KeyAttempt,
     LogIdentity,

@@ -12,8 +12,8 @@ from syncpoint._operations.admin.collect import take_snapshot
 from syncpoint._operations.admin.rollback import find_blockers
 from syncpoint._operations.admin.transaction_views import BranchViewState
 from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.engine.housekeeping import MAX_IDLE_SECONDS
-from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
+from syncpoint.coordinator.engine.recovery.housekeeping import MAX_IDLE_SECONDS
+from syncpoint.coordinator.engine.recovery.rules import RecoveryCase
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.directory import RECENT_MEMBERS, DirectoryEntry, read_entry
 from syncpoint.coordinator.model import Branch, Decision, Verdict, Xid

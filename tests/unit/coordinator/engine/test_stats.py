@@ -14,8 +14,8 @@ import msgspec
 import pytest
 
 from syncpoint import HeuristicOutcome, LogUnavailable, OutcomeUnknown, TransactionAborted
-from syncpoint.coordinator.engine import stats
-from syncpoint.coordinator.engine.stats import BUCKET_BOUNDS, CoordinatorStats
+from syncpoint.coordinator.engine.statistics import stats
+from syncpoint.coordinator.engine.statistics.stats import BUCKET_BOUNDS, CoordinatorStats
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.model import ABORT, BranchOutcome, BranchOutcomeKind, Outcome, id_floor

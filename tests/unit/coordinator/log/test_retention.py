@@ -11,7 +11,7 @@ import pytest
 from syncpoint import AlreadyDecided, Coordinator, LogFull, LogUnavailable, Sagas, Settings
 from syncpoint._operations.lra.manager import LRAManager, parse_run_id
 from syncpoint._operations.lra.model import LRAOutcome
-from syncpoint.coordinator.engine import housekeeping, recovery
+from syncpoint.coordinator.engine.recovery import housekeeping, sweeps
 from syncpoint.coordinator.log.base import KEY_SPACE
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.retention import (
@@ -56,7 +56,7 @@ class Cluster:
         await asyncio.sleep(seconds)
         async with self.process() as purger:
             await commit(purger, None)  # the horizon does not pass the newest id
-            await asyncio.sleep(recovery.HOUSEKEEPING_SECONDS)
+            await asyncio.sleep(sweeps.HOUSEKEEPING_SECONDS)
             await purger.recover()
             log = purger.engine().log
             await purge_sagas(purger, log, build_tombstone)

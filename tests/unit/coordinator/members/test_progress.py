@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from syncpoint import Coordinator, Sagas, Settings
 from syncpoint._operations.server.health import HealthMonitor
-from syncpoint.coordinator.engine.recovery import RECOVERY_WAIT_SECONDS, STARTUP_WAIT_SECONDS
+from syncpoint.coordinator.engine.recovery.sweeps import RECOVERY_WAIT_SECONDS, STARTUP_WAIT_SECONDS
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.members.duties import LOG_PROBLEM, Duties
 from syncpoint.coordinator.members.kv import KVMembership
@@ -192,7 +192,7 @@ async def cluster(monkeypatch) -> AsyncIterator[Cluster]:
     cluster = Cluster()
     monkeypatch.setattr("syncpoint.coordinator.members.duties.random", random.Random(1))
     monkeypatch.setattr("syncpoint.coordinator.coordinator.open_log", cluster.open_log)
-    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.MARKER_CHECK_SECONDS", 30.0)
+    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.sweeps.MARKER_CHECK_SECONDS", 30.0)
     yield cluster
     for process in cluster.processes:
         process.fault = ""
@@ -462,7 +462,7 @@ async def test_short_script_finishes_a_commit_unless_its_database_hangs(cluster,
 @pytest.fixture
 async def backlog(cluster, monkeypatch) -> None:
     """Leave ten overdue commits, which is more than a process recovers at once."""
-    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.MAX_CONCURRENT_RECOVERIES", 1)
+    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.sweeps.MAX_CONCURRENT_RECOVERIES", 1)
     for number in range(10):
         victim = await cluster.add(is_client=True)
         async with crash_at(victim.coordinator, "decide:after"), victim.coordinator.transaction():

@@ -203,7 +203,7 @@ async def test_recovery_purges_only_keys_older_than_key_retention(
     stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log's conformance suite checks that a purge keeps the keys after this cutoff."""
-    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.HOUSEKEEPING_SECONDS", 0.0)
+    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.sweeps.HOUSEKEEPING_SECONDS", 0.0)
     settings = Settings(key_retention=7_200)
     shop = Coordinator("memory:", cluster="shop", participants=[stock], settings=settings)
     async with shop:

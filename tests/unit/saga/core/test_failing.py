@@ -5,7 +5,11 @@ from __future__ import annotations
 import pytest
 
 from syncpoint import ConfigurationError, Settings
-from syncpoint.coordinator.engine.stats import MAX_FUNCTION_LABELS, MAX_STEP_LABELS, OTHER
+from syncpoint.coordinator.engine.statistics.stats import (
+    MAX_FUNCTION_LABELS,
+    MAX_STEP_LABELS,
+    OTHER,
+)
 from syncpoint.saga.core.failing import FailingOperation, FailureThreshold
 from syncpoint.saga.core.status import OpenOperation, SagaStatus
 from syncpoint.saga.journal.monitor import find_stuck, take_census

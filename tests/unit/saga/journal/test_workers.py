@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from syncpoint.coordinator.engine.stats import CoordinatorStats
+from syncpoint.coordinator.engine.statistics.stats import CoordinatorStats
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.members.keys import decode_heartbeat, encode_heartbeat

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from syncpoint import TransactionAborted
-from syncpoint.coordinator.engine.stats import count_stalled
+from syncpoint.coordinator.engine.statistics.stats import count_stalled
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.metrics import Metrics
 from syncpoint.coordinator.model import Vote, VoteKind

@@ -11,7 +11,7 @@ from syncpoint._operations.server.monitor.history import (
     TimeSeries,
     quantile,
 )
-from syncpoint.coordinator.engine.stats import BUCKET_BOUNDS, Histogram, split_counts
+from syncpoint.coordinator.engine.statistics.stats import BUCKET_BOUNDS, Histogram, split_counts
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.time_format import format_duration

@@ -1,7 +1,7 @@
 """Join reports of lock waits into a wait-for graph, and choose the victims of its cycles.
 
 A database sees only its own lock waits, so it cannot detect a deadlock that spans several servers.
-`deadlocks` collects the reports and aborts the victims.
+`detector` collects the reports and aborts the victims.
 
 This module is pure. A node is a transaction with all of its called services, named by its label,
 or a session that no report claims. Equal reports give equal victims in every process.

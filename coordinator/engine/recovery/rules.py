@@ -1,6 +1,6 @@
 """Pure rules for which transactions to recover and how far the horizon may advance.
 
-`recovery` applies these rules in each *sweep*, its periodic search for unfinished transactions. It
+`sweeps` applies these rules in each *sweep*, its periodic search for unfinished transactions. It
 also advances the *horizon*, the transaction id below which the log rejects new decisions, so that
 finished records can be purged.
 
@@ -32,9 +32,9 @@ from hashlib import sha256
 
 import msgspec
 
-from ..log.base import DecisionRecord, RegisteredResource
-from ..members.base import Heartbeat, InFlightTransaction
-from ..model import Branch, BranchId, MemberId, Phase, TransactionId, Verdict, Xid, id_floor
+from ...log.base import DecisionRecord, RegisteredResource
+from ...members.base import Heartbeat, InFlightTransaction
+from ...model import Branch, BranchId, MemberId, Phase, TransactionId, Verdict, Xid, id_floor
 
 
 class RecoveryCase(msgspec.Struct, frozen=True):

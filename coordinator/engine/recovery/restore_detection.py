@@ -13,21 +13,21 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from ..errors import TransactionError
-from ..log.base import ColocatedLog, Incident, UndecodableRecord, scan_all_records
-from ..log.incidents import (
+from ...errors import TransactionError
+from ...log.base import ColocatedLog, Incident, UndecodableRecord, scan_all_records
+from ...log.incidents import (
     advance_timeline,
     decode_timeline,
     pending_promotions,
     promotion_incident,
     timeline_key,
 )
-from ..model import Branch, BranchOutcomeKind, Verdict, id_time_ms
-from ..participant import Promotable, RestoreDetector
-from ..runtime.log_setup import emit
-from ..runtime.scheduling import now_ms
-from ..time_format import format_clock
-from .engine import TransactionEngine
+from ...model import Branch, BranchOutcomeKind, Verdict, id_time_ms
+from ...participant import Promotable, RestoreDetector
+from ...runtime.log_setup import emit
+from ...runtime.scheduling import now_ms
+from ...time_format import format_clock
+from ..engine import TransactionEngine
 
 logger = logging.getLogger("syncpoint.recovery")
 

@@ -6,18 +6,18 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
-from ..model import (
+from ...model import (
     Branch,
     BranchOutcome,
     Verdict,
 )
-from ..participant import (
+from ...participant import (
     FastPathParticipant,
     LoggingLastResource,
     Participant,
     ask_last_resource,
 )
-from .driver import DriverContext
+from ..driver import DriverContext
 
 _T = TypeVar("_T")
 

@@ -21,16 +21,16 @@ from typing import Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from ..description import CycleMember, label_transaction, shorten_message
-from ..errors import PayloadCodecError, TransactionAborted
-from ..members.base import Membership
-from ..model import TransactionId
-from ..participant import BranchActivity, CallReporter, LockWaitReporter, Participant
-from ..runtime.log_setup import describe_error_type, emit
-from ..runtime.payloads import Payloads
-from ..runtime.scheduling import run_background_job
-from .branch_sessions import MAX_PUBLISHED_SESSIONS
-from .driver import TransactionDriver
+from ...description import CycleMember, label_transaction, shorten_message
+from ...errors import PayloadCodecError, TransactionAborted
+from ...members.base import Membership
+from ...model import TransactionId
+from ...participant import BranchActivity, CallReporter, LockWaitReporter, Participant
+from ...runtime.log_setup import describe_error_type, emit
+from ...runtime.payloads import Payloads
+from ...runtime.scheduling import run_background_job
+from ..branch_sessions import MAX_PUBLISHED_SESSIONS
+from ..driver import TransactionDriver
 from .wait_graph import Deadlock, Wait, Waiter, WaitReport, find_deadlocks
 
 logger = logging.getLogger("syncpoint.engine")

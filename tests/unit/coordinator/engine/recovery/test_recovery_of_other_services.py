@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.coordinator.engine.recovery import RecoveryLoop, SweepKind
+from syncpoint.coordinator.engine.recovery.sweeps import RecoveryLoop, SweepKind
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from tests.unit.scripted import ScriptedParticipant, open_engine
 
-from .prepared_branches import OTHER, leave_prepared, new_id, record
+from ..prepared_branches import OTHER, leave_prepared, new_id, record
 
 
 async def leave_commits(bench, *participants):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from ..members.base import LABEL_SEPARATOR, SagaCounters
+from ...members.base import LABEL_SEPARATOR, SagaCounters
 from .stats import (
     DURATION_BOUNDS,
     ENDINGS,

@@ -6,11 +6,11 @@ import logging
 from collections.abc import Mapping
 from typing import Protocol, runtime_checkable
 
-from ..log.base import Incident, Log
-from ..model import BranchOutcomeKind, Xid
-from ..runtime.log_setup import log_branch
-from ..runtime.scheduling import now_ms
-from .engine import TransactionEngine
+from ...log.base import Incident, Log
+from ...model import BranchOutcomeKind, Xid
+from ...runtime.log_setup import log_branch
+from ...runtime.scheduling import now_ms
+from ..engine import TransactionEngine
 
 logger = logging.getLogger("syncpoint.recovery")
 

@@ -135,7 +135,9 @@ async def test_idle_sweeper_raises_the_horizon_to_the_ids_of_others(monkeypatch)
         bounds.append(newest_seen)
         return sweeper.engine().horizon
 
-    monkeypatch.setattr("syncpoint.coordinator.engine.housekeeping.horizon_candidate", record_bound)
+    monkeypatch.setattr(
+        "syncpoint.coordinator.engine.recovery.housekeeping.horizon_candidate", record_bound
+    )
     async with sweeper, worker:
         elect(sweeper, "sweep")
         elect(worker)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.engine.recovery_rules import (
+from syncpoint.coordinator.engine.recovery.rules import (
     horizon_candidate,
     low_watermark,
     smallest_clock_ms,

@@ -2,7 +2,7 @@
 
 A prepared branch keeps its locks until it is committed or rolled back, even if its process has
 died. A *sweep* lists the prepared branches and unfinished records and acts on them once, following
-the pure rules in `recovery_rules`. `run` repeats sweeps while the coordinator is open, and
+the pure functions in `rules`. `run` repeats sweeps while the coordinator is open, and
 `syncpoint recover` repeats them until nothing is left. Any process that has a participant may sweep
 it, concurrently with others, because every process proposes abort and then follows the recorded
 decision. To save work, `run` sweeps only the participants for which this member is elected, and the
@@ -29,8 +29,8 @@ from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
-from ..errors import LogUnavailable, one_line
-from ..log.base import (
+from ...errors import LogUnavailable, one_line
+from ...log.base import (
     DecisionRecord,
     Incident,
     Log,
@@ -38,20 +38,21 @@ from ..log.base import (
     UndecodableRecord,
     scan_all_records,
 )
-from ..log.polls import polling
-from ..members.base import Heartbeat, drop_disconnected
-from ..members.duties import can_sweep
-from ..members.jobs import ElectedJob, Pause, RoundResult
-from ..model import Branch, MemberId, Outcome, Phase, TransactionId, id_floor
-from ..participant import Participant
-from ..runtime.log_setup import emit, log_branch, log_transaction
-from ..runtime.scheduling import now_ms, run_concurrently
+from ...log.polls import polling
+from ...members.base import Heartbeat, drop_disconnected
+from ...members.duties import can_sweep
+from ...members.jobs import ElectedJob, Pause, RoundResult
+from ...model import Branch, MemberId, Outcome, Phase, TransactionId, id_floor
+from ...participant import Participant
+from ...runtime.log_setup import emit, log_branch, log_transaction
+from ...runtime.scheduling import now_ms, run_concurrently
+from ..driver import TransactionDriver
+from ..engine import TransactionEngine
+from . import FailedAttempts, SweepResult
 from .circuit_breaker import UnlistedParticipant
-from .driver import TransactionDriver
-from .engine import TransactionEngine
 from .housekeeping import Housekeeper
 from .lost_markers import find_marker_writers, repair_markers
-from .recovery_rules import (
+from .rules import (
     IN_DOUBT_AFTER_MS,
     InDoubtTracker,
     RecoveryAssignment,
@@ -736,48 +737,6 @@ class RecoveryLoop:
                 self._logger.warn(name, reason, participant=name)
 
 
-class SweepResult(msgspec.Struct):
-    """What one recovery sweep found and did. Counts are of transactions, except `quarantined`."""
-
-    committed: int = 0
-    aborted: int = 0
-    in_doubt: set[TransactionId] = msgspec.field(default_factory=set)
-    """The unfinished transactions: still running, or to be retried by the next sweep."""
-    places: dict[str, set[TransactionId]] = msgspec.field(default_factory=dict)
-    """The same transactions by participant. For an unreachable one, according to the log."""
-    cases: list[RecoveryCase] = msgspec.field(default_factory=list)
-    """The transactions that this sweep drove, or with `dry_run` would have, oldest first."""
-    quarantined: int = 0
-    incidents: list[Incident] = msgspec.field(default_factory=list)
-    """The branches that need operator attention, from this and earlier sweeps, oldest first."""
-    unreachable: dict[str, str] = msgspec.field(default_factory=dict)
-    """The participants that could not list their branches, with the reasons."""
-    unreadable: dict[TransactionId, str] = msgspec.field(default_factory=dict)
-    """The records that cannot be decoded. Each blocks only its own transaction."""
-    tries: Mapping[TransactionId, FailedAttempts] = msgspec.field(default_factory=dict)
-    """The failed attempts so far to finish each unfinished transaction."""
-    ended: float = 0.0
-    """When the sweep finished, in seconds of `CoordinatorStats.clock`."""
-    promotions: list[Incident] = msgspec.field(default_factory=list)
-    """Unacknowledged promotions, as of the last housekeeping."""
-    orphaned: set[TransactionId] = msgspec.field(default_factory=set)
-    """The part of `in_doubt` that has no live owner."""
-    _overdue: dict[tuple[str, str], set[TransactionId]] = msgspec.field(default_factory=dict)
-    """The decided transactions that stay unfinished, by service and participant."""
-
-    @property
-    def clean(self) -> bool:
-        """True if nothing is in doubt or unreadable, and every participant responded."""
-        return not (self.in_doubt or self.unreachable or self.unreadable)
-
-
-class FailedAttempts(msgspec.Struct):
-    """How often this process failed to finish a transaction, and the latest reason."""
-
-    count: int = 0
-    why: str = ""
-
-
 @runtime_checkable
 class SessionTerminator(Protocol):
     """A participant that can end the unprepared branches of other processes."""
@@ -950,7 +909,3 @@ def _describe_unfinished(driver: TransactionDriver) -> str:
         or driver.fatal_error
         or f"left while {driver.core.phase}"
     )
-
-
-# Aliases for the names of earlier releases.
-Round = SweepResult

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from syncpoint.coordinator.engine import wait_graph
-from syncpoint.coordinator.engine.wait_graph import (
+from syncpoint.coordinator.engine.deadlocks import wait_graph
+from syncpoint.coordinator.engine.deadlocks.wait_graph import (
     Deadlock,
     Wait,
     Waiter,

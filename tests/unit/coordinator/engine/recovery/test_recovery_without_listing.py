@@ -7,7 +7,7 @@ import asyncio
 import msgspec
 import pytest
 
-from syncpoint.coordinator.engine.recovery import MAX_CONCURRENT_RECOVERIES, RecoveryLoop
+from syncpoint.coordinator.engine.recovery.sweeps import MAX_CONCURRENT_RECOVERIES, RecoveryLoop
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Decision, Verdict
 from tests.support.virtual_time import virtual_clock

@@ -20,12 +20,12 @@ from typing import Any, Literal
 
 import msgspec
 
-from ..errors import LogUnavailable
-from ..log.base import LOG_OPERATION_KINDS
-from ..members.base import LABEL_SEPARATOR, MemberCounters, SagaCounters, SagaWorker
-from ..model import BranchOutcomeKind, Outcome, Phase
-from ..runtime.scheduling import add_listener
-from ..sanitize import escape_text
+from ...errors import LogUnavailable
+from ...log.base import LOG_OPERATION_KINDS
+from ...members.base import LABEL_SEPARATOR, MemberCounters, SagaCounters, SagaWorker
+from ...model import BranchOutcomeKind, Outcome, Phase
+from ...runtime.scheduling import add_listener
+from ...sanitize import escape_text
 
 BUCKET_BOUNDS = (
     0.0005,

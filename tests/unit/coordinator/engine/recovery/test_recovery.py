@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.engine.engine import TransactionEngine, generate_member_id
-from syncpoint.coordinator.engine.recovery import RecoveryLoop, read_record
-from syncpoint.coordinator.engine.recovery_rules import RecoveryCase
+from syncpoint.coordinator.engine.recovery.rules import RecoveryCase
+from syncpoint.coordinator.engine.recovery.sweeps import RecoveryLoop, read_record
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.log.base import (
     CompletionRecord,
@@ -304,7 +304,7 @@ async def test_sweep_uses_slowest_live_clock() -> None:
 
 async def test_round_purges_more_than_one_page(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a log with more than a page of transactions per round grows indefinitely."""
-    monkeypatch.setattr("syncpoint.coordinator.engine.housekeeping.PAGE_SIZE", 3)
+    monkeypatch.setattr("syncpoint.coordinator.engine.recovery.housekeeping.PAGE_SIZE", 3)
     a = ScriptedParticipant("a")
     hour_ago = now_ms() - 3_600_000
     log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), hour_ago)))

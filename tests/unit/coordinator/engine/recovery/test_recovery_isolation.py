@@ -8,8 +8,8 @@ from collections.abc import Collection
 import pytest
 
 from syncpoint import Coordinator, Settings
-from syncpoint.coordinator.engine import recovery
-from syncpoint.coordinator.engine.recovery import RecoveryLoop
+from syncpoint.coordinator.engine.recovery import sweeps
+from syncpoint.coordinator.engine.recovery.sweeps import RecoveryLoop
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.members.base import Heartbeat
@@ -29,8 +29,8 @@ pytestmark = virtual_clock
 async def test_hanging_participant_is_awaited_in_background(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(recovery, "RECOVERY_WAIT_SECONDS", 0.02)
-    monkeypatch.setattr(recovery, "MAX_CONCURRENT_RECOVERIES", 2)
+    monkeypatch.setattr(sweeps, "RECOVERY_WAIT_SECONDS", 0.02)
+    monkeypatch.setattr(sweeps, "MAX_CONCURRENT_RECOVERIES", 2)
     hangs, works = ScriptedParticipant("hangs"), ScriptedParticipant("works")
     release = hangs.hold("commit")
     async with open_engine(hangs, works) as bench:
@@ -52,7 +52,7 @@ async def test_listing_that_times_out_reports_its_timeout() -> None:
     hangs = ScriptedParticipant("hangs")
     async with open_engine(hangs) as bench:
         hangs.hold("recover")
-        _, failures = await recovery.scan_participants(bench.engine)
+        _, failures = await sweeps.scan_participants(bench.engine)
     assert failures == {"hangs": "no response within scan_timeout"}
 
 

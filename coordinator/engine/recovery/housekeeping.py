@@ -6,14 +6,14 @@ import asyncio
 import logging
 from collections.abc import Iterable, Mapping
 
-from ..log.base import PAGE_SIZE, DecisionRecord, Incident
-from ..members.base import Heartbeat
-from ..model import Branch, MemberId, TransactionId
-from ..runtime.log_setup import emit
-from .engine import TransactionEngine
-from .recovery_rules import horizon_candidate, low_watermark
-from .registration import read_resources_in_use
+from ...log.base import PAGE_SIZE, DecisionRecord, Incident
+from ...members.base import Heartbeat
+from ...model import Branch, MemberId, TransactionId
+from ...runtime.log_setup import emit
+from ..engine import TransactionEngine
+from ..registration import read_resources_in_use
 from .restore_detection import detect_restores
+from .rules import horizon_candidate, low_watermark
 
 logger = logging.getLogger("syncpoint.recovery")
 

@@ -7,13 +7,13 @@ from collections import Counter
 
 import msgspec
 
-from syncpoint.coordinator.engine.recovery import RecoveryLoop
-from syncpoint.coordinator.engine.recovery_rules import (
+from syncpoint.coordinator.engine.recovery.rules import (
     TAKEOVER_AFTER_SWEEPS,
     RecoveryAssignment,
     RecoveryCase,
     choose_recoverer,
 )
+from syncpoint.coordinator.engine.recovery.sweeps import RecoveryLoop
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import (
     Branch,

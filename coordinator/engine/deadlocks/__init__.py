@@ -1,0 +1,1 @@
+"""Detect deadlocks across databases and services, and abort one transaction of each."""

@@ -1,0 +1,1 @@
+"""Count and time transactions and sagas, for metrics and the dashboard."""
