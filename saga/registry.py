@@ -11,14 +11,19 @@ from msgspec.structs import replace
 from syncpoint.coordinator.errors import ConfigurationError
 
 from .core.service import ServiceResolver
-from .definition.options import StepOptions, UndeclaredErrors
+from .definition.options import StepOptions
 from .definition.remote import RemoteSaga
 from .definition.saga import SagaFunction
-from .definition.signature import InstanceRegistry, RecordedFunction, UserFunction
 from .definition.step import StepFunction
 from .journal.schedules import Schedule
 from .replay.context_variables import ContextVariables
 from .serialization.exceptions import DeclaredErrorCodec
+from .serialization.signature import (
+    InstanceRegistry,
+    RecordedFunction,
+    UndeclaredErrors,
+    UserFunction,
+)
 
 F = TypeVar("F", bound=RecordedFunction)
 

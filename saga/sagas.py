@@ -27,7 +27,6 @@ from .definition.options import (
     Exhausted,
     Limit,
     StepOptions,
-    UndeclaredErrors,
     check_undeclared_errors,
 )
 from .definition.remote import RemoteSaga
@@ -45,6 +44,7 @@ from .journal import starts
 from .journal.listing import ListedSaga, TimeBound, list_summaries, parse_cursor, select_sagas
 from .journal.schedules import Overlap, create_schedule
 from .registry import SagaRegistry
+from .serialization.signature import UndeclaredErrors
 from .worker import event_delivery, locks
 from .worker.child_sagas.child_calls import ChildCall, RemoteCall
 from .worker.clock import WorkerClock

@@ -17,9 +17,9 @@ from typing import Any
 
 from syncpoint.saga.definition.remote import RemoteSaga
 from syncpoint.saga.definition.saga import SagaFunction
-from syncpoint.saga.definition.signature import UserFunction
 from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.replay_check import ReplayReport, check_unfinished
+from syncpoint.saga.serialization.signature import UserFunction
 from syncpoint.saga.worker.child_sagas.child_calls import ChildCall
 from syncpoint.saga.worker.steps.step_context import NULL_RESULT, current_coordinator, current_step
 

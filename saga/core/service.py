@@ -30,7 +30,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from ..definition.saga import SagaFunction
-    from ..definition.signature import RecordedFunction
+    from ..serialization.signature import RecordedFunction
 
 
 MAX_NAME_CHARACTERS = 64

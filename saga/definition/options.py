@@ -12,6 +12,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.participant import Participant
 
 from ..core.model import StepMode, StepPolicy
+from ..serialization.signature import UndeclaredErrors
 
 MAX_ATTEMPTS = 1000
 NETWORK_ATTEMPTS = 8
@@ -23,7 +24,6 @@ MAX_CONCURRENCY = 1_000_000
 MIN_RATE = 0.0001
 MAX_RATE = 1_000_000
 
-UndeclaredErrors = Literal["compensate", "park"]
 Exhausted = Literal["compensate", "park"]
 
 

@@ -22,9 +22,9 @@ from syncpoint.coordinator.values.portable import to_input
 from ..core.model import SagaFinished, SagaState
 from ..core.service import validate_name
 from ..serialization.exceptions import DeclaredErrorCodec
+from ..serialization.signature import InstanceRegistry
 from ..serialization.values import ArgumentsCodec, RecordedValueCodec, check_size, digest
 from .saga import CallKey, SagaFunction
-from .signature import InstanceRegistry
 
 if TYPE_CHECKING:
     from ..worker.starter import SagaStarter

@@ -30,8 +30,8 @@ from ..handles import BlockingHandle, BlockingHandleAdapter, Handle
 from ..replay.runner import FunctionRunner
 from ..replay.static_check import check_deterministic
 from ..serialization.exceptions import DeclaredErrorCodec
-from .options import MAX_SAGA_SECONDS, UndeclaredErrors, check_undeclared_errors, is_duration
-from .signature import InstanceRegistry, RecordedFunction
+from ..serialization.signature import InstanceRegistry, RecordedFunction, UndeclaredErrors
+from .options import MAX_SAGA_SECONDS, check_undeclared_errors, is_duration
 
 if TYPE_CHECKING:
     from ..journal.schedules import Schedule

@@ -34,8 +34,8 @@ from syncpoint.coordinator.runtime.aliases import alias_attribute
 from ..core.model import StepMode
 from ..replay.runner import FunctionRunner
 from ..serialization.exceptions import DeclaredErrorCodec
+from ..serialization.signature import InstanceRegistry, RecordedFunction, UserFunction
 from .options import Exhausted, Limit, StepOptions
-from .signature import InstanceRegistry, RecordedFunction, UserFunction
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")

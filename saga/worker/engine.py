@@ -37,7 +37,6 @@ from syncpoint.coordinator.runtime.scheduling import (
 from ..core.model import UNLOADED, JournalEntry, SagaFinished
 from ..core.protocol import SagaPhase
 from ..definition.saga import SagaFunction
-from ..definition.signature import RecordedFunction
 from ..journal import codec
 from ..journal.envelopes import with_payload_codec
 from ..journal.retention import build_tombstone, purge_sagas
@@ -47,6 +46,7 @@ from ..journal.workers import describe_worker
 from ..log_records import log_saga
 from ..registry import SagaRegistry
 from ..replay.context_variables import SagaContext
+from ..serialization.signature import RecordedFunction
 from .child_sagas.child_calls import ChildWaits
 from .clock import WorkerClock
 from .concurrency.capacity import SagaCapacity

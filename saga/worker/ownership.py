@@ -45,7 +45,7 @@ from ..core.model import (
     StepMarked,
 )
 from ..core.state import SagaJournalState
-from ..definition.signature import RecordedFunction
+from ..serialization.signature import RecordedFunction
 
 SUSPECT_CRASHES = 2
 """Crashes that make a suspect. The death of the last owner that made progress is not counted."""

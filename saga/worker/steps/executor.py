@@ -62,13 +62,13 @@ from ...core.model import (
     StepMode,
     StepResult,
 )
-from ...definition.signature import UserFunction
 from ...definition.step import StepFunction
 from ...journal.store import read_entries
 from ...log_records import log_saga
 from ...registry import SagaRegistry
 from ...replay.runner import to_step_failure
 from ...serialization.exceptions import ErrorKind, classify_error, safe_str
+from ...serialization.signature import UserFunction
 from ...serialization.tracebacks import capture_traceback
 from ..clock import WorkerClock
 from ..concurrency.admission import Admission

@@ -37,9 +37,9 @@ from syncpoint.coordinator.model import RunId
 
 from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, JournalEntry, StepId, StepMode, StepStarted
 from ...core.state import SagaJournalState
-from ...definition.signature import RecordedFunction
 from ...journal.codec import SagaStartRecord
 from ...registry import SagaRegistry
+from ...serialization.signature import RecordedFunction
 from ...serialization.values import DIGEST_BYTES
 from .step_context import StepContext
 

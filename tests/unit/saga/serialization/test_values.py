@@ -22,9 +22,9 @@ from syncpoint.coordinator.errors import (
     TransactionAborted,
     TransactionError,
 )
-from syncpoint.saga.definition.signature import InstanceRegistry, RecordedFunction
 from syncpoint.saga.replay.runner import to_cause, to_step_failure
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec, safe_str
+from syncpoint.saga.serialization.signature import InstanceRegistry, RecordedFunction
 from syncpoint.saga.serialization.values import MAX_VALUE_BYTES, RecordedValueCodec, digest
 
 

@@ -13,14 +13,16 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, get_type_hints
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.transaction.decorator import ensure_decoratable, is_coroutine_function
 from syncpoint.coordinator.transaction.idempotency import get_definition_locals
 
-from ..serialization.values import ArgumentsCodec, RecordedValueCodec
+from .values import ArgumentsCodec, RecordedValueCodec
+
+UndeclaredErrors = Literal["compensate", "park"]
 
 
 class InstanceRegistry:
