@@ -30,7 +30,11 @@ from ..handles import BlockingHandle, BlockingHandleAdapter, Handle
 from ..replay.runner import FunctionRunner
 from ..replay.static_check import check_deterministic
 from ..serialization.exceptions import DeclaredErrorCodec
-from ..serialization.signature import InstanceRegistry, RecordedFunction, UndeclaredErrors
+from ..serialization.signature import (
+    InstanceRegistry,
+    RecordedSaga,
+    UndeclaredErrors,
+)
 from .options import MAX_SAGA_SECONDS, check_undeclared_errors, is_duration
 
 if TYPE_CHECKING:
@@ -168,7 +172,7 @@ class SagaInvocation(Generic[P, R, H]):
         )
 
 
-class SagaFunction(RecordedFunction, Generic[P, R, H]):
+class SagaFunction(RecordedSaga, Generic[P, R, H]):
     """A saga function. It runs on a deterministic event loop; the engine runs its steps."""
 
     _KIND = "saga"

@@ -34,7 +34,7 @@ from syncpoint.coordinator.runtime.aliases import alias_attribute
 from ..core.model import StepMode
 from ..replay.runner import FunctionRunner
 from ..serialization.exceptions import DeclaredErrorCodec
-from ..serialization.signature import InstanceRegistry, RecordedFunction, UserFunction
+from ..serialization.signature import InstanceRegistry, RecordedFunction, RecordedStep, UserFunction
 from .options import Exhausted, Limit, StepOptions
 
 P = ParamSpec("P")
@@ -128,7 +128,7 @@ def _format_annotation(annotation: Any) -> str:
     return annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
 
 
-class StepFunction(RecordedFunction, Generic[P, R, C]):
+class StepFunction(RecordedStep, Generic[P, R, C]):
     """A saga step. Calling it in a saga function issues a command, which the engine executes."""
 
     _KIND = "step"

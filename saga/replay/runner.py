@@ -21,7 +21,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from hashlib import blake2b
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -72,15 +72,12 @@ from ..serialization.exceptions import (
     safe_str,
     unwrap_group,
 )
+from ..serialization.signature import RecordedSaga, RecordedStep
 from ..serialization.tracebacks import CapturedTraceback, capture_traceback
 from ..serialization.values import RecordedByNewerCode
 from . import io_detection
 from .context_variables import ContextVariables, SagaContext
 from .loop import DeterministicLoop
-
-if TYPE_CHECKING:
-    from ..definition.saga import SagaFunction
-    from ..definition.step import StepFunction
 
 _T = TypeVar("_T")
 
@@ -90,7 +87,7 @@ class FunctionRunner(DeterministicLoop):
 
     def __init__(
         self,
-        saga: SagaFunction[..., Any, Any],
+        saga: RecordedSaga,
         arguments: bytes,
         run: str,
         context: SagaContext | None = None,
@@ -278,9 +275,7 @@ class FunctionRunner(DeterministicLoop):
 
     # Used by the saga function.
 
-    async def call_step(
-        self, step: StepFunction[..., Any, Any], arguments: bytes, digest: str
-    ) -> Any:
+    async def call_step(self, step: RecordedStep, arguments: bytes, digest: str) -> Any:
         """Issue a step command, and return the step's result or raise its error."""
         if step._instances is not self._saga._instances:
             raise ConfigurationError(
