@@ -432,7 +432,7 @@ class CallLocks(msgspec.Struct, frozen=True):
         Locks acquired now would be released before its commit.
         """
         outer = active_transaction()
-        held = outer._locked_names if outer is not None else ()
+        held = outer._driver.locks if outer is not None else ()
         if missing := set(self._resolve_names(args, kwargs)).difference(held):
             raise TransactionError(
                 f"{caller} needs the lock {min(missing)!r} around its transaction, but one "

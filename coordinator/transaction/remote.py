@@ -223,7 +223,7 @@ class CalleeTransaction(GlobalTransaction):
             try:
                 if self._locks and error is None and self._abort_cause is None:
                     # The caller's decision does not check the locks that this service holds.
-                    await self._confirm_locks()
+                    await self._locks.confirm(self.doom)
                 if error is None and self._abort_cause is None:
                     await self._find_deciding_branch(is_called=True)
             except asyncio.CancelledError:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
-from ..description import AbortCause, AbortReason, CycleMember, label_transaction
+from ..description import AbortCause, CycleMember, label_transaction
 from ..engine.deadlocks.detector import explain_cycle
 from ..engine.deadlocks.wait_graph import Waiter
 from ..engine.limiter import ConcurrencySlot
@@ -29,7 +29,6 @@ from ..errors import (
     ConfigurationError,
     HeuristicOutcome,
     LockLost,
-    LogUnavailable,
     OutcomeUnknown,
     ParticipantNotOpen,
     PayloadCodecError,
@@ -37,10 +36,9 @@ from ..errors import (
     TransactionError,
 )
 from ..events import AbortRequested, CommitRequested, Enlisted, Published
+from ..locks.commit import CommitLocks, abort_former_holder, build_lost_lock_abort
 from ..locks.lock import LockHandle
-from ..log.base import Proposal
 from ..model import (
-    ABORT,
     Branch,
     BranchId,
     CarriedEntry,
@@ -115,6 +113,9 @@ class GlobalTransaction:
     """Set while the body runs in a task."""
     _runner = 0
     """Identifies the task or thread of the body."""
+    _locks: CommitLocks | None = None
+    _fencing_locks: Sequence[LockHandle] = ()
+    """The result of `CommitLocks.list_fencing`, which participants read for every branch."""
     _has_failed = False
     """True once the body has been left, and nothing will commit; see `tasks`."""
     _has_claimed_tasks = False
@@ -166,10 +167,6 @@ class GlobalTransaction:
         self._owns_slot = False
         self._attachment = self._fingerprint = b""  # recorded together; see `fingerprint_codec`
         self._sagas: dict[str, SagaStart] = {}
-        self._locks: dict[LockHandle, set[str]] = {}
-        """The locks that the commit depends on, each with the participants that check its token."""
-        self._fencing_locks: Sequence[LockHandle] = ()
-        """The locks whose fencing tokens every capable participant must check."""
         self._thread_id = 0
         """The thread that runs the body of a synchronous transaction."""
         self._diagnosis_task: asyncio.Task[None] | None = None
@@ -346,80 +343,10 @@ class GlobalTransaction:
 
     def _depend_on_lock(self, lock: LockHandle, compared_by: str = "") -> None:
         """Make the commit depend on a held lock, whose token `compared_by` checks, if given."""
-        participants = self._locks.setdefault(lock, set())
-        if compared_by:
-            participants.add(compared_by)
-        self._driver.locks = tuple(sorted(self._locked_names))
-        self._fencing_locks = [named for named in self._locks if named._fences_all]
-
-    @property
-    def _locked_names(self) -> set[str]:
-        """The names of the locks that the commit depends on."""
-        return {name for lock in self._locks for name in lock.names}
-
-    def _doom_for_lost_lock(self, lost: LockLost) -> None:
-        """Mark the transaction rollback-only after a lock was lost. The abort is retryable."""
-        cause = TransactionAborted(str(lost), transaction_id=self._driver.core.id, retryable=True)
-        cause.__cause__ = lost
-        self.doom(cause)
-
-    @property
-    def _ticket_cutoff_ms(self) -> int:
-        """The Unix time in milliseconds before which no lock ticket is still valid."""
-        engine = self._engine
-        oldest = engine.retention.get_cutoff_ms("key_retention", engine.clock.expiry_ms())
-        return min(oldest, id_time_ms(engine.horizon))
-
-    async def _abort_former_holder(self, xid: Xid) -> None:
-        """Propose abort for the transaction of `xid`, a prepared branch of a lock's former holder.
-
-        Recovery then completes its branches according to the decision that the log holds.
-        """
-        if xid.log == self._log_id:
-            reason = AbortReason(AbortCause.CONFLICT, message="its lock has a new holder")
-            description = await self._engine.names.describe_abort(xid.transaction, reason, [xid])
-            await self._engine.log.propose(
-                Proposal(xid.transaction, ABORT, description=description)
-            )
-
-    async def _locks_to_compare(self) -> tuple[HeldLock, ...]:
-        """Return the lock tickets that the decision must compare. Raises `LockLost`."""
-        if self._abort_cause is None and self._is_fenced_locally():
-            await self._confirm_locks()
-        if self._is_fenced_locally():  # again, since its id may have been published meanwhile
-            return ()
-        return tuple(held for lock in self._locks for held in lock._held_locks)
-
-    def _is_fenced_locally(self) -> bool:
-        """Return True if it can commit in one phase, in a database that has all of its tokens."""
-        core = self._driver.core
-        if not (self._locks and core.private and len(core.branches) == 1):
-            return False
-        return all(core.branches[0].participant in compared for compared in self._locks.values())
-
-    async def _confirm_locks(self) -> None:
-        """Mark the transaction rollback-only unless the log confirms that it holds its locks.
-
-        This replaces the comparison in a recorded decision. It suffices where the transaction has
-        written the fence rows: a holder that takes over after this read waits for those rows.
-        """
-        try:
-            async with asyncio.timeout_at(self.deadline):
-                for lock in list(self._locks):
-                    for held in lock._held_locks:
-                        stored = (await self._engine.log.read_key(held.claim)).attempt
-                        # A concurrent renewal may have replaced the ticket.
-                        tickets = {
-                            h.ticket for h in (held, *lock._held_locks) if h.name == held.name
-                        }
-                        if stored is None or stored.transaction not in tickets:
-                            raise lock._report_lost(held.name, "it is not held any more")
-        except LockLost as lost:
-            self._doom_for_lost_lock(lost)
-        except (LogUnavailable, ConfigurationError, TimeoutError) as error:
-            cause = str(error) or "no response before the deadline"
-            reason = f"the decision log could not confirm the transaction's locks: {cause}"
-            self.doom(TransactionAborted(reason, transaction_id=self.id_in_logs, retryable=True))
+        if self._locks is None:
+            self._locks = CommitLocks(self._engine, self._driver)
+        self._locks.add(lock, compared_by)
+        self._fencing_locks = self._locks.list_fencing()
 
     def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
         """Run a coroutine on the transaction's event loop, from a thread without one.
@@ -731,9 +658,8 @@ class GlobalTransaction:
             if self._abort_cause is None and not self._engine.prepare_support.can_all_prepare:
                 cannot_prepare = await self._find_deciding_branch()
             if self._locks:
-                locks = await self._locks_to_compare()
-        except LockLost as lost:
-            self._doom_for_lost_lock(lost)
+                is_doomed = self._abort_cause is not None
+                locks = await self._locks.list_compared(self.doom, is_doomed=is_doomed)
         except asyncio.CancelledError as cancelled:
             await self._handle_cancellation(cancelled)
             raise
@@ -765,7 +691,7 @@ class GlobalTransaction:
 
     async def _find_deciding_branch(self, *, is_called: bool = False) -> BranchId | None:
         """Return the branch that cannot prepare, or doom the transaction if that cannot commit."""
-        compares_locks = bool(self._locks) and not self._is_fenced_locally()
+        compares_locks = self._locks is not None and not self._locks.is_fenced_locally()
         needs_record = compares_locks or bool(self._attachment or self._fingerprint or self._sagas)
         try:
             return await self._engine.prepare_support.find_deciding_branch(
@@ -909,18 +835,14 @@ class GlobalTransaction:
         token = alias_attribute("_slot")
         waits = alias_attribute("_diagnosed_waits")
         was_joined = alias_attribute("_was_joined")
-        abort_former_holder = _abort_former_holder
         attach = _set_attachment
         belongs_to = _belongs_to
         commit = _commit
         conclude = _conclude
-        doom_by_lock = _doom_for_lost_lock
         expire_at_the_deadline = _schedule_expiry
         has_branches = _has_branches
         has_ended = _has_ended
         is_doomed = _is_doomed
-        keys_kept_since_ms = _ticket_cutoff_ms
-        locked_names = _locked_names
         look_for_waits = _start_diagnosis
         name_lock = _depend_on_lock
         note_outcome = _note_outcome
@@ -928,3 +850,16 @@ class GlobalTransaction:
         start_saga = _start_saga
         let_id_out = _publish_id
         why_late = _timeout_message
+        locked_names = property(lambda self: set(self._driver.locks))
+
+        async def abort_former_holder(self, xid: Xid) -> None:
+            await abort_former_holder(self._engine, xid)
+
+        def doom_by_lock(self, lost: LockLost) -> None:
+            self.doom(build_lost_lock_abort(self.id_in_logs, lost))
+
+        @property
+        def keys_kept_since_ms(self) -> int:
+            engine = self._engine
+            oldest = engine.retention.get_cutoff_ms("key_retention", engine.clock.expiry_ms())
+            return min(oldest, id_time_ms(engine.horizon))

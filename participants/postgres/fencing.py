@@ -30,6 +30,7 @@ from syncpoint.coordinator.errors import (
     TransactionAborted,
     TransactionError,
 )
+from syncpoint.coordinator.locks.commit import abort_former_holder, build_lost_lock_abort
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.model import HeldLock, Xid, id_floor, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
@@ -150,7 +151,7 @@ class PostgresFences:
             with suppress(TransactionError, psycopg.Error):
                 for gid, _ in await self._execute(fence_table.evict_previous_holders_sql(held)):
                     if xid := Xid.parse(gid or ""):
-                        await transaction._abort_former_holder(xid)
+                        await abort_former_holder(transaction._engine, xid)
 
     def _unchecked_locks(
         self, transaction: GlobalTransaction, entry: Enlistment, lock: LockHandle | None
@@ -168,7 +169,7 @@ class PostgresFences:
             try:
                 yield candidate, candidate._held_locks
             except LockLost as lost:
-                transaction._doom_for_lost_lock(lost)
+                transaction.doom(build_lost_lock_abort(transaction.id_in_logs, lost))
                 raise
 
     def _record_check(
@@ -185,7 +186,7 @@ class PostgresFences:
             lost = lock._report_lost(
                 held[0].name, f"{self._name} has seen a later holder of {names}"
             )
-            transaction._doom_for_lost_lock(lost)
+            transaction.doom(build_lost_lock_abort(transaction.id_in_logs, lost))
             raise lost
         entry.checked_locks.add(lock)
         transaction._depend_on_lock(lock, compared_by=self._name)
