@@ -128,6 +128,7 @@ class TrialTransaction:
 
     blocking = False
     _outer = None
+    _deadlock = None
     _has_failed = _untracked_runner = False
     _aborted_predecessor = None
     _get_runner = staticmethod(asyncio.current_task)

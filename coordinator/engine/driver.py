@@ -136,6 +136,9 @@ _VOTING_ACTIONS = (Prepare, CommitWithDecision)
 _T = TypeVar("_T")
 _Waiter = asyncio.Future[bool]
 
+BEFORE_PROPOSAL = (Phase.ACTIVE, Phase.PREPARING)
+"""The phases in which no commit can exist yet."""
+
 
 class DriverContext(Protocol):
     """The services that a driver needs from the engine that owns it."""

@@ -18,7 +18,8 @@ import msgspec
 
 from .. import tracing
 from ..description import CycleMember
-from ..engine.deadlocks.detector import REQUEST_TIMEOUT, explain_cycle
+from ..engine.deadlocks.candidate import explain_cycle
+from ..engine.deadlocks.detector import REQUEST_TIMEOUT
 from ..engine.driver import TransactionDriver
 from ..engine.names import NameKind
 from ..errors import ConfigurationError, TransactionAborted, TransactionError
@@ -128,6 +129,7 @@ class CalleeTransaction(GlobalTransaction):
         self._is_mode_fixed = blocking is not None
         self._has_voted = False
         self._hooks.is_called = True
+        self._deadlock.is_callee = True
         self._schedule_expiry()
 
     @property
@@ -149,7 +151,7 @@ class CalleeTransaction(GlobalTransaction):
     def deadlock_cycle(self) -> tuple[CycleMember, ...] | None:
         """The cycle of waits, if it aborts because it is the victim of a deadlock."""
         reason = self._driver.description.abort
-        is_victim = self._deadlock is not None and self._deadlock is self._abort_cause
+        is_victim = self._deadlock.error is not None and self._deadlock.error is self._abort_cause
         return reason.cycle if reason and is_victim else None
 
     async def find_unclaimed_branches(self) -> tuple[BranchId, ...] | None:
@@ -179,9 +181,9 @@ class CalleeTransaction(GlobalTransaction):
         if not self._is_mode_fixed:
             self._is_mode_fixed = True
             self.blocking = blocking
-        if not self._runner:  # the handler is the first to use the transaction
+        if not self._deadlock.runner:  # the handler is the first to use the transaction
             task = asyncio.current_task() if asyncio_compat.running_loop() else None
-            self._runner = threading.get_ident() if task is None else id(task)
+            self._deadlock.runner = threading.get_ident() if task is None else id(task)
         super()._check_api_kind(verb, blocking=blocking)
 
     def _start_saga(self, start: SagaStart) -> SagaStart:
@@ -238,7 +240,7 @@ class CalleeTransaction(GlobalTransaction):
             return await self._prepare()
         finally:
             self._has_voted = True
-            self._engine.deadlocks.forget(self)
+            self._engine.deadlocks.forget(self._deadlock)
             tracing.end_trace(self._driver)
             if self._slot is not None and self._owns_slot:
                 self._slot.release()
@@ -253,8 +255,8 @@ class CalleeTransaction(GlobalTransaction):
         awaited: set[asyncio.Future[Any]] = {done, self._context.proposed}
         await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         done.cancel()
-        if self._deadlock is not None:
-            return CalleeVotes(refusal=str(self._deadlock), retryable=self._deadlock.retryable)
+        if (deadlock := self._deadlock.error) is not None:
+            return CalleeVotes(refusal=str(deadlock), retryable=deadlock.retryable)
         if not self._context.proposed.done():
             await asyncio.wait({self._start_diagnosis()})
             self.abandon(self._deadline_message)
@@ -332,7 +334,9 @@ def adopt_deadlock(
         retryable = True
     message = explain_cycle(cycle, is_self_blocking=not retryable) if cycle else refusal
     error = TransactionAborted(message, transaction_id=transaction.id, retryable=retryable)
-    transaction._abort_with_callee(error, cycle)
+    reason = "a called service aborted it to end a cycle"
+    transaction._deadlock.mark_as_victim(error, reason, cycle)
+    transaction._abort(DEBUG, reason, retryable=retryable)
     return error
 
 

@@ -182,8 +182,8 @@ class TransactionScope(_BaseScope):
             _note_predecessor(transaction, options)
         self._token = set_current(transaction)
         self._earlier_cancellations = task.cancelling()
-        transaction._runner = id(task)
-        transaction._cancel_body = self._cancel_body
+        transaction._deadlock.runner = id(task)
+        transaction._deadlock.cancel_body = self._cancel_body
         on_deadline = partial(self._diagnose_then_cancel, transaction)
         transaction._driver.timer.set(transaction, transaction.deadline, on_deadline)
         return transaction
@@ -219,7 +219,7 @@ class TransactionScope(_BaseScope):
         # The deadline must no longer cancel this task: the commit has its own handling of it.
         task, self._body_task = self._body_task, None
         transaction._driver.timer.clear(transaction)
-        transaction._cancel_body = None
+        transaction._deadlock.cancel_body = None
         while self._own_cancellations:
             assert task is not None
             self._own_cancellations -= 1
@@ -290,9 +290,9 @@ class BlockingTransactionScope(_BaseScope):
             partial(self._begin, outer or suspended_transaction()),
             lambda begun: begun._conclude(TransactionAborted("the caller was interrupted")),
         )
-        transaction._runner = transaction._thread_id = threading.get_ident()
+        transaction._deadlock.runner = transaction._thread_id = threading.get_ident()
         transaction._get_runner = threading.get_ident
-        transaction._untracked_runner = transaction._runner
+        transaction._untracked_runner = transaction._thread_id
         if get_current() is not None:
             _note_predecessor(transaction, options)
         self._token = enter_blocking(transaction)
@@ -391,7 +391,7 @@ async def begin_transaction(
         driver = await idempotency.begin_with_key(engine, options.key, options.timeout, named)
     transaction = GlobalTransaction(engine, driver, options.timeout, blocking=blocking, outer=outer)
     if options.first_started:
-        transaction._started = options.first_started
+        transaction._deadlock.started = options.first_started
     if options.fingerprint is not None:
         transaction._fingerprint = encode_fingerprint(options.fingerprint)
     for lock in locks:

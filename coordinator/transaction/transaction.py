@@ -14,16 +14,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from logging import DEBUG, INFO
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
-from ..description import AbortCause, CycleMember, label_transaction
-from ..engine.deadlocks.detector import explain_cycle
-from ..engine.deadlocks.wait_graph import Waiter
+from ..description import AbortCause
+from ..engine.driver import BEFORE_PROPOSAL, TransactionDriver
 from ..engine.limiter import ConcurrencySlot
 from ..errors import (
     ConfigurationError,
@@ -74,19 +72,14 @@ from .hooks import AfterCompletionCallback, BeforeCommitCallback, TransactionHoo
 from .labels import check_labels
 
 if TYPE_CHECKING:
-    from ..engine.driver import TransactionDriver
     from ..engine.engine import TransactionEngine
 
 
 _T = TypeVar("_T")
 
-_BEFORE_PROPOSAL = (Phase.ACTIVE, Phase.PREPARING)
-"""The phases in which no commit can exist yet."""
 
 GRACE_SECONDS = 1.0
 """How long a caller waits past its deadline for an outcome that is already in progress."""
-VICTIM_GRACE_SECONDS = 0.25
-"""How long the cancelled body of a deadlock's victim may keep its locks."""
 
 
 class GlobalTransaction:
@@ -107,12 +100,6 @@ class GlobalTransaction:
     """True once it has called a service."""
     _shortened_by = 0.0
     """Seconds by which a step's timeout has advanced the deadline; see `CallMessage`."""
-    _deadlock: TransactionAborted | None = None
-    """The caller's error, if the transaction is the victim of a deadlock."""
-    _cancel_body: Callable[[], None] | None = None
-    """Set while the body runs in a task."""
-    _runner = 0
-    """Identifies the task or thread of the body."""
     _locks: CommitLocks | None = None
     _fencing_locks: Sequence[LockHandle] = ()
     """The result of `CommitLocks.list_fencing`, which participants read for every branch."""
@@ -174,9 +161,8 @@ class GlobalTransaction:
         """What the transaction was waiting for when its deadline passed."""
         self._hooks = TransactionHooks()
         self._hooks.transaction = driver.core.id
-        self._started = time.time()
-        """The start of the first attempt. The youngest transaction of a deadlock is aborted."""
-        engine.deadlocks.watch(self)
+        self._deadlock = engine.deadlocks.watch(self, driver, outer._deadlock if outer else None)
+        """The deadlock detector's record, which has an `error` if this is a victim."""
 
     @property
     def id(self) -> TransactionId:
@@ -206,7 +192,7 @@ class GlobalTransaction:
         core = self._driver.core
         if not (core.private or core.may_delegate):
             return
-        if core.phase in _BEFORE_PROPOSAL:
+        if core.phase in BEFORE_PROPOSAL:
             self._driver.post(Published())
         elif core.private:  # too late for a record
             self._engine.track_unrecorded(core)
@@ -499,73 +485,6 @@ class GlobalTransaction:
             self._is_expired = True
             self._abort_for_timeout()
 
-    @property
-    def _awaiting_outer(self) -> GlobalTransaction | None:
-        """The outer transaction, if it certainly waits for this one. Another task need not."""
-        outer = self._outer
-        return outer if outer and outer._runner == self._runner and not outer.is_left else None
-
-    @property
-    def _has_one_session(self) -> bool:
-        """True if, while it waits in a session, it keeps no locks in another."""
-        return (
-            len(self._driver.core.branches) == 1
-            and self._awaiting_outer is None
-            and not self._is_callee
-        )
-
-    def _build_waiter(self, sessions: Sequence[str], outers: Sequence[TransactionId]) -> Waiter:
-        """Describe the transaction for the wait-for graph. It has suspended `outers`."""
-        driver = self._driver
-        return Waiter(
-            label_transaction(self.id_in_logs),
-            driver.description.name or "a transaction",
-            self._started,
-            tuple(sessions),
-            tuple(map(label_transaction, outers)),
-            driver.core.phase in _BEFORE_PROPOSAL or self._deadlock is not None,
-            self._is_callee,
-        )
-
-    def _abort_as_victim(self, cycle: tuple[CycleMember, ...], *, is_self_blocking: bool) -> None:
-        """End a deadlock as the deadline would: cancel the body, or roll back beneath it."""
-        driver = self._driver
-        if self._deadlock is not None or driver.core.phase not in _BEFORE_PROPOSAL:
-            return
-        self._deadlock = TransactionAborted(
-            explain_cycle(cycle, is_self_blocking=is_self_blocking),
-            transaction_id=driver.core.id,
-            retryable=not is_self_blocking,
-        )
-        self.doom(self._deadlock)
-        reason = "it blocked itself" if is_self_blocking else "it was aborted to end a cycle"
-        driver.note_abort(AbortCause.DEADLOCK, reason, cycle=cycle)
-        self._engine.stats.deadlocks += 1
-        waits = [
-            f"{member.function or 'another session'} in {member.participant or 'requires_new'}"
-            for member in cycle
-        ]
-        message = "deadlock of {waits}"
-        driver.event_logger.log(INFO, "deadlock", message, cycle=waits, waits=", ".join(waits))
-
-        def roll_back() -> None:
-            if driver.core.phase in _BEFORE_PROPOSAL:
-                driver.post(AbortRequested(reason, not is_self_blocking))
-
-        if self._cancel_body is None:
-            roll_back()
-        else:  # a cancelled statement keeps its connection, but the body may ignore that
-            self._cancel_body()
-            self.loop.call_later(VICTIM_GRACE_SECONDS, roll_back)
-
-    def _abort_with_callee(self, error: TransactionAborted, cycle: tuple[CycleMember, ...]) -> None:
-        """Roll back because a called service has chosen this transaction as a deadlock's victim."""
-        self._deadlock = error
-        self.doom(error)
-        reason = "a called service aborted it to end a cycle"
-        self._driver.note_abort(AbortCause.DEADLOCK, reason, cycle=cycle)
-        self._abort(DEBUG, reason, retryable=error.retryable)
-
     def _start_diagnosis(self) -> asyncio.Task[None]:
         """Start a short task that stores the waits at the deadline in `_diagnosed_waits`."""
         if self._diagnosis_task is None:
@@ -594,13 +513,13 @@ class GlobalTransaction:
             self._slot.busy(now)  # keep the slot from being suspended during completion
         try:
             # Checked first, because cancelling a victim's body also sets `_is_expired`.
-            if self._deadlock is not None and (
+            if self._deadlock.error is not None and (
                 self._is_expired or isinstance(error, Exception | None)
             ):
-                await self._roll_back("deadlock", self._deadlock)
-                if error is self._deadlock:
+                await self._roll_back("deadlock", self._deadlock.error)
+                if error is self._deadlock.error:
                     raise error
-                raise self._deadlock from error
+                raise self._deadlock.error from error
             # Report the timeout however the body handled its cancellation. Ctrl-C still propagates.
             if now >= self.deadline and isinstance(error, Exception | None):
                 self._is_expired = True
@@ -636,7 +555,7 @@ class GlobalTransaction:
             if self._driver.debug_logger is not None:
                 self._driver.debug_logger.caller_result(error)
         finally:
-            self._engine.deadlocks.forget(self)
+            self._engine.deadlocks.forget(self._deadlock)
             if self._slot is not None:
                 self._slot.idle()
                 if self._owns_slot:
@@ -720,7 +639,7 @@ class GlobalTransaction:
 
     async def _attribute_error(self, error: BaseException) -> None:
         """Mark the error if a participant's outage caused it. Call this before the rollback."""
-        if self._deadlock is not None or not isinstance(error, Exception):
+        if self._deadlock.error is not None or not isinstance(error, Exception):
             return
         mark_effect_of_abort(error, self._abort_cause)
         if self._abort_cause is None and self._callee_outage_status is not None:
@@ -778,7 +697,7 @@ class GlobalTransaction:
         """Publish the id, and return the error for a thread that can wait no longer."""
         self.loop.call_soon_threadsafe(self._publish_id)  # `id` would wait for the blocked loop
         core = self._driver.core
-        recorded = not core.private or core.phase in _BEFORE_PROPOSAL
+        recorded = not core.private or core.phase in BEFORE_PROPOSAL
         return OutcomeUnknown(reason, transaction_id=core.id, recorded=recorded)
 
     def _note_outcome(self, error: BaseException) -> None:
@@ -813,8 +732,8 @@ class GlobalTransaction:
             return
         cause = self._timeout_message if core.reason == self._deadline_message else core.reason
         if core.outcome is Outcome.ABORTED:
-            if self._deadlock is not None:
-                raise self._deadlock
+            if self._deadlock.error is not None:
+                raise self._deadlock.error
             reason = cause or "an abort was recorded first, by recovery or on request"
             raise TransactionAborted(reason, transaction_id=core.id, retryable=core.retryable)
         recorded = core.phase is not Phase.ONE_PHASE

@@ -450,7 +450,7 @@ class Consumer:
         if not (cursor.failures and cursor.first_started):
             cursor.first_started = time.time()
         async with self._coordinator.transaction(timeout=self._timeout) as transaction:
-            transaction._started = cursor.first_started
+            transaction._deadlock.started = cursor.first_started
             if work is not None:
                 await work(transaction)
             await self._kafka.send_offsets({cursor.partition: position.encode()}, cursor.membership)

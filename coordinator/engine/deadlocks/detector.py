@@ -13,24 +13,25 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from ...description import CycleMember, label_transaction, shorten_message
-from ...errors import PayloadCodecError, TransactionAborted
+from ...errors import PayloadCodecError
 from ...members.base import Membership
-from ...model import TransactionId
 from ...participant import BranchActivity, CallReporter, LockWaitReporter, Participant
 from ...runtime.log_setup import describe_error_type, emit
 from ...runtime.payloads import Payloads
 from ...runtime.scheduling import run_background_job
 from ..branch_sessions import MAX_PUBLISHED_SESSIONS
 from ..driver import TransactionDriver
+from .candidate import AbortableTransaction, DeadlockCandidate
 from .wait_graph import Deadlock, Wait, Waiter, WaitReport, find_deadlocks
 
 logger = logging.getLogger("syncpoint.engine")
@@ -58,26 +59,7 @@ MAX_STATEMENT_CHARACTERS = 200
 _MEMBERS = "the other members"
 
 
-class WatchedTransaction(Protocol):
-    """The detector's view of a `GlobalTransaction`, a public class of the layer above."""
-
-    _driver: TransactionDriver
-    _deadlock: TransactionAborted | None
-
-    @property
-    def _awaiting_outer(self) -> WatchedTransaction | None: ...
-
-    @property
-    def _has_one_session(self) -> bool: ...
-
-    def _build_waiter(self, sessions: Sequence[str], outers: Sequence[TransactionId]) -> Waiter: ...
-
-    def _abort_as_victim(
-        self, cycle: tuple[CycleMember, ...], *, is_self_blocking: bool
-    ) -> None: ...
-
-
-_Activity = tuple[WatchedTransaction, str, BranchActivity]
+_Activity = tuple[DeadlockCandidate, str, BranchActivity]
 """A branch or call of a transaction, with its participant's name."""
 
 
@@ -98,14 +80,14 @@ class DeadlockDetector:
         self._now = asyncio.get_running_loop().time
         self._reporters: dict[str, LockWaitReporter] = {}
         self._callers: dict[str, CallReporter] = {}
-        self._open: dict[WatchedTransaction, None] = {}
+        self._open: dict[DeadlockCandidate, None] = {}
         self._has_open = asyncio.Event()
         self._running_since: dict[_Activity, float] = {}
         self._waits_seen: set[tuple[str, int | None, str]] = set()
         self._cycles_since: dict[Hashable, float] = {}
         self._checked_at = self._aborted_at = 0.0
         self._survivors: set[_Activity] = set()
-        self._have_waited: set[WatchedTransaction] = set()
+        self._have_waited: set[DeadlockCandidate] = set()
         self._paused_until: dict[str, float] = {}
         self._published: WaitReport | None = WaitReport()
         """None if a publication may or may not have been stored."""
@@ -117,22 +99,30 @@ class DeadlockDetector:
         if self._delay and isinstance(participant, CallReporter):
             self._callers[participant.name] = participant
 
-    def watch(self, transaction: WatchedTransaction) -> None:
+    def watch(
+        self,
+        transaction: AbortableTransaction,
+        driver: TransactionDriver,
+        outer: DeadlockCandidate | None,
+    ) -> DeadlockCandidate:
         """Watch a transaction until `forget` or its deadline."""
+        candidate = DeadlockCandidate(transaction, driver, outer, time.time())
         if self._reporters or self._callers:
-            self._open[transaction] = None
+            self._open[candidate] = None
             self._has_open.set()
+        return candidate
 
-    def forget(self, transaction: WatchedTransaction) -> None:
+    def forget(self, candidate: DeadlockCandidate) -> None:
         """Stop watching a transaction."""
-        self._open.pop(transaction, None)
-        self._have_waited.discard(transaction)
+        candidate.transaction = None
+        self._open.pop(candidate, None)
+        self._have_waited.discard(candidate)
 
     def list_activity(self, started_by: float) -> dict[object, list[tuple[str, str, bool]]]:
         """Return `InFlightTransaction.activity` by driver, for the oldest transactions."""
-        old = [each for each in self._open if each._driver.started_at <= started_by]
+        old = [each for each in self._open if each.driver.started_at <= started_by]
         return {
-            each._driver: [(name, it.session, it.is_call) for _, name, it in self._describe(each)]
+            each.driver: [(name, it.session, it.is_call) for _, name, it in self._describe(each)]
             for each in old[: MAX_PUBLISHED_SESSIONS // 2]
         }
 
@@ -178,21 +168,21 @@ class DeadlockDetector:
         self._paused_until.pop(source, None)
         return result
 
-    def _describe(self, *transactions: WatchedTransaction) -> Iterator[_Activity]:
-        for transaction in transactions:
-            for enlisted in transaction._driver.core.enlistments:
+    def _describe(self, *candidates: DeadlockCandidate) -> Iterator[_Activity]:
+        for candidate in candidates:
+            for enlisted in candidate.driver.core.enlistments:
                 name = enlisted.branch.participant
                 reporter = self._reporters.get(name)
                 if reporter and (activity := reporter.describe_branch(enlisted.branch.xid)):
-                    yield transaction, name, activity
+                    yield candidate, name, activity
             for name, caller in self._callers.items():
-                for activity in caller._describe_calls(transaction):
-                    yield transaction, name, activity
+                for activity in caller._describe_calls(candidate.transaction):
+                    yield candidate, name, activity
 
     async def _check(self) -> float:
         """Look for deadlocks if a statement has lasted. Return the seconds until the next check."""
         now = self._now()
-        self._open = {each: None for each in self._open if each._driver.deadline > now}
+        self._open = {each: None for each in self._open if each.driver.deadline > now}
         self._running_since = {
             activity: self._running_since.get(activity, now)
             for activity in self._describe(*self._open)
@@ -235,7 +225,7 @@ class DeadlockDetector:
 
     async def _build_report(
         self, lasting: Sequence[_Activity]
-    ) -> tuple[WaitReport, dict[Waiter, WatchedTransaction], bool]:
+    ) -> tuple[WaitReport, dict[Waiter, DeadlockCandidate], bool]:
         """Return the report, its transactions, and whether other members need to see it."""
         asked: dict[str, list[str]] = {}
         for _, name, activity in lasting:
@@ -244,37 +234,37 @@ class DeadlockDetector:
         results = await asyncio.gather(*(self._read_waits(*each) for each in asked.items()))
         waits = {wait.session: wait for result in results for wait in result}
         repeated = self._note_waits(waits)
-        callers = {transaction for transaction, _, activity in lasting if activity.is_call}
+        callers = {candidate for candidate, _, activity in lasting if activity.is_call}
         blocked = {each for each, _, activity in self._running_since if activity.session in waits}
-        if not (repeated or callers) and all(each._has_one_session for each in blocked):
+        if not (repeated or callers) and all(each.has_one_session for each in blocked):
             # As in a moving queue: nothing is published yet, and a server sees any local cycle.
             self._have_waited |= blocked
             return WaitReport(), {}, False
-        sessions: dict[WatchedTransaction, list[str]] = {}
-        waiting: dict[WatchedTransaction, None] = {}
-        for transaction in self._open:
-            own = sessions[transaction] = []
-            for key in self._describe(transaction):
+        sessions: dict[DeadlockCandidate, list[str]] = {}
+        waiting: dict[DeadlockCandidate, None] = {}
+        for candidate in self._open:
+            own = sessions[candidate] = []
+            for key in self._describe(candidate):
                 _, name, activity = key
                 if activity.session:
                     own.append(activity.session)
                 wait = waits.pop(activity.session, None)
                 # A statement that began during the query may belong to another transaction.
-                if wait and key in self._running_since and transaction._deadlock is None:
+                if wait and key in self._running_since and candidate.error is None:
                     statement = activity.statement or wait.statement
                     token = f"{activity.number} {wait.token}"
                     waits[wait.session] = replace(
                         wait, participant=name, statement=statement, token=token
                     )
-                    waiting[transaction] = None
+                    waiting[candidate] = None
             # A victim stays listed without its waits, so that its sessions do not look unclaimed.
-            if transaction in callers or transaction._deadlock is not None:
-                waiting[transaction] = None
+            if candidate in callers or candidate.error is not None:
+                waiting[candidate] = None
         parts = {}
-        for transaction in waiting:
-            for each in self._list_chain(transaction):
-                outers = [outer._driver.core.id for outer in self._list_chain(each)[1:]]
-                parts[each._build_waiter(sessions[each], outers)] = each
+        for candidate in waiting:
+            for each in self._list_chain(candidate):
+                outers = [outer.driver.core.id for outer in self._list_chain(each)[1:]]
+                parts[each.build_waiter(sessions[each], outers)] = each
         local = {session for own in sessions.values() for session in own}
         has_callee = any(waiter.is_callee for waiter in parts)
         leaves_process = bool(callers) or any(
@@ -291,10 +281,10 @@ class DeadlockDetector:
         self._waits_seen = {(name, numbers.get(name), wait.token) for name, wait in waits.items()}
         return {session for session, _, _ in self._waits_seen & earlier}
 
-    def _list_chain(self, transaction: WatchedTransaction) -> list[WatchedTransaction]:
+    def _list_chain(self, candidate: DeadlockCandidate) -> list[DeadlockCandidate]:
         """Return a transaction and those that it suspends, innermost first."""
-        chain = [transaction]
-        while (outer := chain[-1]._awaiting_outer) is not None and outer in self._open:
+        chain = [candidate]
+        while (outer := chain[-1].awaiting_outer) is not None and outer in self._open:
             chain.append(outer)
         return chain
 
@@ -329,7 +319,7 @@ class DeadlockDetector:
         return report
 
     def _abort_victims(
-        self, deadlocks: Sequence[Deadlock], parts: Mapping[Waiter, WatchedTransaction]
+        self, deadlocks: Sequence[Deadlock], parts: Mapping[Waiter, DeadlockCandidate]
     ) -> float:
         """Abort the local victims of confirmed cycles. Return the seconds until the next check."""
         now = self._now()
@@ -356,7 +346,7 @@ class DeadlockDetector:
                 pause = min(pause, seconds)
             elif victim in self._open:
                 cycle = _describe_cycle(deadlock)
-                victim._abort_as_victim(cycle, is_self_blocking=deadlock.is_self_blocking)
+                victim.abort(cycle, is_self_blocking=deadlock.is_self_blocking)
                 self._aborted_at = now
                 self._survivors.update(key for key in self._running_since if key[0] in members[1:])
         return min(pause, LOCAL_CONFIRM_SECONDS) if self._survivors else pause
@@ -375,30 +365,4 @@ def _describe_cycle(deadlock: Deadlock) -> tuple[CycleMember, ...]:
             edge.node if edge.waiter else "",
         )
         for edge in deadlock.edges
-    )
-
-
-def explain_cycle(cycle: Sequence[CycleMember], *, is_self_blocking: bool) -> str:
-    """Return the message for the caller of a victim."""
-    waits = "; ".join(
-        f"{member.function or 'a session outside Syncpoint'} waits "
-        + (f"in {member.participant}" if member.participant else "for its requires_new call")
-        + (member.statement and f" at `{member.statement}`")
-        for member in cycle
-    )
-    if is_self_blocking:
-        return (
-            f"the transaction blocks itself: {waits}. The lock belongs to the transaction that "
-            "requires_new has suspended, or to another call or connection of the same transaction, "
-            "so a retry cannot succeed. Change these rows through one connection or one call"
-        )
-    if len(cycle) == 1:
-        return (
-            f"deadlock detected, and this transaction was aborted to end it: {waits}. The lock may "
-            "belong to a call whose response was lost, and which the client or a proxy has "
-            "repeated. Retry with `attempts`"
-        )
-    return (
-        f"deadlock detected, and this transaction was aborted to end it: {waits}. Each waits for "
-        "the next, and the last for the first. Retry with `attempts`, or lock rows in one order"
     )
