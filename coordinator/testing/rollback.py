@@ -65,7 +65,8 @@ class JoinedKeys:
         if key is None:
             return
         transaction = self._transaction
-        attachment, transaction._attachment = transaction._attachment, b""
+        attachment = transaction._attachment
+        transaction._set_attachment(b"")
         if error is None:
             suffix = b"" if fingerprint is None else encode_fingerprint(fingerprint)
             self._committed[key] = attachment + suffix

@@ -31,6 +31,7 @@ from ..protocol import TransactionStateMachine
 from ..runtime import asyncio_compat
 from ..runtime.scheduling import get_deadline_timer
 from ..sanitize import get_error_message
+from .context import claim_tasks
 from .retries import is_retryable
 from .transaction import GRACE_SECONDS, GlobalTransaction
 
@@ -213,6 +214,19 @@ class CalleeTransaction(GlobalTransaction):
         await self._attribute_error(error)
         return is_retryable(error)
 
+    async def _end_call(
+        self, error: BaseException | None, *, is_error_response: bool
+    ) -> CalleeVotes:
+        """Vote. If the call has failed, its remaining tasks are treated as after an abort."""
+        if error is not None or is_error_response:
+            self._has_failed = True
+        votes = await self.vote(error)
+        if votes.refusal:
+            self._has_failed = True
+        if self._has_failed:
+            claim_tasks(self)
+        return votes
+
     async def vote(self, error: BaseException | None) -> CalleeVotes:
         """Finish the call: prepare and return the votes, or roll back if there is an error.
 
@@ -281,6 +295,16 @@ class CalleeTransaction(GlobalTransaction):
         has_ended = _has_ended
         refuse_unless_of = _check_api_kind
         start_saga = _start_saga
+
+
+def note_call(transaction: GlobalTransaction) -> None:
+    """Record that the transaction calls a service, and so may have work in another process."""
+    transaction._has_called = True
+
+
+def note_response(transaction: GlobalTransaction, status: int, *, is_outage: bool) -> None:
+    """Record whether the latest call failed for a temporary reason, before it began any work."""
+    transaction._callee_outage_status = status if is_outage else None
 
 
 def enlist_votes(

@@ -289,6 +289,13 @@ class GlobalTransaction:
         """Record data with the commit, for as long as the key is kept. Replaces earlier data."""
         self._attachment = attachment
 
+    def _bind_to_step(
+        self, shortened_by: float, take_slot: Callable[[], ConcurrencySlot | None] | None = None
+    ) -> None:
+        """Note how far a saga's step has advanced the deadline, and use its reserved slot."""
+        self._shortened_by = shortened_by
+        self._take_reserved_slot = take_slot
+
     def _carry(self, entry: CarriedEntry) -> None:
         """Commit if and only if this entry is written too. The transaction must have a claim."""
         self._driver.entry = entry

@@ -44,7 +44,7 @@ from syncpoint.coordinator.runtime.log_setup import emit, get_sqlstate, log_tran
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.runtime.temporary_errors import walk_causes
 from syncpoint.coordinator.transaction import tasks
-from syncpoint.coordinator.transaction.context import claim_tasks, current
+from syncpoint.coordinator.transaction.context import current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction, CalleeVotes
 
 from .messages import (
@@ -166,7 +166,7 @@ class CallHandler:
         transaction = CalleeTransaction(
             engine, transaction_id, seconds, blocking=blocking, headers=headers
         )
-        transaction._shortened_by = call.shortened_by
+        transaction._bind_to_step(call.shortened_by)
         self._running[call.call] = transaction_id, transaction
         return transaction, call.call
 
@@ -196,16 +196,10 @@ class CallHandler:
             retryable = unknown is None and (bool(hint) or await transaction.is_retryable(error))
             reason = str(error) or type(error).__name__
             error = TransactionAborted(reason + hint, retryable=retryable or is_temporary)
-        if error is not None or status >= 400:
-            transaction._has_failed = True
         try:
-            votes = await transaction.vote(error)
+            votes = await transaction._end_call(error, is_error_response=status >= 400)
         finally:
             del self._running[call]
-        if votes.refusal:
-            transaction._has_failed = True
-        if transaction._has_failed:
-            claim_tasks(transaction)
         if is_temporary and not votes.refusal:
             votes = msgspec.structs.replace(votes, retryable=True)
         for branch, service in transaction.remote_branches.items():

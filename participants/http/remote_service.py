@@ -28,7 +28,13 @@ from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, Tra
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.coordinator.participant import BranchActivity
 from syncpoint.coordinator.runtime.temporary_errors import FaultKind, record_fault
-from syncpoint.coordinator.transaction.remote import adopt_deadlock, enlist_votes, get_decision_log
+from syncpoint.coordinator.transaction.remote import (
+    adopt_deadlock,
+    enlist_votes,
+    get_decision_log,
+    note_call,
+    note_response,
+)
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .messages import (
@@ -109,7 +115,7 @@ class RemoteService:
         If an earlier response was lost, first have the service roll back that call, which may hold
         row locks that this one needs.
         """
-        transaction._has_called = True
+        note_call(transaction)
         if self._lost_calls:
             abandoned = tuple(self._lost_calls)
             with suppress(TransactionError):  # the call itself will show if the service is up
@@ -209,7 +215,7 @@ class RemoteService:
                 transaction._hooks.unknown_outcomes[call.call] = unknown
                 raise unknown
             return
-        transaction._callee_outage_status = status if votes.retryable else None
+        note_response(transaction, status, is_outage=votes.retryable)
         branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
             enlist_votes(transaction, branches, self)

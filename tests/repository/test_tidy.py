@@ -196,6 +196,28 @@ def test_sibling_directories_have_no_import_cycles() -> None:
     TopologicalSorter(graph).prepare()
 
 
+def _find_private_stores(path: Path, owners: tuple[str, ...]) -> set[str]:
+    """Return the private attributes that a file assigns on objects with one of these names."""
+    return {
+        node.attr
+        for node in ast.walk(parse_file(path))
+        if isinstance(node, ast.Attribute)
+        and isinstance(node.ctx, ast.Store)
+        and node.attr.startswith("_")
+        and ast.unparse(node.value).endswith(owners)
+    }
+
+
+def test_private_fields_of_a_transaction_are_assigned_only_in_its_package() -> None:
+    writers = {
+        relative_path(path.parent)
+        for path in python_files(*PACKAGES)
+        # `_state` belongs to asyncpg's transactions.
+        if _find_private_stores(path, ("transaction", "txn", "outer")) - {"_state"}
+    }
+    assert writers == {"coordinator/transaction"}
+
+
 def test_markdown_has_a_title() -> None:
     untitled = [
         relative_path(path)

@@ -495,8 +495,7 @@ class StepExecutor:
         if body.worker is None:
             async with operation.attempt(attempt, timeout=timeout) as transaction:
                 context.timeout.transaction = transaction
-                transaction._take_reserved_slot = context.take_slot
-                transaction._shortened_by = max_timeout - timeout
+                transaction._bind_to_step(max_timeout - timeout, context.take_slot)
                 result = await body.run()
                 await guard_writer.protect(result)  # before the commit stores the result
                 if guard_writer.held is not None:
@@ -507,8 +506,7 @@ class StepExecutor:
         def in_transaction() -> bytes:
             with operation.attempt_blocking(attempt, timeout=timeout) as transaction:
                 context.timeout.transaction = transaction
-                transaction._take_reserved_slot = context.take_slot
-                transaction._shortened_by = max_timeout - timeout
+                transaction._bind_to_step(max_timeout - timeout, context.take_slot)
                 result = body.call()
                 guard_writer.protect_blocking(result)
                 transaction._set_attachment(result)
