@@ -111,8 +111,8 @@ from .evictable_function import EvictableFunction
 from .park_logging import log_parked
 from .stats import SagaRecorder
 from .steps.executor import StepUnavailable
+from .steps.held_entry import HeldEntry
 from .steps.older_readers import OldReaderGuardWriter
-from .steps.step_context import HeldEntry
 from .steps.step_keys import StepKeys
 
 if TYPE_CHECKING:

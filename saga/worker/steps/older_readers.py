@@ -16,7 +16,7 @@ from ...core.events import OldReaderGuardNeeded
 from ...core.protocol import SagaStateMachine
 
 if TYPE_CHECKING:
-    from .step_context import HeldEntry
+    from .held_entry import HeldEntry
 
 
 class OldReaderGuardWriter:

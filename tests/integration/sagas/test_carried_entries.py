@@ -23,7 +23,7 @@ from syncpoint.saga.core import interventions
 from syncpoint.saga.core.model import OperationKind, StepStarted
 from syncpoint.saga.journal.store import intervene, read_entries
 from syncpoint.saga.worker.driver import SagaDriver
-from syncpoint.saga.worker.steps import step_context
+from syncpoint.saga.worker.steps import held_entry
 from syncpoint.saga.worker.steps.transactional import TransactionalOperation
 from tests.support.marks import long
 from tests.support.round_trips import RoundTripCounter, count_calls
@@ -82,9 +82,7 @@ class ThreeStepService:
         return sorted(number for (number,) in query(self.url, "SELECT * FROM effect"))
 
     async def count_starts(self):
-        entries = await read_entries(
-            self.sagas._runtime.engine().journal, step_context.current_run()
-        )
+        entries = await read_entries(self.sagas._runtime.engine().journal, held_entry.current_run())
         return sum(isinstance(event, StepStarted) for entry in entries for event in entry.events)
 
     async def cancel_elsewhere(self):
@@ -96,7 +94,7 @@ class ThreeStepService:
 @pytest.fixture(autouse=True)
 def prepare(database, monkeypatch):
     query(database, "CREATE TABLE effect (number int)")
-    monkeypatch.setattr(step_context, "HOLD_SECONDS", 10 * PATIENCE)
+    monkeypatch.setattr(held_entry, "HOLD_SECONDS", 10 * PATIENCE)
     yield
     failpoint.install(None)
 
@@ -156,7 +154,7 @@ async def test_pivot_and_step_that_depends_on_the_time_wait_for_their_entry(data
 
 
 async def test_slow_step_appears_in_the_journal(database, monkeypatch):
-    monkeypatch.setattr(step_context, "HOLD_SECONDS", 0)
+    monkeypatch.setattr(held_entry, "HOLD_SECONDS", 0)
     shop = ThreeStepService(database)
 
     async def has_appeared():
@@ -180,7 +178,7 @@ async def test_step_cannot_commit_after_a_cancellation_took_its_entry(
             await (await ledger.connection()).execute(DEPOSIT)
         await shop.cancel_elsewhere()
         if path == "owner is told":
-            await shop.sagas._runtime.engine().drivers[step_context.current_run()].poll_journal()
+            await shop.sagas._runtime.engine().drivers[held_entry.current_run()].poll_journal()
 
     shop.during[2] = cancel
     async with shop.coordinator:
@@ -318,7 +316,7 @@ async def test_drain_waits_for_the_end_of_a_step_that_carried_its_entry(database
         return driver.machine.is_written
 
     async def begin_drain():
-        driver = shop.sagas._runtime.engine().drivers[step_context.current_run()]
+        driver = shop.sagas._runtime.engine().drivers[held_entry.current_run()]
         drained.append(asyncio.create_task(drain(driver), context=Context()))
 
     shop.during[3] = begin_drain
