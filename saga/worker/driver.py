@@ -52,14 +52,12 @@ from ..core.events import (
     ActivationFailed,
     AppendEntry,
     BeginCall,
-    CallAdmitted,
     CallCompleted,
     CallDeferred,
     CallStep,
     CallWaiting,
     CancelOperation,
     CheckMark,
-    ChildReported,
     EndBackoff,
     EntryRecorded,
     FenceStep,
@@ -111,7 +109,7 @@ from .evictable_function import EvictableFunction
 from .park_logging import log_parked
 from .stats import SagaRecorder
 from .steps.executor import StepUnavailable
-from .steps.held_entry import HeldEntry
+from .steps.held_entry import HeldEntry, choose_early_call
 from .steps.older_readers import OldReaderGuardWriter
 from .steps.step_keys import StepKeys
 
@@ -163,6 +161,7 @@ class SagaDriver:
         self._guard_writer = OldReaderGuardWriter(
             self.machine, self.post, host.engine.settings.timeout
         )
+        self._held: HeldEntry | None = None
         self._start = start
         self._children: ChildSupervisor | None = None
         self._stats = SagaRecorder(host.engine.stats.sagas, saga.name, self.token, started_ms)
@@ -273,7 +272,7 @@ class SagaDriver:
     @property
     def has_early_call(self) -> bool:
         """True if a call runs before its start is written; see `HeldEntry`."""
-        return self._guard_writer.held is not None
+        return self._held is not None
 
     def is_leaving(self) -> bool:
         """Return whether the saga's remaining calls are left to its next owner."""
@@ -377,8 +376,8 @@ class SagaDriver:
             task.cancel()
         for timer in self._timers.values():
             timer.cancel()
-        if self._guard_writer.held is not None:
-            self._guard_writer.held.close()
+        if self._held is not None:
+            self._held.close()
         if self._function is not None:
             self._function.drop()
         if self._started is not None and not self._started.done():
@@ -426,37 +425,14 @@ class SagaDriver:
                     logging.WARNING, "deferred", self.saga_id, self.run, message, function=name
                 )
         self._events.append(event)
-        if self._guard_writer.held is not None:
-            self._settle_held(self._guard_writer.held, event)
+        if self._held and self._held.settle(self._events, self._calls, self._cancel_held_call):
+            self._held = None
         # Inputs are processed one at a time; a run in progress or a retry takes this one later.
         if not (self._is_posting or ACTIVATION_RETRY in self._timers):
             self._process_events()
 
-    def _settle_held(self, held: HeldEntry, event: SagaInput) -> None:
-        """Handle a queued input. None is processed until the held entry is written or lost."""
-        step = held.call.started.step
-        is_answer = isinstance(event, EntryRecorded) and event.number == held.entry.number
-        if is_answer or isinstance(event, JournalPurged):
-            self._events.rotate()  # to the front
-            held.close()
-            if isinstance(event, EntryRecorded) and event.entry.token == self.token:
-                self._guard_writer.held = None
-                self.machine.adopt_call(held.call)
-                held.written.set()
-            elif not held.is_lost:
-                held.is_lost = True
-                if step in self._calls:
-                    self._cancel_call(*self._calls[step], force=False)
-        else:
-            held.release(has_call_ended=step not in self._calls)
-        if held.is_lost and step not in self._calls:  # the state machine never learns of the call
-            self._guard_writer.held = None
-            self._events = deque(
-                queued
-                for queued in self._events
-                if not isinstance(queued, CallCompleted | CallDeferred | CallWaiting | CallAdmitted)
-                and not (isinstance(queued, ChildReported) and queued.record.step == step)
-            )
+    def _cancel_held_call(self, step: StepId) -> None:
+        self._cancel_call(*self._calls[step], force=False)
 
     def _report_parks(self, entry: JournalEntry) -> None:
         """Log the parks in an entry that this driver wrote, so not again after a takeover."""
@@ -511,7 +487,7 @@ class SagaDriver:
             if deferred is not None:
                 self._activate(deferred)
             while self._events and not self.is_stopped and ACTIVATION_RETRY not in self._timers:
-                if self._guard_writer.held is not None:
+                if self._held is not None:
                     break
                 for action in self.machine.step(self._events.popleft()):
                     self._perform(action)
@@ -685,30 +661,25 @@ class SagaDriver:
             proposed = self._build_entry(action)
         except LogUnavailable:
             return False
-        if not self._hold(action, proposed):
-            self._send_entry(action, proposed)
+        function = self._function
+        # A successor would see another time, and might give the step another key.
+        if not (self._is_draining or self._events or function is None or function.has_read_clock):
+            call = choose_early_call(self._host, self.machine, proposed[0], self._committed)
+            if call is not None:
+                self._call_early(call, action, proposed)
+                return True
+        self._send_entry(action, proposed)
         return True
 
-    def _hold(self, action: AppendEntry, proposed: tuple[JournalEntry, bytes]) -> bool:
-        """Call the step that an entry starts and leave the entry to its commit, if possible."""
-        host = self._host
-        function = self._function
-        if host.engine.payloads.codec is not None or host.engine.log.home is None:
-            return False  # needs a `ColocatedLog`, without a payload codec
-        # A successor would see another time, and might give the step another key.
-        if self._is_draining or self._events or function is None or function.has_read_clock:
-            return False
-        call = self.machine.find_early_call(proposed[0], self._committed)
-        if call is None or not host.executor.is_coroutine(call):
-            return False
+    def _call_early(
+        self, call: CallStep, action: AppendEntry, proposed: tuple[JournalEntry, bytes]
+    ) -> None:
+        """Call the step that an entry starts, and leave the entry to its commit."""
         self._committed = None  # one try, or a stream of events would keep rolling the step back
         entry = CarriedEntry(self.run, action.number, proposed[1])
         append = partial(self._send_entry, action, proposed)
-        self._guard_writer.held = HeldEntry(
-            call, entry, EntryRecorded(action.number, proposed[0]), append
-        )
+        self._held = HeldEntry(self.machine, call, entry, proposed[0], append)
         self._perform(call)
-        return True
 
     def _send_entry(self, action: AppendEntry, proposed: tuple[JournalEntry, bytes]) -> None:
         write = self._write_entry(action, proposed[1])
@@ -822,7 +793,9 @@ class SagaDriver:
         try:
             self._enter_context(call)
             with self._trace.child("step", step=call.started.name, operation=call.operation):
-                completion = await self._host.executor.call(self.run, admission, self._guard_writer)
+                completion = await self._host.executor.call(
+                    self.run, admission, self._guard_writer, self._held
+                )
         except StepUnavailable as error:
             self.drop(str(error))
             return
@@ -846,7 +819,7 @@ class SagaDriver:
         if completion.participants is not None:
             self._failing[step] = completion.participants
         if isinstance(completion, CallCompleted):
-            held = self._guard_writer.held
+            held = self._held
             # An application that shuts down may already have closed what the call needs.
             if self._is_draining or (held is not None and held.is_awaited):
                 completion = replace(completion, counts=False)

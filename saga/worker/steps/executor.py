@@ -76,6 +76,7 @@ from ..concurrency.limits import StepLimiter, derive_key
 from ..concurrency.thread_pool import StepThread
 from ..ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
 from .failure_rules import FailedAttempt, classify_failure, has_attempt_limit
+from .held_entry import HeldEntry
 from .older_readers import OldReaderGuardWriter
 from .stalls import MonitoredCall, StallMonitor
 from .step_context import NULL_RESULT, AttemptTimeout, NeverAwaited, StepContext
@@ -133,7 +134,11 @@ class StepExecutor:
         """The calls that have begun and not ended, except those that wait for a child or a lock."""
 
     async def call(
-        self, run: RunId, admission: Admission, guard_writer: OldReaderGuardWriter
+        self,
+        run: RunId,
+        admission: Admission,
+        guard_writer: OldReaderGuardWriter,
+        held_entry: HeldEntry | None,
     ) -> CallCompleted | CallDeferred:
         """Run one attempt once it is admitted.
 
@@ -158,7 +163,10 @@ class StepExecutor:
             await admission.acquire(backoff, limit, key, needs_thread=needs_thread)
             if not step.name.startswith((CHILD_STEP_PREFIX, LOCK_STEP)):
                 self.running.add(admission)
-            return await self._attempt(run, admission, step, guard_writer, refusal)
+            context = self._create_attempt_context(run, admission, step)
+            context.guard_writer = guard_writer
+            context.held_entry = held_entry
+            return await self._attempt(run, admission, step, context, refusal)
         finally:
             self.running.discard(admission)
             admission.release()
@@ -201,17 +209,12 @@ class StepExecutor:
         return MarkValidated(mark.step, mark.number, result)
 
     def _create_attempt_context(
-        self,
-        run: RunId,
-        admission: Admission,
-        step: StepFunction[..., Any, Any],
-        guard_writer: OldReaderGuardWriter,
+        self, run: RunId, admission: Admission, step: StepFunction[..., Any, Any]
     ) -> StepContext:
         call = admission.call
         context = _create_context(run, call, step, AttemptTimeout(self._get_timeout(call, step)))
         context.coordinator = self._coordinator
         context.worker = admission.thread
-        context.guard_writer = guard_writer
         context.clock = self.clock
         context.saga_id = self._host.get_saga_id(run)
         context.attempt = call.failures + 1
@@ -225,13 +228,12 @@ class StepExecutor:
         run: RunId,
         admission: Admission,
         step: StepFunction[..., Any, Any],
-        guard_writer: OldReaderGuardWriter,
+        context: StepContext,
         refusal: ConfigurationError | None,
     ) -> CallCompleted | CallDeferred:
         call = admission.call
         worker = admission.thread
         completed = partial(CallCompleted, call.started.step, call.operation)
-        context = self._create_attempt_context(run, admission, step, guard_writer)
         used = {call.started.kind.resource} if call.started.kind.resource else set()
         used_participants.set(used)
         start = asyncio.get_running_loop().time()
@@ -498,8 +500,8 @@ class StepExecutor:
                 transaction._bind_to_step(max_timeout - timeout, context.take_slot)
                 result = await body.run()
                 await guard_writer.protect(result)  # before the commit stores the result
-                if guard_writer.held is not None:
-                    await guard_writer.held.protect(transaction)
+                if context.held_entry is not None:
+                    await context.held_entry.protect(transaction)
                 transaction._set_attachment(result)
             return result
 

@@ -3,12 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Container
+from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.model import CarriedEntry
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ...core.events import CallStep, EntryRecorded
+from ...core.events import (
+    CallAdmitted,
+    CallCompleted,
+    CallDeferred,
+    CallStep,
+    CallWaiting,
+    ChildReported,
+    EntryRecorded,
+    JournalPurged,
+    SagaInput,
+)
+from ...core.model import JournalEntry, StepId
+from ...core.protocol import SagaStateMachine
+
+if TYPE_CHECKING:
+    from ..engine import SagaEngine
 
 HOLD_SECONDS = 0.1
 """The longest that a running step keeps its start out of the journal, until it begins to commit."""
@@ -29,14 +46,16 @@ class HeldEntry:
 
     def __init__(
         self,
+        machine: SagaStateMachine,
         call: CallStep,
         entry: CarriedEntry,
-        recorded: EntryRecorded,
+        decoded: JournalEntry,
         append: Callable[[], None],
     ) -> None:
+        self._machine = machine
         self.call = call
         self.entry = entry
-        self.recorded = recorded
+        self.recorded = EntryRecorded(entry.number, decoded)
         self.is_carried = False
         self.is_awaited = False
         self.is_lost = False
@@ -64,3 +83,47 @@ class HeldEntry:
         else:
             self.is_awaited = True
             await self.written.wait()
+
+    def settle(
+        self, inputs: deque[SagaInput], running: Container[StepId], cancel: Callable[[StepId], None]
+    ) -> bool:
+        """Handle the newest of the driver's queued inputs, and return True if it may process them.
+
+        They wait until the entry is written, or it is lost and the step is no longer `running`.
+        """
+        event = inputs[-1]
+        step = self.call.started.step
+        is_answer = isinstance(event, EntryRecorded) and event.number == self.entry.number
+        if is_answer or isinstance(event, JournalPurged):
+            inputs.rotate()  # to the front
+            self.close()
+            if isinstance(event, EntryRecorded) and event.entry.token == self.recorded.entry.token:
+                self._machine.adopt_call(self.call)
+                self.written.set()
+            elif not self.is_lost:
+                self.is_lost = True
+                if step in running:
+                    cancel(step)
+        else:
+            self.release(has_call_ended=step not in running)
+        if self.is_lost and step not in running:  # the state machine never learns of the call
+            others = [
+                queued
+                for queued in inputs
+                if not isinstance(queued, CallCompleted | CallDeferred | CallWaiting | CallAdmitted)
+                and not (isinstance(queued, ChildReported) and queued.record.step == step)
+            ]
+            inputs.clear()
+            inputs.extend(others)
+            return True
+        return self.written.is_set()
+
+
+def choose_early_call(
+    host: SagaEngine, machine: SagaStateMachine, entry: JournalEntry, committed: StepId | None
+) -> CallStep | None:
+    """Return the call that `entry` starts, if that call's commit can write the entry."""
+    if host.engine.payloads.codec is not None or host.engine.log.home is None:
+        return None  # needs a `ColocatedLog`, without a payload codec
+    call = machine.find_early_call(entry, committed)
+    return call if call is not None and host.executor.is_coroutine(call) else None

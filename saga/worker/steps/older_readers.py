@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.runtime import asyncio_compat
@@ -14,9 +13,6 @@ from syncpoint.coordinator.values.stored import EXACT
 
 from ...core.events import OldReaderGuardNeeded
 from ...core.protocol import SagaStateMachine
-
-if TYPE_CHECKING:
-    from .held_entry import HeldEntry
 
 
 class OldReaderGuardWriter:
@@ -33,8 +29,6 @@ class OldReaderGuardWriter:
         post: Callable[[OldReaderGuardNeeded], None],
         timeout: float,
     ) -> None:
-        self.held: HeldEntry | None = None
-        """An entry that precedes the guard, and that a commit must wait for too."""
         self._core = machine
         self._post: Callable[[OldReaderGuardNeeded], None] | None = post
         self._timeout = timeout

@@ -32,6 +32,7 @@ from ...core.model import CHILD_STEP_PREFIX, OperationKind, StepId
 from ...serialization.values import RecordedValueCodec
 from ..clock import WorkerClock
 from ..concurrency.thread_pool import StepThread
+from .held_entry import HeldEntry
 from .older_readers import OldReaderGuardWriter
 
 if TYPE_CHECKING:
@@ -76,6 +77,7 @@ class StepContext:
         self.worker: StepThread | None = None
         """The thread of a synchronous function."""
         self.guard_writer: OldReaderGuardWriter | None = None
+        self.held_entry: HeldEntry | None = None
         self.has_returned = False
         self.has_entered_barrier = False
         self.missing_await = ""
