@@ -44,6 +44,10 @@ class TransactionHooks:
     """The transaction's id, for log records."""
     is_called = False
     """True in a called service."""
+    has_called = False
+    """True once the transaction has called a service."""
+    callee_outage_status: int | None = None
+    """The status of the latest call, if it failed for a temporary reason before any work."""
     has_session_commit = False
     """True once the body has called `commit()` for a write, under `auto_enlist`."""
     join_observer: JoinObserver | None = None

@@ -18,8 +18,7 @@ import msgspec
 
 from .. import tracing
 from ..description import CycleMember
-from ..engine.deadlocks.candidate import explain_cycle
-from ..engine.deadlocks.detector import REQUEST_TIMEOUT
+from ..engine.deadlocks.detector import REQUEST_TIMEOUT, explain_cycle
 from ..engine.driver import TransactionDriver
 from ..engine.names import NameKind
 from ..errors import ConfigurationError, TransactionAborted, TransactionError
@@ -214,16 +213,12 @@ class CalleeTransaction(GlobalTransaction):
         await self._attribute_error(error)
         return is_retryable(error)
 
-    async def _end_call(
-        self, error: BaseException | None, *, is_error_response: bool
-    ) -> CalleeVotes:
+    async def _end_call(self, error: BaseException | None, *, has_failed: bool) -> CalleeVotes:
         """Vote. If the call has failed, its remaining tasks are treated as after an abort."""
-        if error is not None or is_error_response:
-            self._has_failed = True
+        self._has_failed = has_failed
         votes = await self.vote(error)
-        if votes.refusal:
+        if has_failed or votes.refusal:
             self._has_failed = True
-        if self._has_failed:
             claim_tasks(self)
         return votes
 
@@ -295,16 +290,6 @@ class CalleeTransaction(GlobalTransaction):
         has_ended = _has_ended
         refuse_unless_of = _check_api_kind
         start_saga = _start_saga
-
-
-def note_call(transaction: GlobalTransaction) -> None:
-    """Record that the transaction calls a service, and so may have work in another process."""
-    transaction._has_called = True
-
-
-def note_response(transaction: GlobalTransaction, status: int, *, is_outage: bool) -> None:
-    """Record whether the latest call failed for a temporary reason, before it began any work."""
-    transaction._callee_outage_status = status if is_outage else None
 
 
 def enlist_votes(

@@ -93,11 +93,7 @@ class GlobalTransaction:
         outer: The enclosing transaction, if any.
     """
 
-    _callee_outage_status: int | None = None
-    """The status of the latest call, if it failed for a temporary reason before any work."""
     _is_callee = False
-    _has_called = False
-    """True once it has called a service."""
     _shortened_by = 0.0
     """Seconds by which a step's timeout has advanced the deadline; see `CallMessage`."""
     _locks: CommitLocks | None = None
@@ -161,8 +157,10 @@ class GlobalTransaction:
         """What the transaction was waiting for when its deadline passed."""
         self._hooks = TransactionHooks()
         self._hooks.transaction = driver.core.id
-        self._deadlock = engine.deadlocks.watch(self, driver, outer._deadlock if outer else None)
+        self._deadlock = engine.deadlocks.watch(self, driver)
         """The deadlock detector's record, which has an `error` if this is a victim."""
+        if outer is not None:
+            self._deadlock.outer = outer._deadlock
 
     @property
     def id(self) -> TransactionId:
@@ -215,7 +213,7 @@ class GlobalTransaction:
     @property
     def _has_work_elsewhere(self) -> bool:
         """True if it spans services, or if its commit would start a saga or deliver an event."""
-        return self._is_callee or self._has_called or bool(self._sagas)
+        return self._is_callee or self._hooks.has_called or bool(self._sagas)
 
     def _list_local_branches(self) -> list[tuple[Participant, Xid]]:
         driver = self._driver
@@ -520,13 +518,12 @@ class GlobalTransaction:
             self._slot.busy(now)  # keep the slot from being suspended during completion
         try:
             # Checked first, because cancelling a victim's body also sets `_is_expired`.
-            if self._deadlock.error is not None and (
-                self._is_expired or isinstance(error, Exception | None)
-            ):
-                await self._roll_back("deadlock", self._deadlock.error)
-                if error is self._deadlock.error:
+            deadlock = self._deadlock.error
+            if deadlock is not None and (self._is_expired or isinstance(error, Exception | None)):
+                await self._roll_back("deadlock", deadlock)
+                if error is deadlock:
                     raise error
-                raise self._deadlock.error from error
+                raise deadlock from error
             # Report the timeout however the body handled its cancellation. Ctrl-C still propagates.
             if now >= self.deadline and isinstance(error, Exception | None):
                 self._is_expired = True
@@ -649,8 +646,8 @@ class GlobalTransaction:
         if self._deadlock.error is not None or not isinstance(error, Exception):
             return
         mark_effect_of_abort(error, self._abort_cause)
-        if self._abort_cause is None and self._callee_outage_status is not None:
-            mark_failed_response(error, self._callee_outage_status)
+        if self._abort_cause is None and self._hooks.callee_outage_status is not None:
+            mark_failed_response(error, self._hooks.callee_outage_status)
         driver = self._driver
         names = {branch.participant for branch in driver.core.branches}
         self._engine.read_only.note_error(error, names)

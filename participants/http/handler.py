@@ -197,7 +197,9 @@ class CallHandler:
             reason = str(error) or type(error).__name__
             error = TransactionAborted(reason + hint, retryable=retryable or is_temporary)
         try:
-            votes = await transaction._end_call(error, is_error_response=status >= 400)
+            votes = await transaction._end_call(
+                error, has_failed=error is not None or status >= 400
+            )
         finally:
             del self._running[call]
         if is_temporary and not votes.refusal:

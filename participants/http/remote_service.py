@@ -28,13 +28,7 @@ from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, Tra
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.coordinator.participant import BranchActivity
 from syncpoint.coordinator.runtime.temporary_errors import FaultKind, record_fault
-from syncpoint.coordinator.transaction.remote import (
-    adopt_deadlock,
-    enlist_votes,
-    get_decision_log,
-    note_call,
-    note_response,
-)
+from syncpoint.coordinator.transaction.remote import adopt_deadlock, enlist_votes, get_decision_log
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .messages import (
@@ -115,7 +109,7 @@ class RemoteService:
         If an earlier response was lost, first have the service roll back that call, which may hold
         row locks that this one needs.
         """
-        note_call(transaction)
+        transaction._hooks.has_called = True
         if self._lost_calls:
             abandoned = tuple(self._lost_calls)
             with suppress(TransactionError):  # the call itself will show if the service is up
@@ -215,7 +209,7 @@ class RemoteService:
                 transaction._hooks.unknown_outcomes[call.call] = unknown
                 raise unknown
             return
-        note_response(transaction, status, is_outage=votes.retryable)
+        transaction._hooks.callee_outage_status = status if votes.retryable else None
         branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
             enlist_votes(transaction, branches, self)

@@ -425,14 +425,11 @@ class SagaDriver:
                     logging.WARNING, "deferred", self.saga_id, self.run, message, function=name
                 )
         self._events.append(event)
-        if self._held and self._held.settle(self._events, self._calls, self._cancel_held_call):
+        if self._held and self._held.settle(self._events, self._calls, self._cancel_call):
             self._held = None
         # Inputs are processed one at a time; a run in progress or a retry takes this one later.
         if not (self._is_posting or ACTIVATION_RETRY in self._timers):
             self._process_events()
-
-    def _cancel_held_call(self, step: StepId) -> None:
-        self._cancel_call(*self._calls[step], force=False)
 
     def _report_parks(self, entry: JournalEntry) -> None:
         """Log the parks in an entry that this driver wrote, so not again after a takeover."""
@@ -541,7 +538,7 @@ class SagaDriver:
                 if timer is not None:
                     timer.cancel()
                 elif key in self._calls:
-                    self._cancel_call(*self._calls[key], force=action.is_forced)
+                    self._cancel_call(key, force=action.is_forced)
             case StopChild(link):
                 self.children.stop(link)
             case ReportOutcome(done):
@@ -551,17 +548,16 @@ class SagaDriver:
             case ReleaseSaga(parked):
                 self.drop(PARKED_REASON if parked else "")
 
-    def _cancel_call(self, call: CallStep, task: asyncio.Task[None], *, force: bool) -> None:
+    def _cancel_call(self, step: StepId, *, force: bool = False) -> None:
+        call, task = self._calls[step]
         self._host.executor.stop(task, force=force)
         if getcoroutinestate(cast(Any, task.get_coro())) == CORO_CREATED:
             # The task will never run, so it cannot report its own cancellation.
-            del self._calls[call.started.step]
-            del self.admissions[call.started.step]
-            self._events.append(CallWaiting(call.started.step, call.operation))
+            del self._calls[step]
+            del self.admissions[step]
+            self._events.append(CallWaiting(step, call.operation))
             self._events.append(
-                CallCompleted(
-                    call.started.step, call.operation, StepAbandoned(), self._host.clock.now_ms()
-                )
+                CallCompleted(step, call.operation, StepAbandoned(), self._host.clock.now_ms())
             )
 
     def _activate(self, action: StartFunction | ResumeFunction) -> None:
