@@ -193,8 +193,8 @@ class Decide(msgspec.Struct, frozen=True, gc=False):
 class CommitWithDecision(msgspec.Struct, frozen=True, gc=False):
     """Commit a branch and record the decision in the same database transaction.
 
-    Sent only once. A lost response becomes an `AbortRequested`, because then only the log knows the
-    outcome.
+    Sent only once. After a lost response or a crash, abort is proposed. If the branch has
+    committed, the log returns that commit. Otherwise the abort's record prevents it.
     """
 
     branch: Branch
@@ -206,7 +206,10 @@ class CommitWithDecision(msgspec.Struct, frozen=True, gc=False):
 
 
 class CommitOnePhase(msgspec.Struct, frozen=True, gc=False):
-    """Commit the only writer without preparing. The result is a certain `ResourceDecided`."""
+    """Commit the only writer without preparing.
+
+    The result is `ResourceDecided`, or no event if the outcome cannot be determined.
+    """
 
     branch: Branch
 

@@ -163,7 +163,7 @@ class Vote(msgspec.Struct, frozen=True, gc=False):
         kind: `PREPARED` is a promise to commit that survives a crash of the participant.
             `READ_ONLY` means that nothing was written and the branch is still open. `READY`
             promises nothing: the branch is still open, and its commit can record the decision.
-            `ABORTED` is a no.
+            `ABORTED` is a no. A last resource also votes `PREPARED`, but may still abort.
         token: Data that the participant needs to finish the branch from another process.
         reason: For `ABORTED`, the explanation for the caller.
         retryable: For `ABORTED`, True if running the transaction again may succeed.

@@ -5,10 +5,14 @@ and event that is missing from `RULES` is illegal: `step` raises `ProtocolError`
 nothing. There is no clock, randomness or I/O. The engine turns a deadline into `AbortRequested`,
 and recovery is `in_doubt(...)` followed by the same event.
 
+Atomicity rests on the log, which keeps only the first decision. Recovery proposes abort and follows
+the decision that the log returns, as does a paused coordinator that resumes. A branch that was not
+prepared needs no recovery, because its resource rolls it back when the session ends.
+
 The engine, the simulator and the exhaustive search all use this loop:
 
     actions = transaction.step(event)
-    for action in actions:      # in any order, in parallel, repeated after a lost response
+    for action in actions:      # in any order, or in parallel
         ...                     # perform it; its result is the next event
 
 The types enforce the write-ahead rule: `Decide` is an action and `Decided` an event, so no `Commit`
@@ -27,18 +31,18 @@ an unrequested vote. With two branches the commit is recorded even if one is rea
 knowing that before PREPARE would cost a round trip. Read-only branches end after the decision; a
 private transaction with no others has no record.
 
-Some work can commit but not prepare, and its duration must not decide its outcome. So if only the
-heartbeat has ruled out a one-phase commit, the branch may vote as a last resource. It commits in
-one phase after `Decided(delegated)`, which excludes a recorded abort.
+Work that cannot be prepared must not fail merely because it was slow. So if only the heartbeat has
+ruled out a one-phase commit, the branch may vote as a last resource. It commits in one phase after
+`Decided(delegated)`, when the log can no longer accept a proposal to abort.
 
 An abort under a claim is recorded, because the next attempt waits for that record. Its rollbacks
 are sent at the same time, so that an unavailable log keeps no rows locked. Other aborts that need
 no record are recorded afterwards, for operators.
 
 After a late vote the branch is completed again, and the transaction has not ended while a `Commit`
-or `Rollback` is in flight. A branch that reappears after its completion record, as after a late
-promotion, is completed again. Completion is recorded per branch, so that one database's outage does
-not make the others report outcomes that they have forgotten.
+or `Rollback` is in flight. A branch that reappears after its completion record, as after a failover
+to a lagging standby, is completed again. Completion is recorded per branch, so that during one
+database's outage recovery does not repeat commits at the others, which may have forgotten them.
 """
 
 from __future__ import annotations

@@ -8,8 +8,9 @@ An action normally runs in a task. Tasks are most of a commit's CPU cost, so the
 the usual actions takes the *fast path* where it can: the request is sent directly, and its response
 arrives in a callback.
 
-Prepares run in parallel, and so do commits. Failed actions are retried indefinitely with backoff
-and jitter, except in recovery, which tries once per sweep. Nothing here makes protocol decisions.
+Prepares run in parallel, and so do commits. `Prepare`, `CommitOnePhase` and `CommitWithDecision`
+are not repeated. Other failed actions are retried indefinitely with backoff and jitter, except in
+recovery, which tries once per sweep. Nothing here makes protocol decisions.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ every other implementation with it. Each method is one atomic step.
 A commit stores its decision together with its *claims* (write-once names, such as idempotency keys)
 and its *attachment* (a small value, such as a result). New decisions are rejected for ids below the
 *horizon*, so that finished records there can be purged.
+
+A record is *unresolved* while it awaits its last resource's verdict. It is *finished* if it is an
+abort, or a commit whose branches all have their completion recorded.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ class LogState:
         self.sagas = JournalState()
 
     def propose(self, proposal: Proposal) -> ProposalResult:
+        """Record the first decision of a transaction. Later proposals get that record."""
         existing = self._records.get(proposal.transaction)
         if existing is not None:
             return Recorded(existing, created=False)

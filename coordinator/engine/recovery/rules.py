@@ -8,6 +8,9 @@ Sweeping is part of the protocol, not a repair tool: a PREPARE that arrives afte
 leaves a branch that only a sweep can find. These rules decide only *when to attempt* recovery. The
 log alone decides each outcome, so a wrong choice here costs work or time but never atomicity.
 
+A *member* is an open coordinator. It counts as dead when its process, connection or heartbeats end,
+although it may only be paused. A transaction's *owners* are the members that prepared its branches.
+
 A sweep observes the members, every resource and the unfinished records. It then acts on each
 transaction that was seen in two sweeps, is not driven by this process, and is not live. *Live*
 means undecided, owned by a live member, and within its deadline, measured on this process's
@@ -19,10 +22,13 @@ among those that sweep its participants; the others take over three sweeps later
 
 A branch whose decision may have been purged is *quarantined*: it is left prepared for an operator.
 That is never necessary while a transaction's delay plus the clock difference is below the
-retention. The horizon waits for each participant's *low watermark*, the id up to which its last
-sweep found no undecided branch. A low watermark may fall, because a sweeper may have paused between
-seeing a branch and acting on it. A joining member lowers none, since a rise in progress would pass
-it anyway. A new participant counts as swept. Incidents do not hold the horizon back.
+*retention*, the time for which the log keeps finished records.
+
+The horizon waits for each participant's *low watermark*, the id up to which its last sweep found no
+undecided branch. A low watermark may fall, because a sweeper may have paused between seeing a
+branch and acting on it. A joining member lowers no watermark, since that could not stop a member
+that is already raising the horizon. A new participant counts as swept. Branches that are reported
+to operators as incidents do not hold the horizon back.
 """
 
 from __future__ import annotations
