@@ -196,10 +196,9 @@ class CallHandler:
             retryable = unknown is None and (bool(hint) or await transaction.is_retryable(error))
             reason = str(error) or type(error).__name__
             error = TransactionAborted(reason + hint, retryable=retryable or is_temporary)
+        has_failed = error is not None or status >= 400
         try:
-            votes = await transaction._end_call(
-                error, has_failed=error is not None or status >= 400
-            )
+            votes = await transaction._end_call(error, has_failed=has_failed)
         finally:
             del self._running[call]
         if is_temporary and not votes.refusal:

@@ -59,7 +59,7 @@ class HeldEntry:
         self.is_carried = False
         self.is_awaited = False
         self.is_lost = False
-        self.written = asyncio.Event()
+        self._written = asyncio.Event()
         self._append: Callable[[], None] | None = append
         self._timer = asyncio.get_running_loop().call_later(HOLD_SECONDS, self.release)
 
@@ -82,7 +82,7 @@ class HeldEntry:
             transaction._carry(self.entry)
         else:
             self.is_awaited = True
-            await self.written.wait()
+            await self._written.wait()
 
     def settle(
         self, inputs: deque[SagaInput], running: Container[StepId], cancel: Callable[[StepId], None]
@@ -99,7 +99,7 @@ class HeldEntry:
             self.close()
             if isinstance(event, EntryRecorded) and event.entry.token == self.recorded.entry.token:
                 self._machine.adopt_call(self.call)
-                self.written.set()
+                self._written.set()
             elif not self.is_lost:
                 self.is_lost = True
                 if step in running:
@@ -116,7 +116,7 @@ class HeldEntry:
             inputs.clear()
             inputs.extend(others)
             return True
-        return self.written.is_set()
+        return self._written.is_set()
 
 
 def choose_early_call(
