@@ -10,7 +10,7 @@ from typing import Annotated
 
 from fastapi import Depends, FastAPI, Header, HTTPException, Request
 from fastapi.responses import JSONResponse
-from sqlalchemy import text
+from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
@@ -26,7 +26,8 @@ from syncpoint import (
 )
 from syncpoint.postgres import PostgreSQL
 
-engine = create_async_engine(os.environ["ACCOUNTS_URL"].replace("://", "+psycopg://", 1))
+url = make_url(os.environ["ACCOUNTS_URL"]).set(drivername="postgresql+psycopg")
+engine = create_async_engine(url)
 accounts = PostgreSQL("accounts", engine, auto_enlist="strict")
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(

@@ -6,7 +6,7 @@ import os
 
 from flask import Flask, abort, request
 from flask.typing import ResponseReturnValue
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, make_url, text
 from sqlalchemy.orm import Session
 
 from syncpoint import (
@@ -18,7 +18,8 @@ from syncpoint import (
 )
 from syncpoint.postgres import PostgreSQL
 
-engine = create_engine(os.environ["ACCOUNTS_URL"].replace("://", "+psycopg://", 1))
+url = make_url(os.environ["ACCOUNTS_URL"]).set(drivername="postgresql+psycopg")
+engine = create_engine(url)
 accounts = PostgreSQL("accounts", engine, auto_enlist="strict")
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(

@@ -10,6 +10,7 @@ from typing import Any
 from flask import Blueprint, Flask, current_app, request
 from flask.typing import ResponseReturnValue
 from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import URL, make_url
 from sqlalchemy.orm import Mapped, mapped_column
 
 from syncpoint import Coordinator
@@ -31,8 +32,8 @@ class Entry(db.Model):
     amount: Mapped[int]
 
 
-def read_url(variable: str) -> str:
-    return os.environ[variable].replace("://", "+psycopg://", 1)
+def read_url(variable: str) -> URL:
+    return make_url(os.environ[variable]).set(drivername="postgresql+psycopg")
 
 
 def create_app() -> Flask:
