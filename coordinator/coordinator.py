@@ -71,9 +71,10 @@ _OPEN_ONCE_HINT = "open it once, around all that the program does, and not for e
 class Coordinator:
     """A transaction coordinator that commits several participants atomically.
 
-    Nothing is opened until `async with coordinator:`, which opens the log, checks the participants
-    and starts recovery. Leaving the block waits for transactions in phase two. A coordinator can be
-    reopened, also on another event loop, but can be open on only one loop at a time.
+    Creating it opens nothing. `async with coordinator:` opens the log, checks the participants and
+    starts recovery, and so does the first synchronous call. Leaving the block waits for
+    transactions in phase two. A coordinator can be reopened, also on another event loop, but can be
+    open on only one loop at a time.
 
     Args:
         log: The URL of the decision log, such as `sqlite:///file.db`, `postgresql://log@db/shop` or

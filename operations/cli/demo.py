@@ -125,8 +125,8 @@ def bench(
     `--log postgresql` or `--log etcd` compares that log with a file and with the baselines: for
     transfers, for the log alone, and with several coordinators.
 
-    A full run takes about an hour; `--only sequential --clients 1,32 --rounds 1` takes about two.
-    Ctrl-C stops it and prints the results so far. `docs/performance.md` explains each figure.
+    A full run takes about an hour; `--only sequential --clients 1,32 --rounds 1` takes about two
+    minutes. Ctrl-C stops it and prints the results so far.
 
     `--rtt` delays the databases, but not Kafka or etcd. Its proxy shares the machine's cores, and
     the proxy's CPU time is not reported. The `mariadb` part runs only if `--only` names it.
