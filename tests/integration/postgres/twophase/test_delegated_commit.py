@@ -140,6 +140,10 @@ CREATE TABLE stock (n int, price int); INSERT INTO stock VALUES (1, 1);
 CREATE TRIGGER on_large AFTER INSERT ON stock FOR EACH ROW WHEN (NEW.n > 9)
     EXECUTE FUNCTION on_job();
 CREATE TRIGGER on_price AFTER UPDATE OF price ON stock FOR EACH ROW EXECUTE FUNCTION on_job();
+CREATE TABLE queue (n int);
+CREATE FUNCTION on_queue() RETURNS trigger LANGUAGE plpgsql
+    AS $$ BEGIN IF TG_OP = 'INSERT' THEN PERFORM pg_notify('jobs', ''); END IF; RETURN NULL; END $$;
+CREATE TRIGGER on_queue AFTER INSERT OR UPDATE ON queue EXECUTE FUNCTION on_queue();
 CREATE TABLE task (n int); INSERT INTO task VALUES (1); INSERT INTO event VALUES (2), (2);
 CREATE TRIGGER on_task BEFORE INSERT ON task EXECUTE FUNCTION on_job();
 CREATE FUNCTION alert(int) RETURNS void LANGUAGE sql AS 'NOTIFY jobs';
@@ -205,7 +209,8 @@ UNPREPARABLE = [
 UNRECOGNIZED = [
     "SELECT wake()",
     "SELECT pg_advisory_lock(8), pg_advisory_xact_lock(8)",
-    "INSERT INTO stock VALUES (10, 1)",
+    "INSERT INTO stock VALUES (10, 1)",  # a trigger with WHEN, as in Procrastinate
+    "INSERT INTO queue VALUES (1)",  # a trigger function with IF, as in PGQueuer
     "UPDATE stock SET price = 2",
     "INSERT INTO cache VALUES (1) RETURNING pg_notify('jobs', '')",
     "DO $$ BEGIN IF true THEN NOTIFY jobs; END IF; END $$",
