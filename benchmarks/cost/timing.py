@@ -78,7 +78,7 @@ def print_timings(servers: Sequence[EmbeddedServer], stacks: Sequence[str], roun
             round_trips.append(_measure_rtt_ms(servers[0], delayed[0]))
     print(
         f"The request's round trip took {median(round_trips):.2f} ms"
-        f" ({min(round_trips):.2f} to {max(round_trips):.2f}). All times are in milliseconds."
+        f" ({min(round_trips):.2f} to {max(round_trips):.2f})."
     )
     for title, operation, field in _TABLES:
         print(f"\n### {title}\n\n{_format_table(results, operation, field)}")
@@ -111,18 +111,14 @@ def _time_stack(
 
 def _format_table(results: Results, operation: str, field: str) -> str:
     modes = [mode for mode in MODES if operation in MODES[mode]]
+    decimals = 0 if operation == "request" else 1
     lines = [["stack", *(_HEADINGS[mode] for mode in modes)], ["---"] * (len(modes) + 1)]
     for name, stack in STACKS.items():
         if (name, "plain", operation) not in results:
             continue
-        plain = getattr(results[name, "plain", operation], field)
-        cells = [stack.title, f"{plain:.2f}"]
-        for mode in modes[1:]:
+        cells = [stack.title]
+        for mode in modes:
             result = results.get((name, mode, operation))
-            cells.append(_format_increase(getattr(result, field), plain) if result else "")
+            cells.append(f"{getattr(result, field):.{decimals}f} ms" if result else "")
         lines.append(cells)
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
-
-
-def _format_increase(value: float, plain: float) -> str:
-    return f"{value - plain:+.2f} ({value / plain:.2f})"
