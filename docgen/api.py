@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -80,6 +81,7 @@ class PublicAPI(griffe.Extension):
         hidden = set(INTERNAL.get(cls.name, ()))
         if cls.name in NOT_INSTANTIATED:
             hidden.add("__init__")
+            _remove_arguments(cls)
         if {"prepare", "recover"} <= cls.members.keys() and cls.name != "Participant":
             hidden |= PARTICIPANT_METHODS
         for owner in (cls, *cls.mro()) if hidden else ():
@@ -106,6 +108,12 @@ def _order_exports(path: str) -> list[str]:
 
     others = (name for name in module.__all__ if name not in leading)
     return [*leading, *sorted(others, key=is_exception)]
+
+
+def _remove_arguments(cls: griffe.Class) -> None:
+    """Remove the constructor's `Args` section from the docstring of a class."""
+    if cls.docstring:
+        cls.docstring.value = re.sub(r"\n\nArgs:(?:\n    .*)+", "", cls.docstring.value)
 
 
 def _expand_static_methods(cls: griffe.Class) -> None:

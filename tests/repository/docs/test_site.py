@@ -167,3 +167,9 @@ def test_every_public_method_is_documented(site: dict[str, str], cls: type) -> N
 def test_internal_members_are_not_documented(site: dict[str, str]) -> None:
     html = site["/reference/api/syncpoint.postgres/"]
     assert 'PostgreSQL.connection"' in html and 'PostgreSQL.recover"' not in html
+
+
+def test_internal_constructors_are_not_documented(site: dict[str, str]) -> None:
+    html = site["/reference/api/syncpoint/"]
+    assert 'id="syncpoint.Lock"' in html
+    assert "guards_all" not in html and "<code>driver</code>" not in html
