@@ -80,7 +80,7 @@ PROGRAMS: Mapping[str, Program] = {
     "MySQL": Program(r"EmbeddedMySQL\(MYSQL", EmbeddedMySQL(MYSQL).prepare),
     "Kafka": Program(
         r"^fixture \w+_brokers|^parameter .* kafka$|^module .*(/kafka/|_kafka\.py|test_demo)"
-        r"|^module tests/(faults/.*(torture|shop)|released/test_manual)",
+        r"|^module tests/(faults/.*(torture|shop)|released/test_manual|.*test_tutorial)",
         Brokers().prepare,
     ),
     "etcd": Program(

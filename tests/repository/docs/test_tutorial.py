@@ -18,12 +18,19 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.integration.howto.page import blocks
 from tests.repository.docs.terminal import TIMEOUT_SECONDS, TerminalCommand, output_matches
 from tests.support.waiting import until_blocking
 
 ROOT = Path(__file__).parents[3]
 PAGES = ROOT / "docs" / "getting-started"
-TUTORIAL = ("installation.md", "first-transaction.md", "first-saga.md", "dashboard.md")
+TUTORIAL = (
+    "installation.md",
+    "first-transaction.md",
+    "first-record.md",
+    "first-saga.md",
+    "dashboard.md",
+)
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 OFFLINE_PIP = {
@@ -154,8 +161,14 @@ def browse_dashboard(daemon_output: str) -> None:
 
 def test_pages_outside_tutorial_have_no_untested_blocks() -> None:
     others = [page for page in PAGES.glob("*.md") if page.name not in TUTORIAL]
-    for page in (ROOT / "docs" / "index.md", *others):
+    for page in others:
         assert "```" not in page.read_text(), page.name
+
+
+def test_home_page_code_is_part_of_readme_transfer() -> None:
+    [(_, excerpt)] = BLOCK.findall((ROOT / "docs" / "index.md").read_text())
+    transfer, *_ = blocks((ROOT / "README.md").read_text(), "python")
+    assert excerpt in transfer
 
 
 @pytest.mark.parametrize(
