@@ -20,7 +20,7 @@ from syncpoint.coordinator.cli import main
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.integration.howto.page import DOCS, blocks, snippets
+from tests.integration.howto.page import DOCS, blocks, guide, snippets
 from tests.support.servers.kafka import read_committed
 from tests.support.waiting import PATIENCE, until_blocking
 
@@ -93,6 +93,11 @@ def shell(
     [(file, code)] = snippets(WORKERS)
     Path(file).write_text(code)
     return Shell(capsys)
+
+
+def test_recover_runs_before_the_first_migration(shell: Shell) -> None:
+    [recover] = list_commands(guide("migrations").split("\n## Recover, then migrate\n")[1])
+    assert "Nothing is in doubt" in shell.run(recover)
 
 
 def test_worker_runs_schedule_and_sagas_queued_while_it_was_down(shell: Shell) -> None:

@@ -101,12 +101,11 @@ def run(project, *command, **variables):
 
 
 def test_role_commands_create_tables_and_can_be_repeated(project):
-    commands, recover = blocks(substitute_role(TEXT, project), "sh")
+    commands, _ = blocks(substitute_role(TEXT, project), "sh")
     output = run(project, "sh", "-ec", commands)
     assert "Found the tables" in output and "Created" not in output
     assert list_tables(project.admin_url) == TABLES
     query(project.url, "SELECT FROM " + ", ".join(TABLES))
-    assert "Nothing is in doubt" in run(project, "sh", "-ec", recover)
 
 
 def test_alembic_creates_tables_and_never_drops_them(project, tmp_path):
