@@ -1,6 +1,6 @@
 """Check the README's saga example, and the links of the pages that the site does not include.
 
-`tests/integration/howto/test_examples.py` runs the examples that need servers.
+The tests in `tests/integration/howto/` run the examples that need servers.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PAGES = (
 
 def test_readme_saga_prints_documented_output(tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text()
-    _, saga, _ = blocks(readme, "python")
+    _, _, saga, _ = blocks(readme, "python")
     (tmp_path / "order.py").write_text(saga)
     result = subprocess.run(
         [sys.executable, "order.py"], cwd=tmp_path, capture_output=True, text=True, check=False

@@ -1,0 +1,47 @@
+"""The README's row and Kafka record, with its own code and commands, on real servers."""
+
+from __future__ import annotations
+
+import runpy
+
+import pytest
+
+from tests.integration.howto.page import blocks
+from tests.integration.howto.saga_examples import run_command
+from tests.support.servers.kafka import read_committed
+from tests.support.servers.postgres import new_database, query
+from tests.support.tools import ROOT
+
+
+async def test_readme_row_and_record_commit_together(stock_server, broker, topic, tmp_path) -> None:
+    readme = (ROOT / "README.md").read_text()
+    _, code, _, _ = blocks(readme, "python")
+    _, commands = blocks(readme, "sh")
+    create, relay = (line.partition("  # ")[0] for line in commands.splitlines())
+    url = new_database(stock_server)
+    query(url, "CREATE TABLE orders (item text)")
+    for named, real in (
+        ('"postgresql://app@db1/shop"', url),
+        ('"kafka:9092"', broker.bootstrap_servers),
+        ('"orders"', topic),
+    ):
+        assert code.count(named) == 1
+        code = code.replace(named, repr(real))
+    (tmp_path / "shop.py").write_text(code)
+    shop = runpy.run_path(str(tmp_path / "shop.py"))
+
+    @shop["coordinator"].transactional
+    async def order_and_fail() -> None:
+        await shop["order"]("table")
+        raise LookupError
+
+    run_command(tmp_path, create)
+    async with shop["coordinator"]:
+        with pytest.raises(LookupError):
+            await order_and_fail()
+        await shop["order"]("chair")
+    run_command(tmp_path, f"{relay} --once")
+
+    records = await read_committed(broker.bootstrap_servers, topic)
+    assert [record.value for record in records] == [b"chair"]
+    assert query(url, "SELECT item FROM orders") == [("chair",)]
