@@ -29,7 +29,7 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from ..serialization.signature import RecordedFunction, RecordedSaga
+    from ..serialization.signature import RecordedFunction
 
 
 MAX_NAME_CHARACTERS = 64
@@ -229,7 +229,7 @@ class ServiceResolver:
         self._formerly = tuple(validate_name("formerly", previous) for previous in formerly)
         self._participants = participants
         # Weak, because a nested function is redefined whenever its enclosing function runs.
-        self._identities: WeakKeyDictionary[RecordedSaga, ServiceIdentity] = WeakKeyDictionary()
+        self._identities: WeakKeyDictionary[RecordedFunction, ServiceIdentity] = WeakKeyDictionary()
         self._source_cache: dict[str, tuple[float, bytes | None]] = {}
 
     @property
@@ -241,7 +241,7 @@ class ServiceResolver:
         """Return True if `name` is this service's current name or a former one."""
         return name == self.name or name in self._formerly
 
-    def identity_for(self, saga: RecordedSaga) -> ServiceIdentity:
+    def identity_for(self, saga: RecordedFunction) -> ServiceIdentity:
         """Return the identity to record for a saga that starts in this process."""
         identity = self._identities.get(saga)
         if identity is None:
@@ -251,7 +251,7 @@ class ServiceResolver:
             self._identities[saga] = identity
         return identity
 
-    def explain_foreign(self, recorded: ServiceIdentity | None, saga: RecordedSaga) -> str:
+    def explain_foreign(self, recorded: ServiceIdentity | None, saga: RecordedFunction) -> str:
         """Return why a saga belongs to another service, or an empty string if it is this one's."""
         function_name = getattr(saga.function, "__name__", saga.name)
         program = LocalProgram(

@@ -27,12 +27,11 @@ from syncpoint.coordinator.transaction.context import active_transaction, note_w
 
 from ..django_connections import warn_if_in_atomic
 from ..handles import BlockingHandle, BlockingHandleAdapter, Handle
-from ..replay.runner import FunctionRunner
+from ..replay.runner import FunctionRunner, RecordedSaga
 from ..replay.static_check import check_deterministic
 from ..serialization.exceptions import DeclaredErrorCodec
 from ..serialization.signature import (
     InstanceRegistry,
-    RecordedSaga,
     UndeclaredErrors,
 )
 from .options import MAX_SAGA_SECONDS, check_undeclared_errors, is_duration

@@ -32,9 +32,9 @@ from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.aliases import alias_attribute
 
 from ..core.model import StepMode
-from ..replay.runner import FunctionRunner
+from ..replay.runner import FunctionRunner, RecordedStep
 from ..serialization.exceptions import DeclaredErrorCodec
-from ..serialization.signature import InstanceRegistry, RecordedFunction, RecordedStep, UserFunction
+from ..serialization.signature import InstanceRegistry, RecordedFunction, UserFunction
 from .options import Exhausted, Limit, StepOptions
 
 P = ParamSpec("P")

@@ -60,6 +60,7 @@ from ..core.model import (
     StepAbandoned,
     StepFailure,
     StepId,
+    StepPolicy,
     StepResult,
 )
 from ..log_records import log_saga
@@ -72,7 +73,7 @@ from ..serialization.exceptions import (
     safe_str,
     unwrap_group,
 )
-from ..serialization.signature import RecordedSaga, RecordedStep
+from ..serialization.signature import RecordedFunction, UndeclaredErrors
 from ..serialization.tracebacks import CapturedTraceback, capture_traceback
 from ..serialization.values import RecordedByNewerCode
 from . import io_detection
@@ -398,6 +399,20 @@ class FunctionRunner(DeterministicLoop):
         if self._random is None:
             self._random = Random(self._run_id)
         return self._random
+
+
+class RecordedStep(RecordedFunction):
+    """A step, with the options that the replay of a call to it needs."""
+
+    _policy: StepPolicy
+    _error_codec: DeclaredErrorCodec
+
+
+class RecordedSaga(RecordedFunction):
+    """A saga function, with the options that its replay needs."""
+
+    _undeclared_errors: UndeclaredErrors
+    _error_codec: DeclaredErrorCodec
 
 
 class _CallResult:

@@ -20,8 +20,6 @@ from syncpoint.coordinator.runtime.aliases import alias_attribute
 from syncpoint.coordinator.transaction.decorator import ensure_decoratable, is_coroutine_function
 from syncpoint.coordinator.transaction.idempotency import get_definition_locals
 
-from ..core.model import StepPolicy
-from .exceptions import DeclaredErrorCodec
 from .values import ArgumentsCodec, RecordedValueCodec
 
 UndeclaredErrors = Literal["compensate", "park"]
@@ -235,20 +233,6 @@ class RecordedFunction(UserFunction):
         bind = _bind_arguments
         check_not_replaced = _check_not_replaced
         self_arguments = _self_arguments
-
-
-class RecordedStep(RecordedFunction):
-    """A step, with the options that the replay of a call to it needs."""
-
-    _policy: StepPolicy
-    _error_codec: DeclaredErrorCodec
-
-
-class RecordedSaga(RecordedFunction):
-    """A saga function, with the options that its replay needs."""
-
-    _undeclared_errors: UndeclaredErrors
-    _error_codec: DeclaredErrorCodec
 
 
 def _has_self_parameter(signature: inspect.Signature) -> bool:
