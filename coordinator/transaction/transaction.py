@@ -77,7 +77,6 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-
 GRACE_SECONDS = 1.0
 """How long a caller waits past its deadline for an outcome that is already in progress."""
 

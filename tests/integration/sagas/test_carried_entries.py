@@ -23,7 +23,7 @@ from syncpoint.saga.core import interventions
 from syncpoint.saga.core.model import OperationKind, StepStarted
 from syncpoint.saga.journal.store import intervene, read_entries
 from syncpoint.saga.worker.driver import SagaDriver
-from syncpoint.saga.worker.steps import held_entry
+from syncpoint.saga.worker.steps import held_entry, step_context
 from syncpoint.saga.worker.steps.transactional import TransactionalOperation
 from tests.support.marks import long
 from tests.support.round_trips import RoundTripCounter, count_calls
@@ -82,7 +82,9 @@ class ThreeStepService:
         return sorted(number for (number,) in query(self.url, "SELECT * FROM effect"))
 
     async def count_starts(self):
-        entries = await read_entries(self.sagas._runtime.engine().journal, held_entry.current_run())
+        entries = await read_entries(
+            self.sagas._runtime.engine().journal, step_context.current_run()
+        )
         return sum(isinstance(event, StepStarted) for entry in entries for event in entry.events)
 
     async def cancel_elsewhere(self):
@@ -178,7 +180,7 @@ async def test_step_cannot_commit_after_a_cancellation_took_its_entry(
             await (await ledger.connection()).execute(DEPOSIT)
         await shop.cancel_elsewhere()
         if path == "owner is told":
-            await shop.sagas._runtime.engine().drivers[held_entry.current_run()].poll_journal()
+            await shop.sagas._runtime.engine().drivers[step_context.current_run()].poll_journal()
 
     shop.during[2] = cancel
     async with shop.coordinator:
@@ -316,7 +318,7 @@ async def test_drain_waits_for_the_end_of_a_step_that_carried_its_entry(database
         return driver.machine.is_written
 
     async def begin_drain():
-        driver = shop.sagas._runtime.engine().drivers[held_entry.current_run()]
+        driver = shop.sagas._runtime.engine().drivers[step_context.current_run()]
         drained.append(asyncio.create_task(drain(driver), context=Context()))
 
     shop.during[3] = begin_drain
