@@ -42,6 +42,10 @@ _STORED_TAGS = {
     for current, stored in (
         ("coordinator.config:ServerConfig", "coordinator.config:Serve"),
         ("coordinator.engine.recovery:SweepResult", "coordinator.engine.recovery:Round"),
+        (
+            "coordinator.engine.recovery.rules:RecoveryCase",
+            "coordinator.engine.recovery_rules:RecoveryCase",
+        ),
         ("coordinator.model:BranchOutcome", "coordinator.model:Ending"),
         ("coordinator.model:BranchOutcomeKind", "coordinator.model:EndingKind"),
         ("coordinator.model:LogLocation", "coordinator.model:Home"),
@@ -51,7 +55,7 @@ _STORED_TAGS = {
         ("saga.core.model:SagaState", "saga.model:State"),
     )
 }
-"""Renamed public classes keep their tags of release 0.2.0, which stored values may contain."""
+"""Renamed and moved classes keep their released tags, which stored values may contain."""
 _CURRENT_NAMES = {stored: current for current, stored in _STORED_TAGS.items()}
 _recent: WeakValueDictionary[str, type] = WeakValueDictionary()
 """Avoids a search, and selects among classes that were defined repeatedly under one name."""

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 
 import msgspec
@@ -58,3 +59,5 @@ class FailedAttempts(msgspec.Struct):
 
 # Aliases for the names of earlier releases.
 Round = SweepResult
+# Their pickles of a `SweepResult` name its cases by this module.
+sys.modules["syncpoint.coordinator.engine.recovery_rules"] = sys.modules[RecoveryCase.__module__]

@@ -120,6 +120,11 @@ def test_renamed_exception_can_be_pickled(error: Exception) -> None:
 @pytest.mark.parametrize(
     ("module", "package", "name"),
     [
+        (
+            "syncpoint.coordinator.engine.recovery_rules",
+            "syncpoint.coordinator.engine.recovery",
+            "RecoveryCase",
+        ),
         ("syncpoint.saga.model", "syncpoint", "State"),
         ("syncpoint.saga.compensation", "syncpoint", "Unknown"),
         ("syncpoint.saga.definition.compensation", "syncpoint", "Unknown"),
@@ -144,6 +149,7 @@ def test_moved_class_loads_from_a_pickle_of_an_earlier_release(
     [
         "syncpoint.coordinator.config:Serve",
         "syncpoint.coordinator.engine.recovery:Round",
+        "syncpoint.coordinator.engine.recovery_rules:RecoveryCase",
         "syncpoint.coordinator.model:Ending",
         "syncpoint.coordinator.model:EndingKind",
         "syncpoint.coordinator.model:Home",
