@@ -95,6 +95,13 @@ class GlobalTransaction:
     _is_callee = False
     _shortened_by = 0.0
     """Seconds by which a step's timeout has advanced the deadline; see `CallMessage`."""
+    _take_reserved_slot: Callable[[], ConcurrencySlot | None] | None = None
+    """Returns the slot for which a saga's step has already waited, if it still has one."""
+    _thread_id = 0
+    """The thread that runs the body of a synchronous transaction."""
+    _diagnosis_task: asyncio.Task[None] | None = None
+    _diagnosed_waits: Sequence[str] = ()
+    """What the transaction was waiting for when its deadline passed."""
     _locks: CommitLocks | None = None
     _fencing_locks: Sequence[LockHandle] = ()
     """The result of `CommitLocks.list_fencing`, which participants read for every branch."""
@@ -127,8 +134,6 @@ class GlobalTransaction:
         self._pid = os.getpid()
         self._slot: ConcurrencySlot | None = None
         """The transaction's concurrency slot, once admitted; see `coordinator.engine.limiter`."""
-        self._take_reserved_slot: Callable[[], ConcurrencySlot | None] | None = None
-        """Returns the slot for which a saga's step has already waited, if it still has one."""
         self.has_external_connection = False
         """True if the transaction holds a connection of the application's own pool."""
         self._is_expired = False
@@ -149,11 +154,6 @@ class GlobalTransaction:
         self._owns_slot = False
         self._attachment = self._fingerprint = b""  # recorded together; see `fingerprint_codec`
         self._sagas: dict[str, SagaStart] = {}
-        self._thread_id = 0
-        """The thread that runs the body of a synchronous transaction."""
-        self._diagnosis_task: asyncio.Task[None] | None = None
-        self._diagnosed_waits: Sequence[str] = ()
-        """What the transaction was waiting for when its deadline passed."""
         self._hooks = TransactionHooks()
         self._hooks.transaction = driver.core.id
         self._deadlock = engine.deadlocks.watch(self, driver)
