@@ -71,11 +71,13 @@ class _SplitModule(types.ModuleType):
     def __getattr__(self, name):
         if not name.isupper():
             raise AttributeError(name)
-        return getattr(importlib.import_module({target!r}), name)
+        # Stored here too, or `monkeypatch` would undo its change by deleting the attribute.
+        return vars(self).setdefault(name, getattr(importlib.import_module({target!r}), name))
 
     def __setattr__(self, name, value):
-        has_moved = name.isupper() and name not in vars(self)
-        vars(importlib.import_module({target!r}) if has_moved else self)[name] = value
+        vars(self)[name] = value
+        if name.isupper():
+            setattr(importlib.import_module({target!r}), name, value)
 
 sys.modules[__name__].__class__ = _SplitModule
 """
