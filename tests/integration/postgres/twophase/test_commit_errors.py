@@ -222,16 +222,18 @@ ROLLBACKS = [
 @pytest.mark.parametrize("kind", ["own", "psycopg-session", "asyncpg", "psycopg2"])
 @pytest.mark.parametrize("commit", COMMITS)
 async def test_error_before_commit_keeps_its_cause_and_its_connection(database, commit, kind):
-    backends = "SELECT pid FROM pg_stat_activity WHERE datname = current_database()"
+    record_backend = "INSERT INTO payment VALUES (pg_backend_pid())"
     async with open_shop(database, commit, kind) as shop, blocked_commits(database):
-        before = set(query(database, backends))
+        await shop.pay(write=record_backend)
         for statement, sqlstate, retryable in ROLLBACKS:
             with pytest.raises(TransactionAborted, match=rf"^accounts: .*{sqlstate}\)$") as aborted:
                 await shop.pay(at_commit(statement))
             assert aborted.value.retryable is retryable, statement
-        assert shop.payments == 0
+        assert shop.payments == 1
         await shop.assert_next_payments_commit()
-        assert before <= set(query(database, backends))
+        await shop.pay(write=record_backend)
+        before, after = query(database, "SELECT n FROM payment WHERE n <> 1")
+        assert before == after
 
 
 @pytest.mark.parametrize("kind", ["own", "asyncpg", "psycopg2-engine"])
