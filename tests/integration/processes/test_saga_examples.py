@@ -21,14 +21,15 @@ from tests.support.saga.manual_run import ManualRun, new_sagas
 GUIDE = (DOCS / "guides/sagas.md").read_text("utf-8")
 FIRST = read_example("guides/sagas.md", "python", "def place_order")
 LATER = read_example("guides/sagas.md", "python", "def start_order")
-DEFAULTS = read_example("guides/sagas.md", "python", "backoff=")
+DEFAULTS = read_example("guides/sagas.md", "python", "timeout=20")
 UNKNOWN = read_example("guides/sagas.md", "python", "def cancel_booking")
 PARALLEL = read_example("guides/sagas.md", "python", "def quote")
 EVENTS = read_example("guides/sagas.md", "python", "def webhook")
 SYNC = read_example("guides/sagas.md", "python", "def count_later")
 [PRINTED] = blocks(GUIDE, "")
 VERSIONED = read_example("guides/saga-deploys.md", "python", "def quote_with_gift")
-CONTEXT, CHILD = blocks((DOCS / "reference/sagas.md").read_text("utf-8"), "python")
+CONTEXT = read_example("reference/sagas.md", "python", "context_variable(")
+CHILD = read_example("reference/sagas.md", "python", "def recall")
 
 
 def run(block: str, names: dict[str, Any]) -> None:
@@ -118,7 +119,7 @@ def test_example_sets_defaults_for_steps() -> None:
     names: dict[str, Any] = {"Sagas": Sagas, "coordinator": Coordinator("memory:", cluster="page")}
     run(DEFAULTS + PARALLEL, names)
     options = names["fetch_price"].options
-    assert (options.attempts, options.backoff, options.timeout) == (5, 1, 20)
+    assert (options.attempts, options.exhausted, options.timeout) == (20, "park", 20)
 
 
 def test_example_with_deadline(examples: dict[str, Any]) -> None:
