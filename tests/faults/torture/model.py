@@ -21,6 +21,8 @@ BALANCE = 10_000
 CLUSTER = "torture"
 AIMED_ABORT = "aimed abort"
 """The `verb` of an `abort` call that was timed to coincide with the transaction's commit."""
+FAULTS_ENDED_FILE = "faults-ended"
+"""Created in the run's directory, to end the rebalances and aborts that the consumers inject."""
 
 SETTINGS = Settings(
     timeout=3,
@@ -112,6 +114,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     topic: str = ""
     outbox: bool = False
     consumes: bool = False
+    faults_ended_file: str = ""
     planted_bug: bool = False
     two_way: float = 0.0
     detects_deadlocks: bool = True

@@ -30,6 +30,7 @@ from tests.faults.torture.history import Tail
 from tests.faults.torture.model import (
     AIMED_ABORT,
     EVENTS,
+    FAULTS_ENDED_FILE,
     TOPIC,
     Evidence,
     Invoked,
@@ -90,10 +91,11 @@ async def torture(
 async def _finish_run(
     stage: TortureEnvironment, observer: Observer, tail: Tail, report_line: Reporter
 ) -> None:
+    (stage.folder / FAULTS_ENDED_FILE).touch()
     report_line("the faults are over: the clients go on for a while")
     calm = await _wait_for_commits(stage, tail, each=CALM_COMMITS_EACH)
     is_outbox_stalled = stage.options.outbox and not await _wait_for_relays(stage)
-    is_group_stalled = stage.options.consumes and not await _wait_for_consumers(stage)
+    is_group_stalled = stage.options.consumes and not await _wait_for_consumers(stage, report_line)
     report_line(
         f"{calm} commits in calm; half of the processes are stopped, then the others killed"
     )
@@ -136,17 +138,27 @@ async def _wait_for_relays(stage: TortureEnvironment) -> bool:
     return await holds_within(are_published, PATIENCE)
 
 
-async def _wait_for_consumers(stage: TortureEnvironment) -> bool:
+async def _wait_for_consumers(stage: TortureEnvironment, report_line: Reporter) -> bool:
     """Return whether the records that are now in the topic get consumed in time."""
     assert stage.brokers is not None
     records = await read_visible(stage.brokers.bootstrap_servers, TOPIC)
     backlog = {(record.partition, record.offset) for record in records}
 
-    async def are_consumed() -> bool:
+    async def count_remaining() -> int:
         rows = await stage.postgresql.query('SELECT partition, "offset" FROM consumed')
-        return backlog <= set(rows)
+        return len(backlog - set(rows))
 
-    return await holds_within(are_consumed, PATIENCE)
+    async def are_consumed() -> bool:
+        return not await count_remaining()
+
+    started = time.monotonic()
+    before = await count_remaining()
+    is_in_time = await holds_within(are_consumed, PATIENCE)
+    report_line(
+        f"the consumers' backlog went from {before} to {await count_remaining()} records "
+        f"in {time.monotonic() - started:.0f} s"
+    )
+    return is_in_time
 
 
 async def _recover(stage: TortureEnvironment) -> tuple[int, int]:

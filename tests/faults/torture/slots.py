@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from tests.faults.torture.model import TOPIC, Exit, Plan
+from tests.faults.torture.model import FAULTS_ENDED_FILE, TOPIC, Exit, Plan
 from tests.released import versions
 from tests.support.servers.signals import suspend_process
 
@@ -141,6 +141,7 @@ class ClientSlot(Slot):
             topic=TOPIC,
             outbox=stage.options.outbox,
             consumes=stage.options.consumes,
+            faults_ended_file=str(stage.folder / FAULTS_ENDED_FILE),
             planted_bug=stage.options.planted_bug,
             two_way=stage.options.two_way,
             detects_deadlocks=stage.options.detects_deadlocks,
