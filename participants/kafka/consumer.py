@@ -230,6 +230,8 @@ class Consumer:
         self._handler_lock = _HandlerLock()
         self._topic_locks = {topic: asyncio.Lock() for topic in self._topics}
         self._client_failures = 0
+        # The offsets of each partition's latest failed batch. A rebalance replaces the cursors.
+        self._failed_batches: dict[TopicPartition, range] = {}
         try:
             while True:
                 try:
@@ -410,7 +412,8 @@ class Consumer:
             await self._handler_lock.wait_until_idle(cursor.handler_seconds)
             cursor.handler_seconds = 0.0
             while cursor.pending and self._owns(cursor):
-                offset, records = cursor.peek_batch(self._records_per_transaction)
+                failed_batch = self._failed_batches.get(cursor.partition, range(0))
+                offset, records = cursor.peek_batch(self._records_per_transaction, failed_batch)
                 position = position._replace(offset=offset)
                 if not records:
                     await self._commit(cursor, position)
@@ -439,7 +442,7 @@ class Consumer:
         except Exception as error:
             first = records[0].offset
             last = records[-1].offset
-            cursor.failed_batch = range(first, last + 1)
+            self._failed_batches[cursor.partition] = range(first, last + 1)
             raise _BatchFailed(
                 f"the batch of offsets {first} to {last} failed, and is repeated singly: "
                 f"{_describe_failure(error)}"
@@ -553,13 +556,11 @@ class _Cursor:
     """The Unix time of the first attempt. A retry keeps that age in a deadlock."""
     handler_seconds: float = 0.0
     """The time that an uncommitted attempt spent in the handler."""
-    failed_batch: range = range(0)
-    """The offsets of the latest batch that failed."""
 
-    def peek_batch(self, limit: int) -> tuple[int, list[ConsumerRecord]]:
+    def peek_batch(self, limit: int, failed_batch: range) -> tuple[int, list[ConsumerRecord]]:
         """Return the offset that the next transaction commits, and its records, if any."""
         _, first = self.pending[0]
-        if first is None or first.offset in self.failed_batch:
+        if first is None or first.offset in failed_batch:
             limit = 1
         entries = list(islice(self.pending, limit))
         offset, _ = entries[-1]
@@ -621,7 +622,10 @@ def _describe_failure(error: BaseException) -> str:
     """Describe an error for the log, without a handler's message, which may contain user data."""
     reason = one_line(error) if isinstance(error, TransactionError) else describe_error_type(error)
     if isinstance(error, GroupMembershipLost):
-        reason += ". A handler must not block the event loop for session_timeout_ms"
+        reason += (
+            ". If no member has joined or left, check that no handler blocks the event loop for "
+            "session_timeout_ms"
+        )
     return reason
 
 

@@ -206,6 +206,38 @@ async def test_batch_that_spans_a_rebalance_commits_nothing(broker, topic, billi
     assert await billing.entered() == notes(0, 3)
 
 
+@pytest.mark.parametrize("fails", ["before", "after"])
+async def test_failed_batch_is_repeated_singly_after_a_rebalance(broker, topic, billing, fails):
+    """Otherwise rebalances that are more frequent than a batch's duration prevent all commits."""
+    servers = broker.bootstrap_servers
+    other_topic = new_topic(broker)
+    await publish(servers, topic, notes(0, 3))
+    await publish(servers, other_topic, notes(0, 1))
+    attempts = Attempts(billing)
+    interrupted = [[0], [0]] if fails == "before" else [[0]]
+    has_rebalanced = asyncio.Event()
+
+    async def enter(record: ConsumerRecord) -> None:
+        await attempts.enter(record)
+        if attempts.offsets == interrupted:
+            await has_rebalanced.wait()
+        elif attempts.offsets == [[0]]:
+            raise TransactionAborted("again", retryable=True)
+
+    async def note_rebalance(record: ConsumerRecord) -> None:
+        has_rebalanced.set()
+
+    # The second member subscribes to another topic, so the first keeps its partition.
+    second = billing.consumer(other_topic)
+    async with running(billing.consumer(topic, records_per_transaction=3), enter):
+        await until(lambda: attempts.offsets == interrupted)
+        async with running(second, note_rebalance):
+            assert await until_entered(billing, lambda rows: len(rows) >= 3) == notes(0, 3)
+    # A further rebalance may repeat a record.
+    repeated = attempts.offsets[len(interrupted) :]
+    assert [offsets for offsets, _ in groupby(repeated)] == [[0], [1], [2]]
+
+
 async def test_batch_shares_session_state_and_callbacks(broker, topic, billing):
     await publish(broker.bootstrap_servers, topic, notes(0, 4))
     steps = []
