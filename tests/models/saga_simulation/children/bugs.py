@@ -39,8 +39,8 @@ def _apply_without_skips(self: Any, *args: Any, **options: Any) -> None:
     self.skipped.clear()
 
 
-def _link_as_attached(*args: Any, detached: bool) -> Any:
-    return _link(*args, detached=False)
+def _link_as_attached(*args: Any, detached: bool, **options: Any) -> Any:
+    return _link(*args, detached=False, **options)
 
 
 async def _find_no_result(self: Any, child: str) -> None:
