@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,14 @@ SELECTION = "selection.json"
 """Maps each selected module to the names in it that are left out."""
 OUTCOMES = "outcomes.jsonl"
 """Each line has a test's id, and its failure or null."""
+
+
+@pytest.fixture(autouse=True)
+def reset_memory_logs() -> None:
+    """Clear the named in-memory logs. Some tests name theirs by an `id()`, which Python reuses."""
+    log = sys.modules.get("syncpoint.coordinator.log")
+    if log is not None:
+        log._named_memory_logs.clear()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
