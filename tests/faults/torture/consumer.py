@@ -14,7 +14,7 @@ from syncpoint import Coordinator, TransactionAborted
 from syncpoint.kafka import Consumer, Kafka
 from syncpoint.postgres import PostgreSQL
 from tests.faults.timing import pace
-from tests.faults.torture.model import GROUP, Plan
+from tests.faults.torture.model import GROUP, SETTINGS, Plan
 
 RECORDS_PER_TRANSACTION = 10
 ABORT_SHARE = 0.02
@@ -44,6 +44,7 @@ async def consume_in_batches(
         events,
         plan.topic,
         GROUP,
+        timeout=SETTINGS.timeout_max,  # on two saturated cores, a batch can exceed the default
         records_per_transaction=RECORDS_PER_TRANSACTION,
         session_timeout_ms=6000,  # the brokers' minimum
         heartbeat_interval_ms=500,
