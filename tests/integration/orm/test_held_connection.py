@@ -52,6 +52,14 @@ def write_with_connection(app, key):
     resolve(app, cursor.execute(INSERT.format(key)))
 
 
+def write_with_participant(app, key):
+    """Write with a method of the participant that takes a connection from the engine's pool."""
+    if app.engine.driver in ("psycopg2", "asyncpg"):  # `connection()` has its own pool of psycopg
+        write_with_session(app, key)
+    else:
+        write_with_connection(app, key)
+
+
 def write_like_outbox(app, key):
     drivers = app.notes._outbox_drivers
     executor = await_only(drivers.executor()) if app.is_async else drivers.blocking_executor()
@@ -268,19 +276,19 @@ async def test_pool_timeout_names_the_session_that_has_not_joined(make, mode):
     with pytest.raises(exc.TimeoutError, match=f"QueuePool limit.*{FIX}"):
         await serve(app, lambda _: write_with_helper(app, 1))
     with pytest.raises(TransactionAborted, match=FIX) as raised:
-        await serve(app, lambda _: write_with_connection(app, 1))
+        await serve(app, lambda _: write_with_participant(app, 1))
     assert raised.value.retryable
 
     def endpoint(session):
         session.connection()
-        write_with_connection(app, 1)
+        write_with_participant(app, 1)
 
     await serve(app, endpoint)
     assert app.stored == [1]
 
 
 @each_kind
-@pytest.mark.parametrize("write", [write_with_helper, write_with_connection])
+@pytest.mark.parametrize("write", [write_with_helper, write_with_participant])
 async def test_deadline_names_the_session_that_has_not_joined(make, write):
     app = await make(auto_enlist="strict", pool_timeout=None)
     held = await app.outside(app.engine.connect)
