@@ -12,6 +12,7 @@ import secrets
 import select
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
+from weakref import WeakSet
 
 import psycopg
 import pytest
@@ -36,6 +37,9 @@ CREATE TABLE entry (id serial PRIMARY KEY, note text UNIQUE DEFERRABLE INITIALLY
 _TABLES = """
 SELECT string_agg(format('%I', tablename), ', ') FROM pg_tables WHERE schemaname = 'public'
 """
+
+# A URL does not identify a server: private servers share a password, and ports are reused.
+_servers_with_database: WeakSet[EmbeddedServer] = WeakSet()
 
 
 def new_server() -> EmbeddedServer:
@@ -88,10 +92,11 @@ def new_log(server: EmbeddedServer) -> str:
 def clean_database(server: EmbeddedServer) -> str:
     """End the sessions and branches that an earlier test left, and recreate the tables."""
     url = server.url(DATABASE)
-    if url not in _cached_connections:
+    if server not in _servers_with_database:
         if not query(server.url(), f"SELECT 1 FROM pg_database WHERE datname = '{DATABASE}'"):
             server.create_database(DATABASE)
-        cache_connections(url)
+        _servers_with_database.add(server)
+    cache_connections(url)
     query(
         url,
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity "
