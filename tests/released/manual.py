@@ -30,11 +30,13 @@ TIMEOUT = 880
 _CACHES = shutil.ignore_patterns("__pycache__")
 
 
-def assemble_project(release: Path, folder: Path) -> Path:
-    """Lay the recorded files over a copy of the present source and tests; return `folder`.
+def assemble_project(release: Path, parent: Path) -> Path:
+    """Lay the recorded files over a copy of the present source and tests, inside `parent`.
 
     The fixtures are therefore the present ones, which follow changes to internal names.
+    Returns the project's directory.
     """
+    folder = parent / "project"
     for name in PRESENT_DIRECTORIES:
         shutil.copytree(ROOT / name, folder / name, symlinks=True, ignore=_CACHES)
     for name in PRESENT_FILES:
@@ -48,7 +50,8 @@ def assemble_project(release: Path, folder: Path) -> Path:
 def run_tests(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run pytest in an assembled project, without the options of the surrounding run."""
     variables = {name: value for name, value in os.environ.items() if "PYTEST" not in name}
-    options = ("-q", "--tb=short", f"--basetemp={project / 'tmp'}")
+    # Outside the project, or a guide's own run of pytest would read the project's configuration.
+    options = ("-q", "--tb=short", f"--basetemp={project.parent / 'tmp'}")
     return subprocess.run(
         [sys.executable, "-m", "pytest", *options, *arguments],
         cwd=project,
