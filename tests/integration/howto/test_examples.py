@@ -85,6 +85,8 @@ def test_readme_transfer_loads_no_sagas_or_optional_package(environment: dict[st
     accounts, ledger = environment.values()
     program = README_EXAMPLES[0].replace("postgresql://app@db1/accounts", accounts)
     program = program.replace("postgresql://app@db2/ledger", ledger)
+    if "sqlite:" in program:  # the recorded READMEs of older releases run this test too
+        optional.remove("syncpoint.coordinator.log.sqlite")
     for url in environment.values():
         query(url, TABLES)
     command = [sys.executable, "-c", f"{program}\nimport sys; print(*sys.modules)"]
