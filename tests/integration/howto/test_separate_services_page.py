@@ -153,4 +153,5 @@ def test_order_survives_bad_deploy_and_is_repaired_from_dashboard(project: Reade
 
 def test_unit_test_passes_without_databases_or_stock(project: ReaderProject) -> None:
     (project.directory / "stock.py").unlink()
+    project.environment["PYTEST_ADDOPTS"] = "--strict-markers"
     assert "1 passed" in project.run(UNIT_TEST)
