@@ -432,6 +432,11 @@ def the_consumers_stall(evidence: Evidence) -> Evidence:
     return with_final_state(evidence, is_group_stalled=True)
 
 
+@damage("I6")
+def the_consumers_commit_no_batch_during_faults(evidence: Evidence) -> Evidence:
+    return with_final_state(evidence, is_group_starved=True)
+
+
 @damage("I7")
 def readers_of_the_topic_wait(evidence: Evidence) -> Evidence:
     return with_final_state(evidence, waiting="readers wait behind 1 offsets")

@@ -342,6 +342,8 @@ class FinalState(msgspec.Struct, frozen=True, kw_only=True):
     """The consumers' committed offset in each partition."""
     is_group_stalled: bool = False
     """Whether the consumers failed to handle the backlog after the faults."""
+    is_group_starved: bool = False
+    """Whether the consumers committed no batch during faults that lasted long enough for one."""
     waiting: str = ""
     """The run's open Kafka transactions, and anything else that blocks readers."""
     other_writers: tuple[int, ...] = ()

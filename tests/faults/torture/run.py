@@ -47,6 +47,8 @@ CALM_COMMITS_EACH = 5
 """The commits per process to wait for after the faults, before stopping the clients."""
 MIN_TOTALS = 30
 """The faults of a run with readers continue until they have read this many totals."""
+BATCH_PROGRESS_SECONDS = 60
+"""If the faults last this long, the consumers must commit a batch during them."""
 RECOVERY_TIMEOUT = 30
 PREPARE_WAIT_TIMEOUT = 4.0
 SLOW_PREPARE_WAIT_TIMEOUT = 20.0
@@ -80,16 +82,35 @@ async def torture(
             progress = asyncio.create_task(_report_progress(stage, nemesis, tail, report_line))
             try:
                 await _wait_for_commits(stage, tail, each=1)
+                batches_before = await _count_batches(stage)
                 await nemesis.run(options.seconds, stop, lambda: Counter(tail.look()) >= wanted)
             finally:
                 progress.cancel()
-            await _finish_run(stage, observer, tail, report_line)
+            is_group_starved = False
+            if options.consumes and options.seconds >= BATCH_PROGRESS_SECONDS and not stop.is_set():
+                batches = await _count_batches(stage) - batches_before
+                report_line(f"the consumers committed {batches} batches during the faults")
+                is_group_starved = batches == 0
+            await _finish_run(stage, observer, tail, report_line, is_group_starved=is_group_starved)
         finally:
             await observer.close()
 
 
+async def _count_batches(stage: TortureEnvironment) -> int:
+    """Count the committed transactions that consumed several records."""
+    if not stage.options.consumes:
+        return 0
+    statement = "SELECT 1 FROM consumed GROUP BY xmin::text HAVING count(*) > 1"
+    return len(await stage.postgresql.query(statement))
+
+
 async def _finish_run(
-    stage: TortureEnvironment, observer: Observer, tail: Tail, report_line: Reporter
+    stage: TortureEnvironment,
+    observer: Observer,
+    tail: Tail,
+    report_line: Reporter,
+    *,
+    is_group_starved: bool,
 ) -> None:
     (stage.folder / FAULTS_ENDED_FILE).touch()
     report_line("the faults are over: the clients go on for a while")
@@ -123,6 +144,7 @@ async def _finish_run(
         hidden_branches=hidden,
         is_outbox_stalled=is_outbox_stalled,
         is_group_stalled=is_group_stalled,
+        is_group_starved=is_group_starved,
         relay_exit=relay_exit,
     )
 

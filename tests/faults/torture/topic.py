@@ -53,6 +53,8 @@ def _check_consumed(found: FinalState) -> Iterator[Wrong]:
         if offset < latest.get(partition, 0):
             yield "order", f"record {partition}/{offset} was consumed after {latest[partition]}"
         latest[partition] = offset
+    if found.is_group_starved:
+        yield "I6", "the consumers committed no batch during the faults"
     if found.is_group_stalled:
         yield "I6", "the consumers did not handle the backlog after the faults"
 
