@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -34,7 +35,7 @@ from syncpoint.coordinator.runtime.log_setup import (
     retry_level,
 )
 
-from ...core.model import JournalEntry, OwnerChanged
+from ...core.model import EventSent, JournalEntry, OwnerChanged
 from ...core.service import ServiceIdentity
 from ...core.state import SagaJournalState
 from ...journal import codec
@@ -107,7 +108,7 @@ class SagaScanner:
         self._reconciled_to: RunId | None = None
         self.job = host.create_job("saga-scan")
         self._has_seen_sagas = False
-        self._scan_seconds = 0.0
+        self._scan_seconds = deque([0.0], maxlen=2)
         self._saw_old_release = False  # since the last reconciliation began
         self._reported_services: set[str] = set()
 
@@ -127,7 +128,7 @@ class SagaScanner:
         try:
             await run_round()
         finally:
-            self._scan_seconds = self._engine.loop.time() - started_at - self._liveness_wait
+            self._scan_seconds.append(self._engine.loop.time() - started_at - self._liveness_wait)
 
     async def _stand_by(self) -> None:
         self.alive = set()  # any member may have died before the next scan
@@ -135,7 +136,8 @@ class SagaScanner:
         await self._host.poll_drivers(self._host.drivers.values())
 
     def _choose_pause(self) -> Pause:
-        delay = next_poll_delay(self._scan_seconds, self._engine.settings.sweep_interval)
+        # The scan after a death reads every journal, and must not delay the takeovers that it left.
+        delay = next_poll_delay(min(self._scan_seconds), self._engine.settings.sweep_interval)
         # Jitter reduces contention for takeovers, but costs a wake-up apart from the tick.
         return Pause(delay * random.uniform(0.5, 1.0) if self._has_seen_sagas else delay)
 
@@ -271,7 +273,10 @@ class SagaScanner:
         if inactivity is not previous:
             # An old saga that the last scan did not list was unloaded.
             was_unloaded = previous is None and self._host.is_old_enough_to_unload(run)
-            if not (member_died or was_unloaded) or not saga_run.entries:
+            may_lack_owner = (
+                member_died or was_unloaded or await self._still_lacks_owner(run, previous, alive)
+            )
+            if not may_lack_owner or not saga_run.entries:
                 return False  # the journal is read only once it has stopped growing
         if record.should_retake:
             return True
@@ -281,6 +286,18 @@ class SagaScanner:
             jitter = random.uniform(0.5, 1.0)  # so that the processes do not all try together
             inactivity.takeover_timeout = compute_takeover_timeout(ownership) * jitter
         return is_abandoned(inactivity, alive, now)
+
+    async def _still_lacks_owner(
+        self, run: RunId, previous: JournalInactivity | None, alive: Mapping[MemberId, Heartbeat]
+    ) -> bool:
+        """Return whether a saga had no live owner, and has only been sent events since."""
+        if previous is None or previous.owner is None or previous.owner in alive:
+            return False
+        try:
+            added = await read_entries(self._host.journal, run, previous.entries)
+        except PayloadCodecError:  # it may belong to another service
+            return False
+        return all(isinstance(event, EventSent) for entry in added for event in entry.events)
 
     async def _is_in_grace_period(
         self, saga_run: SagaRun, entries: list[JournalEntry], alive: Mapping[MemberId, Heartbeat]

@@ -20,6 +20,7 @@ from syncpoint.saga.worker.discovery.queue import MAX_REWIND_DELAY, PASSED_ON, W
 from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.testing import saga_clock
 from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
 
 pytestmark = virtual_clock
 
@@ -269,3 +270,31 @@ def test_worker_command_rejects_a_client(monkeypatch, capsys):
     )
     assert main(["worker"]) == 2
     assert "Sagas(run=False)" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("operation", ["entries", "append"])
+async def test_stream_of_events_does_not_prevent_a_takeover(monkeypatch, operation):
+    """An event defeats the first attempt, and the journal then grows between any two scans."""
+    async with Cluster() as cluster:
+        client = await cluster.add(run=False)
+        owner = await cluster.add()
+        saga = (await owner.job.start(1)).id
+        await until(lambda: cluster.calls)
+        await owner.kill()
+        original = getattr(MemoryLog, operation)
+        has_raced = asyncio.Event()
+
+        async def send_event_first(*args, **options):
+            monkeypatch.setattr(MemoryLog, operation, original)
+            await client.sagas.send(saga, "progress")
+            has_raced.set()
+            return await original(*args, **options)
+
+        monkeypatch.setattr(MemoryLog, operation, send_event_first)
+        successor = await cluster.add()
+        await has_raced.wait()
+        async with asyncio.timeout(10):
+            while (successor, 1) not in cluster.calls:
+                await client.sagas.send(saga, "progress")
+                await asyncio.sleep(0.2)
+        assert await results([client.sagas.handle(saga)]) == [1]
