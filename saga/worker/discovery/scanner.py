@@ -35,7 +35,7 @@ from syncpoint.coordinator.runtime.log_setup import (
     retry_level,
 )
 
-from ...core.model import EventSent, JournalEntry, OwnerChanged
+from ...core.model import CancelRequested, EventSent, JournalEntry, OwnerChanged
 from ...core.service import ServiceIdentity
 from ...core.state import SagaJournalState
 from ...journal import codec
@@ -246,6 +246,7 @@ class SagaScanner:
                 if service and (reason := self._registry.services.explain_foreign(service, saga)):
                     self._warn_if_foreign(service, saga_run, reason)
                     return
+                self._observe(saga_run).has_tried_takeover = True
                 entries = await read_entries(self._host.journal, run)
                 state = SagaJournalState.from_entries(entries)
                 if len(entries) != saga_run.entries:
@@ -273,9 +274,7 @@ class SagaScanner:
         if inactivity is not previous:
             # An old saga that the last scan did not list was unloaded.
             was_unloaded = previous is None and self._host.is_old_enough_to_unload(run)
-            may_lack_owner = (
-                member_died or was_unloaded or await self._still_lacks_owner(run, previous, alive)
-            )
+            may_lack_owner = member_died or was_unloaded or await self._should_retry(run, previous)
             if not may_lack_owner or not saga_run.entries:
                 return False  # the journal is read only once it has stopped growing
         if record.should_retake:
@@ -287,17 +286,16 @@ class SagaScanner:
             inactivity.takeover_timeout = compute_takeover_timeout(ownership) * jitter
         return is_abandoned(inactivity, alive, now)
 
-    async def _still_lacks_owner(
-        self, run: RunId, previous: JournalInactivity | None, alive: Mapping[MemberId, Heartbeat]
-    ) -> bool:
-        """Return whether a saga had no live owner, and has only been sent events since."""
-        if previous is None or previous.owner is None or previous.owner in alive:
+    async def _should_retry(self, run: RunId, previous: JournalInactivity | None) -> bool:
+        """Return whether only events and cancellations have followed an attempted takeover."""
+        if previous is None or not previous.has_tried_takeover or self._watched.get_block(run):
             return False
         try:
             added = await read_entries(self._host.journal, run, previous.entries)
-        except PayloadCodecError:  # it may belong to another service
+        except ValueError:  # a successor may run a newer release
             return False
-        return all(isinstance(event, EventSent) for entry in added for event in entry.events)
+        events = (event for entry in added for event in entry.events)
+        return all(isinstance(event, EventSent | CancelRequested) for event in events)
 
     async def _is_in_grace_period(
         self, saga_run: SagaRun, entries: list[JournalEntry], alive: Mapping[MemberId, Heartbeat]

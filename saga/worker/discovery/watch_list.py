@@ -123,6 +123,7 @@ class JournalInactivity(msgspec.Struct, gc=False):
         takeover_timeout: Seconds of inactivity after which the saga is taken from a live owner.
         has_warned: This process has reported that the saga waits for another service.
         has_reported_grace: It has reported that a silent owner keeps the saga.
+        has_tried_takeover: It has found the saga abandoned, and has begun to take it over.
     """
 
     entries: int
@@ -131,6 +132,7 @@ class JournalInactivity(msgspec.Struct, gc=False):
     takeover_timeout: float = 0.0
     has_warned: bool = False
     has_reported_grace: bool = False
+    has_tried_takeover: bool = False
 
 
 class Block(msgspec.Struct, frozen=True, gc=False):
