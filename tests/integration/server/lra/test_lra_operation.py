@@ -15,7 +15,7 @@ import trustme
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint._operations.admin.interventions import Intervention
 from syncpoint._operations.cli import sagas
-from syncpoint._operations.lra import journal, rules
+from syncpoint._operations.lra import driver, journal, rules
 from syncpoint._operations.lra.allowlist import MAX_LINK_BYTES
 from syncpoint._operations.lra.journal import LRAJournalState
 from syncpoint._operations.lra.manager import parse_run_id
@@ -45,6 +45,13 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.usefixtures("small_trust_store")
 
 API = "http://127.0.0.1:7979/api/v1"
+
+
+@pytest.fixture
+def no_timed_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Retry callbacks only on request: a fourth failure is journaled, and changes the version."""
+    monkeypatch.setattr(driver, "INITIAL_BACKOFF", 3600)
+    monkeypatch.setattr(driver, "MAX_BACKOFF", 3600)
 
 
 async def intervene(coordinator: Coordinator, run: str, verb: str, reason: str, step: str = ""):
@@ -197,6 +204,7 @@ async def test_forbidden_location_repeats_the_callback(
 
 
 @pytest.mark.parametrize("through", ["command", "api"])
+@pytest.mark.usefixtures("no_timed_retries")
 async def test_vanished_participant_is_logged_and_can_be_skipped(
     tmp_path: Path, shop: MockParticipants, caplog: pytest.LogCaptureFixture, through: str
 ) -> None:
@@ -349,6 +357,7 @@ async def test_http2_upgrade_offer_is_declined_silently(
 
 
 @pytest.mark.parametrize("through", ["command", "api"])
+@pytest.mark.usefixtures("no_timed_retries")
 async def test_interventions_keep_the_journal_readable_under_a_payload_codec(
     tmp_path: Path, shop: MockParticipants, through: str
 ) -> None:

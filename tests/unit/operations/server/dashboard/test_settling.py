@@ -267,6 +267,8 @@ async def test_bulk_cancel_names_the_children_that_it_cannot_stop(shop):
 @virtual_clock
 async def test_ended_child_is_not_named(shop):
     await shop.until_ended(await shop.place(""))
+    # The preview becomes stale when the order records the end of its call.
+    await shop.until("o", lambda saga: saga["line"]["awaits"])
     assert [response["children"] for response in await shop.act("terminate", "o")] == [[], []]
 
 
