@@ -62,6 +62,7 @@ from ...serialization.values import InputArguments
 from ..concurrency.backlog import MAX_KEY_WAITERS, MAX_UNCOUNTED_WAITERS, LimitBacklogs
 from ..concurrency.priority import HeadStartSearch, choose_search_delay
 from ..steps.executor import logger
+from .takeover_rules import refresh_run
 
 if TYPE_CHECKING:
     from ..engine import SagaEngine
@@ -214,12 +215,9 @@ class WorkQueue:
         at_ms = codec.decode_start(saga_run.start.body, run=saga_run.start.run).at_ms
         return at_ms if at_ms > self._host.clock.now_ms() and may_wait(entries) else 0
 
-    def should_pass_on(self, run: RunId) -> bool:
-        """Return whether a scan leaves a saga to the queue, which counts the room per batch."""
-        is_crowded = len(self._host.drivers) >= self._engine.settings.saga_concurrency
-        # If the elected processes have left the saga, a peer may be unable to continue it too.
-        peers = self._list_peers() if self._host.is_elected() else ()
-        return is_crowded or rank(run, self._engine.member, peers) > 0
+    def ranks_first(self, run: RunId) -> bool:
+        """Return whether this process would be the first to claim a saga."""
+        return rank(run, self._engine.member, self._list_peers()) == 0
 
     async def put(self, saga_run: SagaRun, due_ms: int) -> None:
         """Put a saga without an owner into the queue."""
@@ -469,12 +467,12 @@ class WorkQueue:
             if duty in beat.offers and member != self._engine.member and not beat.drain_order.drains
         ]
 
-    async def _start(self, saga_run: SagaRun) -> None:
+    async def _start(self, claimed: SagaRun) -> None:
         host = self._host
-        start = saga_run.start
+        start = claimed.start
         body = codec.decode_start(start.body, run=start.run)
-        entries = await read_entries(host.journal, start.run) if saga_run.entries else []
-        if len(entries) != saga_run.entries:
+        entries = await read_entries(host.journal, start.run) if claimed.entries else []
+        if (saga_run := refresh_run(claimed, entries)) is None:
             return  # it may have a new owner; if not, a scan finds it
         if body.enqueued and may_wait(entries):
             stats = self._engine.stats.sagas

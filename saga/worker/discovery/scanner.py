@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from syncpoint.coordinator.errors import LogUnavailable, PayloadCodecError
 from syncpoint.coordinator.log.base import PAGE_SIZE
@@ -35,7 +35,7 @@ from syncpoint.coordinator.runtime.log_setup import (
     retry_level,
 )
 
-from ...core.model import CancelRequested, EventSent, JournalEntry, OwnerChanged
+from ...core.model import JournalEntry, OwnerChanged
 from ...core.service import ServiceIdentity
 from ...core.state import SagaJournalState
 from ...journal import codec
@@ -57,7 +57,13 @@ from ..ownership import (
 from ..polling import next_poll_delay, run_in_batches
 from ..steps.executor import logger
 from ..steps.step_keys import is_stopped_by_key
-from .takeover_rules import compute_grace_period, compute_takeover_timeout, is_abandoned
+from .takeover_rules import (
+    are_from_senders,
+    compute_grace_period,
+    compute_takeover_timeout,
+    is_abandoned,
+    refresh_run,
+)
 from .watch_list import Block, Handover, JournalInactivity
 
 if TYPE_CHECKING:
@@ -73,6 +79,11 @@ OVERDUE_MS = 10_000
 """How long a saga is in the queue before scans look for a reason to warn."""
 UNLIST_PARKED_AFTER = 60.0
 """Seconds for which scans still list a parked saga, so that a process with other code sees it."""
+
+PROMPT_SCANS = 3
+"""Scans after an owner's death that do not back off, since they complete the takeovers."""
+GROWTHS_PER_READ = 10
+"""Scans after which a journal that keeps growing is checked, since senders alone may extend it."""
 
 MAX_DISCONNECTED = 1000
 GRACE_PROBLEM = "a saga waits for an owner that has stopped sending heartbeats"
@@ -109,6 +120,7 @@ class SagaScanner:
         self.job = host.create_job("saga-scan")
         self._has_seen_sagas = False
         self._scan_seconds = deque([0.0], maxlen=2)
+        self._prompt_scans_left = 0
         self._saw_old_release = False  # since the last reconciliation began
         self._reported_services: set[str] = set()
 
@@ -136,8 +148,11 @@ class SagaScanner:
         await self._host.poll_drivers(self._host.drivers.values())
 
     def _choose_pause(self) -> Pause:
-        # The scan after a death reads every journal, and must not delay the takeovers that it left.
-        delay = next_poll_delay(min(self._scan_seconds), self._engine.settings.sweep_interval)
+        delay = self._engine.settings.sweep_interval
+        if self._prompt_scans_left:
+            self._prompt_scans_left -= 1
+        else:
+            delay = next_poll_delay(min(self._scan_seconds), delay)
         # Jitter reduces contention for takeovers, but costs a wake-up apart from the tick.
         return Pause(delay * random.uniform(0.5, 1.0) if self._has_seen_sagas else delay)
 
@@ -236,25 +251,29 @@ class SagaScanner:
         try:
             saga = self._registry.functions.get(saga_run.start.definition)
             if saga_run.start.definition == codec.DELIVERY_FUNCTION:
-                if await self._should_take_over(saga_run, alive, member_died=False):
+                if await self._find_abandoned(saga_run, alive, member_died=False):
                     await deliver(self._host, run)
                     self.job.note(RoundResult.PROGRESS)
             elif saga is None:
                 await self._check_unknown_saga(saga_run, alive)
-            elif await self._should_take_over(saga_run, alive, member_died=member_died):
+            elif abandoned := await self._find_abandoned(saga_run, alive, member_died=member_died):
                 service = read_start_record(saga_run.start).service
                 if service and (reason := self._registry.services.explain_foreign(service, saga)):
                     self._warn_if_foreign(service, saga_run, reason)
                     return
-                self._observe(saga_run).has_tried_takeover = True
-                entries = await read_entries(self._host.journal, run)
+                abandoned.inactivity.has_tried_takeover = True
+                if member_died and abandoned.inactivity.owner and self._host.is_elected():
+                    self._prompt_scans_left = PROMPT_SCANS
+                entries = abandoned.entries or await read_entries(self._host.journal, run)
                 state = SagaJournalState.from_entries(entries)
-                if len(entries) != saga_run.entries:
-                    return  # another process is working on it
+                if (current := refresh_run(saga_run, entries)) is None:
+                    # Either another process has taken it, or its owner wrote just before it died.
+                    self._observe(SagaRun(saga_run.start, len(entries)))
+                    return
                 if is_waiting(state, self._engine.clock.now_ms()):
-                    idle_sagas.append(saga_run)
+                    idle_sagas.append(current)
                 elif not await self._is_in_grace_period(saga_run, entries, alive):
-                    self._host.takeovers.take_over(saga_run, entries, state, may_share=True)
+                    self._host.takeovers.take_over(current, entries, state, may_share=True)
         except ValueError as error:  # damaged or too new; continue with the other sagas
             has_codec = self._engine.payloads.codec is not None
             is_temporary = has_codec and isinstance(error, PayloadCodecError)
@@ -262,40 +281,52 @@ class SagaScanner:
                 saga_run.start.saga, run, saga_run.entries, str(error), is_temporary=is_temporary
             )
 
-    async def _should_take_over(
+    async def _find_abandoned(
         self, saga_run: SagaRun, alive: Mapping[MemberId, Heartbeat], *, member_died: bool
-    ) -> bool:
-        """Return whether the saga's owner is dead or has been inactive for too long."""
+    ) -> _AbandonedSaga | None:
+        """Return None unless the saga's owner is dead or has been inactive for too long."""
         now = asyncio.get_running_loop().time()
         run = saga_run.start.run
         record = self._watched.watch(run)
         previous = record.inactivity
+        if previous is not None and previous.owner in alive:
+            previous.has_tried_takeover = False  # events restart the timeout of a live owner
+        is_from_senders = await self._is_growth_from_senders(saga_run, previous)
+        if is_from_senders and previous is not None and previous.has_tried_takeover:
+            previous.entries = saga_run.entries
+            previous.was_takeover_interrupted = True
         inactivity = self._observe(saga_run)
         if inactivity is not previous:
             # An old saga that the last scan did not list was unloaded.
             was_unloaded = previous is None and self._host.is_old_enough_to_unload(run)
-            may_lack_owner = member_died or was_unloaded or await self._should_retry(run, previous)
-            if not may_lack_owner or not saga_run.entries:
-                return False  # the journal is read only once it has stopped growing
+            if not (member_died or was_unloaded or is_from_senders) or not saga_run.entries:
+                return None  # the journal is read only once it has stopped growing
         if record.should_retake:
-            return True
+            return _AbandonedSaga(inactivity)
+        entries = None
         if inactivity.owner is None:
-            ownership = await read_owner(self._host.journal, run, alive)
+            ownership, entries = await read_owner(self._host.journal, run, alive)
             inactivity.owner = ownership.owner
             jitter = random.uniform(0.5, 1.0)  # so that the processes do not all try together
             inactivity.takeover_timeout = compute_takeover_timeout(ownership) * jitter
-        return is_abandoned(inactivity, alive, now)
+        return _AbandonedSaga(inactivity, entries) if is_abandoned(inactivity, alive, now) else None
 
-    async def _should_retry(self, run: RunId, previous: JournalInactivity | None) -> bool:
-        """Return whether only events and cancellations have followed an attempted takeover."""
-        if previous is None or not previous.has_tried_takeover or self._watched.get_block(run):
+    async def _is_growth_from_senders(
+        self, saga_run: SagaRun, previous: JournalInactivity | None
+    ) -> bool:
+        """Return whether a journal is known to have gained only events and cancellations.
+
+        The new entries are read after an attempted takeover, and otherwise only occasionally.
+        """
+        run = saga_run.start.run
+        if previous is None or previous.entries >= saga_run.entries or self._watched.get_block(run):
+            return False
+        if not previous.has_tried_takeover and (previous.growths + 1) % GROWTHS_PER_READ:
             return False
         try:
-            added = await read_entries(self._host.journal, run, previous.entries)
-        except ValueError:  # a successor may run a newer release
+            return are_from_senders(await read_entries(self._host.journal, run, previous.entries))
+        except ValueError:  # the owner may run a newer release
             return False
-        events = (event for entry in added for event in entry.events)
-        return all(isinstance(event, EventSent | CancelRequested) for event in events)
 
     async def _is_in_grace_period(
         self, saga_run: SagaRun, entries: list[JournalEntry], alive: Mapping[MemberId, Heartbeat]
@@ -346,15 +377,19 @@ class SagaScanner:
     def _observe(self, saga_run: SagaRun) -> JournalInactivity:
         """Return the saga's period of inactivity, which restarts if its journal has grown."""
         record = self._watched.watch(saga_run.start.run)
-        if record.inactivity is None or record.inactivity.entries != saga_run.entries:
-            record.inactivity = JournalInactivity(saga_run.entries, self._engine.loop.time())
+        previous = record.inactivity
+        if previous is not None and previous.entries == saga_run.entries:
+            return previous
+        record.inactivity = JournalInactivity(saga_run.entries, self._engine.loop.time())
+        if previous is not None and previous.owner is None:
+            record.inactivity.growths = previous.growths + 1
         return record.inactivity
 
     async def _take_over_if_unchanged(self, saga_run: SagaRun) -> None:
         entries = await read_entries(self._host.journal, saga_run.start.run)
-        if len(entries) == saga_run.entries:
+        if current := refresh_run(saga_run, entries):
             self._host.takeovers.take_over(
-                saga_run, entries, SagaJournalState.from_entries(entries), may_share=True
+                current, entries, SagaJournalState.from_entries(entries), may_share=True
             )
 
     async def _check_unknown_saga(
@@ -363,7 +398,7 @@ class SagaScanner:
         """Warn about a saga whose function is unknown here, if no other service continues it."""
         if self._listing.is_of_other_named_service(saga_run):
             return
-        if not await self._should_take_over(saga_run, alive, member_died=False):
+        if not await self._find_abandoned(saga_run, alive, member_died=False):
             return
         inactivity = self._observe(saga_run)
         inactive_seconds = asyncio.get_running_loop().time() - inactivity.since
@@ -469,16 +504,26 @@ class SagaScanner:
         return self._reconciled_at + delay
 
 
+class _AbandonedSaga(NamedTuple):
+    """A saga's period of inactivity, and its journal if the current scan has read it."""
+
+    inactivity: JournalInactivity
+    entries: list[JournalEntry] | None = None
+
+
 async def read_owner(
     journal: Journal, run: RunId, alive: Mapping[MemberId, Heartbeat]
-) -> Ownership:
-    """Read the ownership of a run. An owner whose release cannot continue it does not count."""
+) -> tuple[Ownership, list[JournalEntry] | None]:
+    """Read a run's ownership and, if the payload codec can decode them, its entries.
+
+    An owner whose release cannot continue the run does not count.
+    """
     try:
         entries = await read_entries(journal, run)
     except PayloadCodecError:
         outline = await read_outline(journal, run)
-        return Ownership(MemberId("" if outline.is_parked else outline.owner or ""), 1)
+        return Ownership(MemberId("" if outline.is_parked else outline.owner or ""), 1), None
     ownership = find_owner(entries)
     if is_stopped_by_key(alive.get(ownership.owner), entries):
-        return ownership._replace(owner=MemberId(""))
-    return ownership
+        ownership = ownership._replace(owner=MemberId(""))
+    return ownership, entries

@@ -9,9 +9,12 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from enum import Enum, auto
 
+import msgspec
+
+from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.model import MemberId
 
-from ...core.model import JournalEntry
+from ...core.model import CancelRequested, EventSent, JournalEntry
 from ...core.state import SagaJournalState
 from ..ownership import MAX_STALLED_CALLS, Ownership, find_crashes, find_owner
 from .watch_list import JournalInactivity
@@ -77,6 +80,19 @@ def _may_pass_on(
         return False
     # The queue counts every open note as a crash, and would hand a suspect back to the scans.
     return not find_crashes(entries, ()).is_suspect
+
+
+def are_from_senders(entries: Sequence[JournalEntry]) -> bool:
+    """Return whether entries contain only sent events and cancellations, which need no owner."""
+    events = (event for entry in entries for event in entry.events)
+    return all(isinstance(event, EventSent | CancelRequested) for event in events)
+
+
+def refresh_run(listed: SagaRun, entries: Sequence[JournalEntry]) -> SagaRun | None:
+    """Return a listed run with its journal's present length, or None if it may have a new owner."""
+    if len(entries) < listed.entries or not are_from_senders(entries[listed.entries :]):
+        return None
+    return msgspec.structs.replace(listed, entries=len(entries))
 
 
 def is_abandoned(inactivity: JournalInactivity, alive: Container[MemberId], now: float) -> bool:

@@ -39,7 +39,7 @@ from ..driver import PARKED_REASON
 from ..ownership import Crashes, explain_newer_step, find_crashes, find_owner
 from ..park_logging import log_parked
 from ..polling import EVENT_POLL_INTERVAL, run_in_batches
-from .takeover_rules import Takeover, decide_takeover
+from .takeover_rules import Takeover, are_from_senders, decide_takeover
 from .watch_list import Block
 
 if TYPE_CHECKING:
@@ -47,6 +47,15 @@ if TYPE_CHECKING:
 
 CLOSE_NOTE_TIMEOUT = 3.0
 """Seconds for noting a clean shutdown in the journals of sagas that were taken over."""
+
+MAX_UNSHARED_LOAD = 0.1
+"""The fraction of `saga_concurrency` up to which a scan keeps a dead process's sagas.
+
+Sharing them costs up to two sweep intervals, because the other processes may not be polling.
+"""
+
+NOTE_ATTEMPTS = 5
+"""Writes of a takeover note whose position a sent event takes. The next scan then tries again."""
 
 WAKE_PARKED_INTERVAL = 15.0
 WAKE_PARKED_AHEAD_MS = 30_000
@@ -122,7 +131,7 @@ class SagaTakeovers:
             member=self._engine.member,
             alive=self._host.scanner.alive,
             now_ms=self._host.clock.now_ms(),
-            prefers_queue=self._prefers_queue(saga_run, may_share=may_share),
+            prefers_queue=self._prefers_queue(saga_run, entries, may_share=may_share),
         )
         match decision:
             case Takeover.PASS_ON:
@@ -143,16 +152,36 @@ class SagaTakeovers:
         """Return whether this process is taking or unloading the saga, or holds it for a trial."""
         return self._watched.is_changing_owner(run) or run in self._suspects
 
-    def _prefers_queue(self, saga_run: SagaRun, *, may_share: bool) -> bool:
+    def _prefers_queue(
+        self, saga_run: SagaRun, entries: list[JournalEntry], *, may_share: bool
+    ) -> bool:
         run = saga_run.start.run
         record = self._watched.get(run)
         if record is not None and record.should_retake:
             return False
         if self._host.fitness.has_fitter_peer() or self._host.fitness.is_left_to_peer(saga_run):
             return True
-        if may_share and self._host.queue.should_pass_on(run):
+        if may_share and self._should_share(run, entries):
             return True
         return self._host.queue.count_room() <= self._watched.changing_owner
+
+    def _should_share(self, run: RunId, entries: list[JournalEntry]) -> bool:
+        """Return whether a scan leaves a saga to the queue, which counts the room per batch."""
+        host = self._host
+        bound = self._engine.settings.saga_concurrency
+        if len(host.drivers) >= bound:
+            return True
+        if not host.is_elected():
+            return False  # the elected processes have left it, so a peer may be unable to run it
+        record = self._watched.get(run)
+        if record and record.inactivity and record.inactivity.was_takeover_interrupted:
+            return False  # the next event would remove it from the queue again
+        was_released = bool(entries) and not find_owner(entries).owner
+        load = (len(host.drivers) + self._watched.changing_owner + 1) / bound
+        # Sagas that stay together would all become suspects if one of them crashes its process.
+        has_crashed = find_crashes(entries, host.scanner.alive).total > 0
+        should_spread = was_released or has_crashed or load > MAX_UNSHARED_LOAD
+        return should_spread and not host.queue.ranks_first(run)
 
     def _is_blocked(
         self, saga_run: SagaRun, entries: list[JournalEntry], state: SagaJournalState
@@ -300,10 +329,28 @@ class SagaTakeovers:
         with suppress(Exception):  # without it, this process only gets no grace period
             await self._engine.members.register_holder(self._engine.settings.key_retention)
         self._watched.watch(run).may_have_note = True  # even a failed write may have been applied
-        is_noted = await self._append(run, len(entries), note)
+        noted = await self._append_note(run, entries, note)
         self._watched.end_owner_change(run)
-        if is_noted:  # the driver needs neither the token nor the time of this entry
-            self._host.drive(saga, [*entries, JournalEntry(WriterToken(""), 0, (note,))])
+        if noted:
+            self._host.drive(saga, noted)
+
+    async def _append_note(
+        self, run: RunId, entries: list[JournalEntry], note: TakeoverNoted
+    ) -> list[JournalEntry] | None:
+        """Append a note after any newly sent events. Return the journal, or None if that fails."""
+        journal = self._host.journal
+        with suppress(Exception):  # the next scan retries, and reports an outage
+            for _ in range(NOTE_ATTEMPTS):
+                if await append_events(
+                    journal, run, len(entries), (note,), self._host.clock.now_ms
+                ):
+                    # The driver needs neither the token nor the time of this entry.
+                    return [*entries, JournalEntry(WriterToken(""), 0, (note,))]
+                added = await read_entries(journal, run, len(entries))
+                if not added or not are_from_senders(added):
+                    break
+                entries = [*entries, *added]
+        return None
 
     async def close_notes(self) -> None:
         """Note a clean shutdown in the sagas taken over here, or it would count as a crash."""

@@ -116,14 +116,18 @@ class WatchedSaga(msgspec.Struct, gc=False):
 class JournalInactivity(msgspec.Struct, gc=False):
     """A period in which a saga's journal has not grown.
 
+    Once the saga has been found without a live owner, events and cancellations do not end it.
+
     Attributes:
         entries: The journal's length.
-        since: The event loop time at which that length was first observed.
+        since: The event loop time at which the period was first observed.
         owner: The saga's owner, once it has been read. Empty if it has none.
         takeover_timeout: Seconds of inactivity after which the saga is taken from a live owner.
         has_warned: This process has reported that the saga waits for another service.
         has_reported_grace: It has reported that a silent owner keeps the saga.
         has_tried_takeover: It has found the saga abandoned, and has begun to take it over.
+        was_takeover_interrupted: An event or a cancellation has arrived since then.
+        growths: The number of consecutive earlier periods in which the owner was not read.
     """
 
     entries: int
@@ -133,6 +137,8 @@ class JournalInactivity(msgspec.Struct, gc=False):
     has_warned: bool = False
     has_reported_grace: bool = False
     has_tried_takeover: bool = False
+    was_takeover_interrupted: bool = False
+    growths: int = 0
 
 
 class Block(msgspec.Struct, frozen=True, gc=False):

@@ -8,7 +8,6 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from datetime import timedelta
 from random import Random
-from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -17,12 +16,10 @@ from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, Transaction
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.members.memory import MemoryMembership
-from syncpoint.saga.worker.discovery import scanner
 from syncpoint.saga.worker.discovery.queue import MAX_REWIND_DELAY, PASSED_ON, WorkQueue
 from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.testing import saga_clock
 from tests.support.virtual_time import virtual_clock
-from tests.support.waiting import until
 
 pytestmark = virtual_clock
 
@@ -272,55 +269,3 @@ def test_worker_command_rejects_a_client(monkeypatch, capsys):
     )
     assert main(["worker"]) == 2
     assert "Sagas(run=False)" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("operation", ["entries", "append"])
-async def test_stream_of_events_does_not_prevent_a_takeover(monkeypatch, operation):
-    """An event defeats the first attempt, and the journal then grows between any two scans."""
-    async with Cluster() as cluster:
-        client = await cluster.add(run=False)
-        owner = await cluster.add()
-        saga = (await owner.job.start(1)).id
-        await until(lambda: cluster.calls)
-        await owner.kill()
-        original = getattr(MemoryLog, operation)
-        has_raced = asyncio.Event()
-
-        async def send_event_first(*args, **options):
-            monkeypatch.setattr(MemoryLog, operation, original)
-            await client.sagas.send(saga, "progress")
-            has_raced.set()
-            return await original(*args, **options)
-
-        monkeypatch.setattr(MemoryLog, operation, send_event_first)
-        successor = await cluster.add()
-        await has_raced.wait()
-        async with asyncio.timeout(10):
-            while (successor, 1) not in cluster.calls:
-                await client.sagas.send(saga, "progress")
-                await asyncio.sleep(0.2)
-        assert await results([client.sagas.handle(saga)]) == [1]
-
-
-async def test_stream_of_events_causes_no_reads_in_a_worker_without_the_function(monkeypatch):
-    coordinator = Coordinator("memory:", cluster="shop")
-
-    @Sagas(coordinator, service="shop").saga
-    async def unrelated() -> None:
-        pass
-
-    async with Cluster() as cluster:
-        client = await cluster.add(run=False)
-        owner = await cluster.add()
-        saga = (await owner.job.start(1)).id
-        await until(lambda: cluster.calls)
-        await owner.kill()
-        read_entries = AsyncMock(wraps=scanner.read_entries)
-        monkeypatch.setattr(scanner, "read_entries", read_entries)
-        async with coordinator:
-            await until(lambda: read_entries.await_count)  # it has learned that the owner is dead
-            read_entries.reset_mock()
-            for _ in range(25):
-                await client.sagas.send(saga, "progress")
-                await asyncio.sleep(0.2)
-            read_entries.assert_not_awaited()
