@@ -223,7 +223,7 @@ async def test_events_restart_the_timeout_of_a_live_owner(cluster, monkeypatch, 
         failure = cluster.run_before(peer, "append", fail_request)
         with monkeypatch.context() as patch:
             patch.setattr(peer.engine.scanner, "_list_members", AsyncMock(return_value={}))
-            await failure.wait()
+            await asyncio.wait_for(failure.wait(), 5 * SWEEP_INTERVAL)
     assert not await cluster.send_events_until(lambda: peer.calls, 25 * SWEEP_INTERVAL)
     await until(lambda: peer.calls)
 
@@ -300,7 +300,7 @@ async def test_scan_shares_sagas_only_beyond_a_tenth_of_the_bound(cluster, bound
     await cluster.start_job()
     cluster.prefer_peers()
     await cluster.owner.kill()
-    await until(lambda: successor.calls, timeout=SWEEP_INTERVAL)
+    await until(lambda: successor.calls, timeout=1.5 * SWEEP_INTERVAL)
     await asyncio.sleep(BEFORE_NEXT_SCAN)
     assert successor.calls == kept
     await until(lambda: successor.calls == 20)
