@@ -1,4 +1,18 @@
-"""The images' contents and commands. `docker/README.md` lists what these tests do not prove."""
+"""The images' contents and commands, tested without a container engine.
+
+The tests apply `.dockerignore`, and run each Dockerfile's `pip install` in a new environment. They
+then run the image's default command, and the commands and health checks of the daemons and
+services, on loopback with real servers. They do not prove that:
+
+- an engine accepts the files, or that the images they name exist;
+- `apt-get` succeeds: the tests substitute their own `pg_dump` of the same major version, and the
+  machine's `openssl`;
+- the image's Python and the newest dependencies work: the tests use their own Python and
+  `constraints.txt`;
+- users, file permissions, volumes, host names, published ports and the start order work;
+- the containers of PostgreSQL, etcd, Kafka, Prometheus and Grafana start: of their settings, the
+  tests apply only PostgreSQL's server settings and initial SQL.
+"""
 
 from __future__ import annotations
 
