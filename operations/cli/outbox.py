@@ -54,18 +54,20 @@ def create(
 ) -> int:
     """Create the table `syncpoint_outbox` in the outbox database of NAME, unless it exists.
 
-    One table serves every Kafka participant of a database.
+    One table serves every Kafka participant of a database. If NAME has `ordered=True`, this also
+    adds or repairs the table's trigger.
     """
     _, outbox = _find_outbox(options.load_coordinator(), name)
-    from syncpoint.participants.kafka.outbox import DEFINITION, TABLE  # needs aiokafka
+    from syncpoint.participants.kafka.outbox import TABLE  # needs aiokafka
 
     if only_print:
-        return print_table_sql(DEFINITION)
+        return print_table_sql(outbox._definition)
     from syncpoint.coordinator.schema.postgresql import PostgresSchema  # needs psycopg
 
     schema = next(iter(outbox.schemas()), None)  # an adapter need not have that interface
     created = asyncio.run((schema if isinstance(schema, PostgresSchema) else outbox).create())
-    result = "Created" if created else "Already exists:"
+    change = "Created or updated" if outbox.ordered else "Created"
+    result = change if created else "Already exists:"
     message = f"{result} table {TABLE} in {outbox.database.name}."
     print_line(message)
     return ExitCode.OK

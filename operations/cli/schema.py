@@ -141,7 +141,7 @@ def create_table(
 
 def print_table_sql(table: TableGroup) -> int:
     """Print the SQL for one table, with a placeholder for the role; return the exit code."""
-    print(f"{table.create};")
+    print(f"{table.create_sql};")
     for grant in table.grants:
         print(f"{grant.prefix} the_role_of_your_services;")
     return ExitCode.OK

@@ -3,8 +3,7 @@
 The database is accessed through the `OutboxDatabase` protocol, which `PostgreSQL` implements. A
 record is published, by `relay`, if and only if its transaction commits.
 
-Rows are ordered by id, which is assigned on insert. Transactions that block each other, such as two
-that update the same account, get their ids in commit order.
+`outbox_table` explains the order of the rows.
 """
 
 from __future__ import annotations
@@ -29,15 +28,14 @@ from syncpoint.coordinator.participant import Finding, Level, Participant
 from syncpoint.coordinator.passwords import redacted_repr
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
 from syncpoint.coordinator.schema.interface import DatabaseSchema, SchemaProvider
-from syncpoint.coordinator.stores.postgresql.ddl import (
-    ADMIN_FIX,
-    WITHOUT_CREATE_FIX,
-    Grant,
-    TableGroup,
-)
+from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX, WITHOUT_CREATE_FIX
 from syncpoint.coordinator.transaction.context import required, required_for_write
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from .outbox_insert import build_insert
+from .outbox_table import CACHES_IDS, DEFINITION, LACKS_TRIGGER, ORDERED_DEFINITION, TRIGGER
+from .outbox_table import CREATE as CREATE
+from .outbox_table import TABLE as TABLE
 from .producer.records import (
     Batch,
     KafkaRecord,
@@ -76,30 +74,6 @@ _Rows = tuple[str, int | None, list[KafkaRecord]]
 
 # SQL of the outbox table.
 
-TABLE = "syncpoint_outbox"
-
-CREATE = f"""\
-CREATE TABLE IF NOT EXISTS {TABLE} (
-    id bigint GENERATED ALWAYS AS IDENTITY,
-    participant text NOT NULL,
-    topic text NOT NULL,
-    partition int,
-    key bytea,
-    value bytea,
-    header_keys text[],
-    header_values bytea[],
-    timestamp_ms bigint,
-    created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    PRIMARY KEY (participant, id)
-)"""
-
-DEFINITION = TableGroup(CREATE, (Grant("SELECT, INSERT, DELETE", TABLE),))
-"""Services need INSERT; the relay and status queries need the rest."""
-
-EXISTS = f"SELECT to_regclass('{TABLE}') IS NOT NULL"
-
-_ROW = "(%s, %s, %s::int, %s::bytea, %s::bytea, %s::text[], %s::bytea[], %s::bigint)"
-_COLUMNS = "participant, topic, partition, key, value, header_keys, header_values, timestamp_ms"
 MAX_ROWS_PER_INSERT = 500
 """PostgreSQL allows 65,535 parameters per statement, and a row has eight."""
 
@@ -185,7 +159,9 @@ OTHER_TABLES_FIX = (
 class Outbox:
     """The outbox of Kafka participant `name`. `database` is a participant or its name."""
 
-    def __init__(self, name: str, database: object, options: ProducerOptions) -> None:
+    def __init__(
+        self, name: str, database: object, options: ProducerOptions, ordered: bool = False
+    ) -> None:
         if not isinstance(database, str | OutboxDatabase):
             raise ConfigurationError(
                 f"participant {name!r}: outbox is {redacted_repr(database)}: give a PostgreSQL "
@@ -193,6 +169,8 @@ class Outbox:
                 'or its name, as outbox=ledger or outbox="ledger"'
             )
         self.name = name
+        self.ordered = ordered
+        self._definition = ORDERED_DEFINITION if ordered else DEFINITION
         self._configured = check_name(database) if isinstance(database, str) else database
         self._options = options
         self._database: OutboxDatabase | None = None if isinstance(database, str) else database
@@ -302,7 +280,9 @@ class Outbox:
         connection = await self.database._outbox_drivers.executor()
         for chunk in _chunks(records):
             with _doom_on_error(transaction), self.translate_errors():
-                await connection.execute(*build_insert(self.name, topic, partition, chunk))
+                await connection.execute(
+                    *build_insert(self.name, topic, partition, chunk, self.ordered)
+                )
 
     def _insert_blocking(
         self,
@@ -316,7 +296,7 @@ class Outbox:
         connection = self.database._outbox_drivers.blocking_executor()
         for chunk in _chunks(records):
             with _doom_on_error(transaction), self.translate_errors():
-                connection.execute(*build_insert(self.name, topic, partition, chunk))
+                connection.execute(*build_insert(self.name, topic, partition, chunk, self.ordered))
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -332,6 +312,11 @@ class Outbox:
                     f"`syncpoint outbox create {self.name}`{WITHOUT_CREATE_FIX}. If it exists, "
                     "keep its schema on the transaction's search_path"
                 ) from error
+            if state == _UNDEFINED_COLUMN and self.ordered:
+                raise ConfigurationError(
+                    f"{self.name}: the table {TABLE} in {database} is not set up for ordered=True "
+                    f"({one_line(error)}). Fix: {self._update_fix}"
+                ) from error
             if state == _UNDEFINED_COLUMN:
                 raise ConfigurationError(
                     f"{self.name}: the table {TABLE} in {database} belongs to another version "
@@ -344,6 +329,10 @@ class Outbox:
                 ) from error
             raise
 
+    @property
+    def _update_fix(self) -> str:
+        return f"update the table with `syncpoint outbox create {self.name}`{WITHOUT_CREATE_FIX}"
+
     # Admin commands. They open only the database, so they work while anything else is down.
 
     def schemas(self) -> Sequence[DatabaseSchema]:
@@ -352,13 +341,13 @@ class Outbox:
 
         schemas = self.database.schemas() if isinstance(self.database, SchemaProvider) else ()
         return [
-            schema.with_tables(self.name, DEFINITION)
+            schema.with_tables(self.name, self._definition)
             for schema in schemas
             if isinstance(schema, PostgresSchema)
         ]
 
     async def create(self) -> bool:
-        """Create the table. Returns False if it already exists."""
+        """Create the table, or add its trigger. Returns False if nothing was missing."""
         from psycopg.errors import DuplicateObject, DuplicateTable, UniqueViolation
 
         try:
@@ -369,11 +358,12 @@ class Outbox:
 
     async def _create_if_missing(self) -> bool:
         async with self._admin_connection() as connection:
-            ((exists,),) = await fetch_rows(connection, EXISTS, {})
-            if exists:
+            query = f"SELECT {self._definition.is_missing_sql}"
+            ((is_missing,),) = await fetch_rows(connection, query, {})
+            if not is_missing:
                 return False
             with self.translate_errors():
-                await connection.execute(CREATE)
+                await connection.execute(self._definition.create_sql)
             return True
 
     async def backlog(self) -> list[TopicBacklog]:
@@ -429,6 +419,7 @@ class Outbox:
         try:
             backlog = await self.backlog()
             others = await self._list_other_tables()
+            order_findings = await self._check_order() if self.ordered else []
         except TransactionError as error:
             message, _, fix = one_line(error).partition(" Fix: ")
             fix = fix or f"bring {self.database.name} back"
@@ -444,6 +435,25 @@ class Outbox:
         if others:
             message = describe_other_tables(others)
             findings.append(Finding("other outboxes", Level.NOTE, message, OTHER_TABLES_FIX))
+        return findings + order_findings
+
+    async def _check_order(self) -> list[Finding]:
+        async with self._admin_connection() as connection:
+            query = f"SELECT {LACKS_TRIGGER}, {CACHES_IDS}"
+            ((lacks_trigger, caches_ids),) = await fetch_rows(connection, query, {})
+        table = f"{TABLE} of {self.database.name}"
+        findings = []
+        if lacks_trigger:
+            message = (
+                f"ordered=True needs the trigger {TRIGGER} on {table}, but it is missing or "
+                "disabled, or its function does not belong to the table's owner"
+            )
+            findings.append(Finding("outbox trigger", Level.MUST_CHANGE, message, self._update_fix))
+        if caches_ids:
+            message = f"the sequence of {table} has a cache, so it assigns ids out of order"
+            findings.append(
+                Finding("outbox sequence", Level.MUST_CHANGE, message, self._update_fix)
+            )
         return findings
 
     def _connect(self) -> Awaitable[Any]:
@@ -545,20 +555,6 @@ def describe_other_tables(tables: Sequence[str]) -> str:
         f"rows are waiting in {', '.join(tables)}{more}, which a relay with this search_path does "
         "not publish"
     )
-
-
-def build_insert(
-    participant: str, topic: str, partition: int | None, records: Sequence[KafkaRecord]
-) -> tuple[str, list[Any]]:
-    """Return the statement and parameters that insert these records in order."""
-    statement = f"INSERT INTO {TABLE} ({_COLUMNS}) VALUES {', '.join([_ROW] * len(records))}"
-    parameters: list[Any] = []
-    for record in records:
-        keys = [key for key, _ in record.headers] or None
-        values = [value for _, value in record.headers] or None
-        parameters += (participant, topic, partition, record.key, record.value)
-        parameters += (keys, values, record.timestamp_ms)
-    return statement, parameters
 
 
 def parse_rows(rows: Sequence[Sequence[Any]]) -> list[OutboxRow]:

@@ -77,6 +77,9 @@ class Kafka:
         mode: How records participate: `prepared`, `last_resource` or `outbox`.
         outbox: In mode `outbox`, the PostgreSQL participant (or its name) that stores records until
             they are published.
+        ordered: In mode `outbox`, publish the records of transactions that update the same row in
+            the order of those updates, wherever they call `send`. The table needs a trigger, which
+            `syncpoint outbox create` and `syncpoint schema` add.
         request_timeout: Timeout of each broker request, in seconds.
         max_batch_size: Maximum size of one partition's batch, in bytes.
         max_request_size: Maximum size of one request, in bytes.
@@ -100,6 +103,7 @@ class Kafka:
         *,
         mode: Literal["prepared", "last_resource", "outbox"] | str = KafkaMode.PREPARED,
         outbox: object = None,
+        ordered: bool = False,
         request_timeout: float = REQUEST_TIMEOUT,
         max_batch_size: int = 16_384,
         max_request_size: int = 1_048_576,
@@ -135,7 +139,16 @@ class Kafka:
                 f"participant {name!r}: outbox has no effect in mode {self.mode}: leave it out, or "
                 "set mode='outbox'"
             )
-        self._outbox = None if outbox is None else Outbox(name, outbox, self._options)
+        if not isinstance(ordered, bool):
+            raise ConfigurationError(
+                f"participant {name!r}: ordered is {ordered!r}: expected true or false, unquoted"
+            )
+        if ordered and outbox is None:
+            raise ConfigurationError(
+                f"participant {name!r}: ordered needs mode='outbox'. In mode {self.mode}, leave it "
+                "out, and call send() after the update and after a session's flush()"
+            )
+        self._outbox = None if outbox is None else Outbox(name, outbox, self._options, ordered)
         """The outbox that stores records in mode `outbox`, otherwise None."""
         self._manager: KafkaResourceManager | None = None
         self._possible_outboxes: list[str] = []

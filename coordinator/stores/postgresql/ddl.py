@@ -102,6 +102,11 @@ class TableGroup(msgspec.Struct, frozen=True):
         """A condition that is true if any of the objects does not exist."""
         return "\n    OR ".join(f"{grant.oid_sql} IS NULL" for grant in self.grants)
 
+    @property
+    def create_sql(self) -> str:
+        """The SQL that creates the objects, for an administrator to run."""
+        return self.create
+
     def create_if_missing_sql(self) -> str:
         """Return one statement that needs no privilege and takes no lock if the objects exist.
 
