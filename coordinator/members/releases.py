@@ -116,6 +116,7 @@ _NEW_FEATURES: dict[str, tuple[Feature, ...]] = {
         Feature.SHARED_PARTICIPANT_NAMES,
     ),
     "0.7.0": (),
+    "0.8.0": (),
 }
 """The features that each release added, oldest release first."""
 

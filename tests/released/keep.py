@@ -26,6 +26,7 @@ from tests.released.versions import (
     RELEASE_0_4_0,
     RELEASE_0_5_0,
     RELEASE_0_6_0,
+    RELEASE_0_7_0,
     build_present,
     export_commit,
     leave_shop_unfinished,
@@ -203,3 +204,5 @@ if __name__ == "__main__":
     elif release == RELEASE_0_6_0:
         record_manual(COMMITS[release], release / manual.ARCHIVE)
         record_market(RELEASE_0_6_0 / "data.tar.xz")
+    elif release == RELEASE_0_7_0:
+        record_manual(COMMITS[release], release / manual.ARCHIVE)

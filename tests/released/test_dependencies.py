@@ -18,6 +18,7 @@ from tests.released.versions import (
     RELEASE_0_4_0,
     RELEASE_0_5_0,
     RELEASE_0_6_0,
+    RELEASE_0_7_0,
     run,
 )
 
@@ -37,6 +38,7 @@ print(json.dumps(versions | {"psycopg": psycopg.__version__}))
         ("0.4.0", RELEASE_0_4_0, "0.4.0"),
         ("0.5.0", RELEASE_0_5_0, "0.5.0"),
         ("0.6.0", RELEASE_0_6_0, "0.6.0"),
+        ("0.7.0", RELEASE_0_7_0, "0.7.0"),
     ],
     indirect=["release"],
 )
