@@ -48,6 +48,7 @@ from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
 from . import sqlalchemy_compat
 from .auto_session import AutoSessionGuard
+from .checkout_settings import can_replace_checkout, check_out, separate_settings
 from .connection_guard import ConnectionGuard, begin_guarded
 from .expiry import expire_unmodified, kept
 from .guard import (
@@ -190,7 +191,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     if (found := _find(dialect)) is None:
         if (reader := find_reader(dialect)) is not None:
             return ConnectionHandle(lend_snapshot(reader), check_out=engine.raw_connection)
-        return type(pool).connect(pool)
+        return check_out(pool, dialect)
     transaction, participant = found
     try:
         database: SQLDatabase = participant._sql_database()
@@ -203,7 +204,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     scope = _require_api(transaction, participant, dialect)
     with scope.lock(database, "checkout"):
         if scope.has_earlier_connections and database not in scope.shared:
-            _join_held_connection(scope, database, dialect, pool)
+            _join_held_connection(scope, database, engine)
         shared = scope.shared.get(database)
         if shared is None and database.find_connection(transaction) is None:
             admit(transaction)  # or two full pools could deadlock
@@ -213,7 +214,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
             try:
                 # The pool may be held by those who wait for a slot.
                 with lend_slot(transaction), mark_database_outage():
-                    proxy = type(pool).connect(pool)
+                    proxy = check_out(pool, dialect)
             except PoolTimeout as error:
                 error.args = ("; ".join((*map(str, error.args), _describe_pool_wait(database))),)
                 raise
@@ -231,20 +232,14 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     return ConnectionHandle(shared, check_out=engine.raw_connection)
 
 
-def _join_held_connection(
-    scope: Scope, database: SQLDatabase, dialect: Dialect, pool: Pool
-) -> None:
+def _join_held_connection(scope: Scope, database: SQLDatabase, engine: Engine) -> None:
     """Begin the branch on a connection that a joined session holds, under the checkout lock.
 
-    Requests that each hold one connection and wait for another would deadlock a full pool. But the
-    caller must get the equivalent of a checkout, whose listeners may select a tenant. On MySQL it
-    may also choose an isolation level, which is too late once the branch has begun.
+    Requests that each hold one connection and wait for another would deadlock a full pool.
     """
-    if dialect.name != "postgresql" or not all(map(_only_counts, pool.dispatch.checkout)):
-        return
     for session in [guard.session for guard in scope.sessions]:
         for held in (*list_session_connections(session), session.bind):
-            if not isinstance(held, Connection) or held.dialect is not dialect:
+            if not isinstance(held, Connection) or not can_replace_checkout(held, engine):
                 continue
             if held.closed or held in guards:
                 continue
@@ -259,11 +254,6 @@ def _join_held_connection(
             with suppress(ConfigurationError):
                 _join_earlier_connection(scope, database, held, proxy, None, is_held=True)
                 return
-
-
-def _only_counts(listener: object) -> bool:
-    """Return True for the `checkout` listener of OpenTelemetry's pool metrics."""
-    return str(getattr(listener, "__module__", "")).startswith("opentelemetry.")
 
 
 def _resume_held_connection(connection: Connection) -> ConnectionGuard | None:
@@ -419,11 +409,12 @@ def _join_earlier_connection(
     checkpoint = _checkpoints.get(connection)
     settings = hand_over_connection(connection, database, keeps_settings=checkpoint is not None)
     if checkpoint is not None:
-        del _checkpoints[connection]
         checkpoint.settings = settings
     options = connection.get_execution_options()
     modes = {key: options[key] for key in MODES if key in options}
     try:
+        if is_held:
+            overrides, later = separate_settings(connection, settings, database.participant.name)
         if (shared := scope.shared.get(database)) is None or (
             shared.dialect is not connection.dialect
         ):
@@ -441,10 +432,10 @@ def _join_earlier_connection(
             with suppress(DBAPIError):  # must not hide the reason for the failure
                 apply_settings(connection, settings)
         raise
+    _checkpoints.pop(connection, None)
     if is_held:
-        _held[connection] = scope.lock(database, "checkout"), settings
-    else:
-        apply_settings(connection, settings)
+        _held[connection] = scope.lock(database, "checkout"), later
+    apply_settings(connection, overrides if is_held else settings)
     guard.has_session = checkpoint is not None
     guard.handle.forget_work()  # it has only read
     if database.participant not in _strict:

@@ -75,7 +75,7 @@ def _end_read(connection: Connection, database: SQLDatabase, keeps_settings: boo
     if history.problem:
         fix = "Call commit() before enlist(), or enlist before its first statement"
         raise open_transaction_error(history.problem, fix)
-    with _use_driver(connection) as driver:
+    with use_driver(connection) as driver:
         return database.end_read_transaction(
             driver, history.statements, keeps_settings=keeps_settings
         )
@@ -86,12 +86,33 @@ def apply_settings(connection: Connection, settings: LocalSettings) -> None:
     for statement, parameters in settings:
         if connection in histories:
             histories[connection].record(statement, [parameters])
-        with _use_driver(connection) as driver, closing(driver.cursor()) as cursor:
+        with (
+            use_driver(connection) as driver,
+            _announce_statement(connection, statement),
+            closing(driver.cursor()) as cursor,
+        ):
             cursor.execute(statement, parameters)
 
 
 @contextmanager
-def _use_driver(connection: Connection) -> Iterator[Any]:
+def _announce_statement(connection: Connection, statement: str) -> Iterator[None]:
+    """Let the connection's branch serialize a statement with those of an outbox."""
+    proxy = connection.connection
+    if not isinstance(proxy, ConnectionHandle) or proxy.shared.is_over:
+        yield
+        return
+    branch = proxy.shared.require_branch()
+    branch.before_statement(statement)
+    try:
+        yield
+    except BaseException as error:
+        branch.note_error(error)
+        raise
+    branch.after_statement(statement, 0)
+
+
+@contextmanager
+def use_driver(connection: Connection) -> Iterator[Any]:
     """Yield the DBAPI connection, which fires no events, and report errors as SQLAlchemy does."""
     dialect = connection.dialect
     proxy: Any = connection.connection

@@ -189,6 +189,9 @@ class SQLAlchemyIntegration:
         database = self._get_database()
         with scope.lock(database, "connect" if begin else "session"):
             if database.find_connection(transaction) is not None:
+                with scope.lock(database, "checkout"):  # another task may be applying settings
+                    if (shared := scope.shared.get(database)) is not None:
+                        shared.wait_for_begin()
                 return
             if begin is None:
                 self._open(scope, database, lock)

@@ -43,7 +43,7 @@ from .sqlalchemy_compat import EXECUTION_GLOBALS, BaseProxy, configured_isolatio
 if TYPE_CHECKING:
     from .session_savepoint import SessionSavepoint
 
-_LIBPQ_IDLE = 0
+LIBPQ_IDLE = 0
 _ISOLATION_LEVELS = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
 _SWITCHES = {
     "postgresql_readonly": ("READ WRITE", "READ ONLY"),
@@ -124,7 +124,7 @@ def end_listeners_work(
     settings: Sequence[Statement] = ()
     if dialect.driver == "psycopg" and not pool.dispatch.checkout:
         pgconn = proxy.driver_connection.pgconn
-        if pgconn.transaction_status == _LIBPQ_IDLE:  # even then, its commit takes locks and waits
+        if pgconn.transaction_status == LIBPQ_IDLE:  # even then, its commit takes locks and waits
             return settings
     with suppress(dialect.loaded_dbapi.Error):  # the branch reports a dead connection
         if pool.dispatch.checkout:
@@ -246,6 +246,11 @@ class SharedConnection:
         branch = self.branch or branch
         branch.is_provided = self._is_provided
         return branch
+
+    def wait_for_begin(self) -> None:
+        """Wait until another task's or thread's `begin` has sent all of its statements."""
+        with self._begin_lock:
+            pass
 
     def require_branch(self) -> ORMBranch:
         """Return the branch, for a statement."""

@@ -410,3 +410,8 @@ class BaseProxy:
 
     def _close_special(self, transaction_reset: bool = False) -> None:
         self.close()
+
+
+def has_custom_creator(pool: Pool) -> bool:
+    """Return True if the application, instead of the dialect, opens the pool's connections."""
+    return getattr(pool._invoke_creator, "__module__", "") != "sqlalchemy.engine.create"

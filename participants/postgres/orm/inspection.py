@@ -117,6 +117,8 @@ def end_read_transaction(
     connection.commit()
     ended = [name for name, value in before.items() if after.get(name) != value]
     kept = {*ended, *custom, "search_path", "role"}
+    if before.get("default_transaction_read_only") == "on":  # other work must not inherit it
+        kept.add("default_transaction_read_only")
     settings = [setting for setting in before.items() if setting[0] in kept]
     if ended and not keeps_settings:
         for setting in settings:

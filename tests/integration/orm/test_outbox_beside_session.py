@@ -1,0 +1,302 @@
+"""The outbox and helpers share a request's connection, but not its dependency's settings.
+
+Unless a test says otherwise, the engine has one connection, so a second checkout times out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
+from itertools import permutations
+
+import psycopg
+import pytest
+from sqlalchemy import create_engine, event, exc, text
+from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from syncpoint import Coordinator, TransactionAborted
+from syncpoint.kafka import Kafka
+from syncpoint.participants.kafka.outbox_table import CREATE
+from syncpoint.participants.orm import checkout_settings
+from tests.integration.orm import notes_app
+from tests.integration.orm.notes_app import App, Note, count, on
+
+DRIVERS = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
+sampled = on("asyncpg", among=DRIVERS)
+every_driver = on(*DRIVERS, among=DRIVERS)
+TENANT = '"Birch\'s ""50%"""'
+SET_PATH = f"SET search_path = {TENANT}"
+COPY_OUTBOX = f"CREATE TABLE {TENANT}.syncpoint_outbox (LIKE syncpoint_outbox INCLUDING ALL)"
+SETTINGS = text("SELECT current_user, current_setting('search_path')")
+
+
+class Shop(App):
+    """Has a shared outbox, and a tenant with its own role and its own table of notes."""
+
+    def __init__(self, server, driver, second_database, brokers, pool_size):
+        super().__init__(server, driver, second_database, auto_enlist="strict", pool_size=pool_size)
+        self.events = Kafka("events", brokers, mode="outbox", outbox=self.notes)
+        participants = [self.notes, self.other, self.events]
+        self.coordinator = Coordinator("memory:", cluster="shop", participants=participants)
+        self.server = server
+        self.role = f"tenant_{uuid.uuid4().hex}"
+        self.administer(
+            f"DROP TABLE IF EXISTS syncpoint_outbox; {CREATE}; CREATE ROLE {self.role}; "
+            f"CREATE SCHEMA {TENANT} AUTHORIZATION {self.role} "
+            "CREATE TABLE note (id int PRIMARY KEY, body text)"
+        )
+
+    def administer(self, statement):
+        with psycopg.connect(self.server) as connection:
+            return connection.execute(statement).rowcount
+
+    def count_rows(self, *tables):
+        return [self.administer(f"TABLE {table}") for table in tables]
+
+    def send(self):
+        if self.is_async:
+            await_only(self.events.send("notes", b"added"))
+        else:
+            self.events.blocking.send("notes", b"added")
+
+    def place(self, session, key=1):
+        session.add(Note(id=key))
+        self.send()
+        self.add(-key)
+        session.commit()
+
+    def run_concurrently(self, calls):
+        async def run_tasks():
+            async with asyncio.TaskGroup() as group:
+                for call in calls:
+                    group.create_task(greenlet_spawn(call))
+
+        if self.is_async:
+            await_only(run_tasks())
+            return
+        with ThreadPoolExecutor(len(calls)) as threads:
+            for future in [threads.submit(copy_context().run, call) for call in calls]:
+                future.result()
+
+    async def serve(self, endpoint, *statements, commits=False, **options):
+        """Run an endpoint after a dependency's statements; return the settings that remain."""
+
+        def request():
+            with self.engine.connect() as connection, Session(connection) as session:
+                for statement in statements:
+                    session.execute(text(statement))
+                if commits:
+                    session.commit()
+                self.call(partial(endpoint, session), **options)
+                return session.execute(SETTINGS).one()
+
+        return await self.outside(request)
+
+
+@pytest.fixture
+async def make(database, driver, second_database):
+    shops = []
+
+    async def make(pool_size=1):
+        address = f"127.0.0.1:{brokers.getsockname()[1]}"
+        shops.append(shop := Shop(database, driver, second_database, address, pool_size))
+        await shop.coordinator.open()
+        return shop
+
+    checkout_settings._warn_of_two_outboxes.cache_clear()
+    with socket.socket() as brokers:  # an outbox does not need them
+        brokers.bind(("127.0.0.1", 0))
+        yield make
+        for shop in shops:
+            await shop.coordinator.close()
+            checked_out = shop.engine.pool.checkedout()
+            await shop.outside(shop.engine.dispose)
+            shop.administer(f"DROP OWNED BY {shop.role} CASCADE; DROP ROLE {shop.role}")
+            assert checked_out == 0
+
+
+@sampled
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("form", ["set", "set_config", "function"])
+async def test_other_work_does_not_inherit_the_path_or_the_role(app, form, commits):
+    path = f"set_config('search_path', $p${TENANT}$p$, false)"
+    select = f"SELECT {path} || set_config('role', '{app.role}', false)"
+    app.administer(f"CREATE FUNCTION {TENANT}.enter() RETURNS text LANGUAGE sql AS $${select}$$")
+    statements = {
+        "set": [SET_PATH, f"SET ROLE {app.role}"],
+        "set_config": [select],
+        "function": [f"SELECT {TENANT}.enter()"],
+    }
+    assert await app.serve(app.place, *statements[form], commits=commits) == (app.role, TENANT)
+    assert app.stored == [-1]
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.note") == [1, 1]
+
+
+@every_driver
+async def test_burst_uses_the_shared_outbox_without_a_second_connection(app, caplog):
+    app.administer(COPY_OUTBOX)
+    endpoints = [partial(app.place, key=key) for key in range(1, 5)]
+    await asyncio.gather(*(app.serve(each, f"{SET_PATH}, public") for each in endpoints))
+    tables = "syncpoint_outbox", f"{TENANT}.syncpoint_outbox", f"{TENANT}.note"
+    assert app.count_rows(*tables) == [4, 0, 4]
+    assert caplog.text.count("leads to another outbox table") == 1
+
+
+@sampled
+async def test_retry_uses_the_shared_outbox(app):
+    failures = [TransactionAborted("conflict", retryable=True)]
+
+    def endpoint(session):
+        app.place(session)
+        if failures:
+            raise failures.pop()
+
+    await app.serve(endpoint, SET_PATH, attempts=2)
+    assert app.count_rows("syncpoint_outbox", "note", f"{TENANT}.note") == [1, 1, 1]
+
+
+@sampled
+async def test_other_work_finds_tables_that_only_the_tenant_has(app):
+    app.administer(f"{COPY_OUTBOX}; DROP TABLE syncpoint_outbox, note")
+    await app.serve(app.place, SET_PATH)
+    assert app.count_rows(f"{TENANT}.syncpoint_outbox", f"{TENANT}.note") == [1, 2]
+
+
+@sampled
+async def test_session_that_is_used_first_chooses_the_outbox(app):
+    def endpoint(session):
+        session.connection()
+        app.send()
+
+    app.administer(COPY_OUTBOX)
+    await app.serve(endpoint, SET_PATH)
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.syncpoint_outbox") == [0, 1]
+
+
+def run_on_connect(statement, connection, *_):
+    connection.cursor().execute(statement)
+    connection.commit()
+    return connection
+
+
+@sampled
+async def test_role_stays_if_no_other_can_send(app):
+    app.administer(f"{COPY_OUTBOX}; GRANT INSERT ON {TENANT}.syncpoint_outbox TO {app.role}")
+    event.listen(app.engine, "connect", partial(run_on_connect, "SET ROLE pg_monitor"))
+    await app.serve(app.place, SET_PATH, f"SET ROLE {app.role}")
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.syncpoint_outbox") == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("driver", "hook"), [*((each, "connect") for each in DRIVERS), ("psycopg", "creator")]
+)
+async def test_other_work_gets_the_path_of_a_new_connection(make, database, monkeypatch, hook):
+    def connect():
+        return run_on_connect(SET_PATH, psycopg.connect(database))
+
+    if hook == "creator":
+        monkeypatch.setattr(notes_app, "create_engine", partial(create_engine, creator=connect))
+    app = await make()
+    if hook == "connect":
+        event.listen(app.engine, "connect", partial(run_on_connect, SET_PATH))
+    app.administer(COPY_OUTBOX)
+    await app.serve(app.place, "SET search_path = public")
+    assert app.stored == [1]
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.syncpoint_outbox") == [0, 1]
+
+
+@every_driver
+async def test_plain_engine_needs_no_query_for_a_new_connection(app):
+    assert not checkout_settings._has_custom_setup(app.engine.pool, app.engine.dialect)
+
+
+@sampled
+async def test_helper_chooses_the_isolation_level_after_a_plain_set(app):
+    def endpoint(session):
+        session.add(Note(id=1))
+        with app.engine.execution_options(isolation_level="SERIALIZABLE").connect() as connection:
+            assert connection.scalar(text("SHOW transaction_isolation")) == "serializable"
+
+    await app.serve(endpoint, SET_PATH)
+
+
+@sampled
+@pytest.mark.parametrize(
+    "statement", [None, "SET TRANSACTION READ ONLY", "SET default_transaction_read_only = on"]
+)
+async def test_read_only_session_lets_other_work_write(make, statement):
+    app = await make(pool_size=2)
+
+    def endpoint(session):
+        session.add(note := Note(id=1))
+        session.expunge(note)
+        app.send()
+        app.add(2)
+        assert count(session) == 1
+
+    def request():
+        with app.sessions() as session:
+            session.connection(execution_options={} if statement else {"postgresql_readonly": True})
+            session.execute(text(statement or "SELECT 1"))
+            app.call(partial(endpoint, session))
+
+    await app.outside(request)
+    assert app.stored == [2] and app.count_rows("syncpoint_outbox") == [1]
+
+
+@sampled
+async def test_read_only_session_cannot_write_after_other_work(make):
+    app = await make(pool_size=2)
+
+    def request():
+        with Session(app.engine.execution_options(postgresql_readonly=True)) as session:
+            count(session)
+            app.call(partial(app.place, session))
+
+    with pytest.raises((exc.DBAPIError, TransactionAborted), match="read-only"):
+        await app.outside(request)
+    assert app.count_rows("note", "syncpoint_outbox") == [0, 0]
+
+
+@every_driver
+@pytest.mark.parametrize(
+    "dependency", [None, "listener", "SET LOCAL app.tenant = 'a'", "SET search_path = a, public"]
+)
+async def test_commit_runs_beside_send(app, dependency):
+    def endpoint(session, key, order):
+        session.add(Note(id=key))
+        calls = {"commit": session.commit, "send": app.send, "helper": partial(app.add, -key)}
+        app.run_concurrently([calls[name] for name in order])
+
+    def request(key, order):
+        with app.sessions() as session:
+            if dependency not in (None, "listener"):
+                session.execute(text(dependency))
+            app.call(partial(endpoint, session, key, order))
+
+    def set_path(connection, *_):
+        connection.cursor().execute("SET LOCAL search_path = a, public")
+
+    if dependency == "listener":
+        event.listen(app.engine, "checkout", set_path)
+    groups = ("commit", "send"), ("commit", "send", "send"), ("commit", "send", "send", "helper")
+    orders = [order for group in groups for order in sorted(set(permutations(group)))]
+    for key, order in enumerate(orders, 1):
+        await app.outside(partial(request, key, order))
+    sends = sum(order.count("send") for order in orders)
+    assert app.count_rows("syncpoint_outbox", "note") == [sends, sum(map(len, orders)) - sends]
+
+
+@on("psycopg_async", "asyncpg", among=["psycopg_async", "asyncpg"])
+async def test_send_that_starts_before_a_concurrent_commit_uses_the_shared_outbox(app):
+    def endpoint(session):
+        session.add(Note(id=1))
+        app.run_concurrently([app.send, session.commit])
+
+    await app.serve(endpoint, SET_PATH)
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.note") == [1, 1]
