@@ -95,7 +95,8 @@ UNBLOCKED_ROWS = f"""{TABLE} AS entry
         WHERE held.topic = entry.topic AND held.id <= entry.id)
 """
 
-# The first rows, limited by count and size.
+# The first rows, limited by count and size. If the table has no column `prepared_before`, that name
+# refers to the outer query's NULL, so a running relay notices the migration that adds it.
 PEEK = f"""
 WITH waiting AS (
     SELECT id, size, sum(size) OVER (ORDER BY id) AS total
@@ -106,13 +107,15 @@ WITH waiting AS (
          LIMIT %(rows)s
       ) AS first
 )
-SELECT {_ROW_COLUMNS} FROM {TABLE}
- WHERE participant = %(participant)s
-   AND id = ANY (ARRAY(SELECT id FROM waiting WHERE total - size < %(bytes)s))
+SELECT entry.* FROM (SELECT NULL::bigint[] AS prepared_before) AS defaults, LATERAL (
+    SELECT {_ROW_COLUMNS}, prepared_before FROM {TABLE}
+     WHERE participant = %(participant)s
+       AND id = ANY (ARRAY(SELECT id FROM waiting WHERE total - size < %(bytes)s))
+) AS entry
 """
 
 _ROWS_BY_ID = f"{TABLE} WHERE participant = %(participant)s AND id = ANY (%(ids)s::bigint[])"
-SELECT_BY_ID = f"SELECT {_ROW_COLUMNS} FROM {_ROWS_BY_ID}"
+SELECT_BY_ID = f"SELECT {_ROW_COLUMNS}, NULL FROM {_ROWS_BY_ID}"
 DELETE_BY_ID = f"DELETE FROM {_ROWS_BY_ID} RETURNING id"
 
 COUNT = f"""
@@ -526,6 +529,8 @@ class OutboxRow(msgspec.Struct, frozen=True, gc=False):
     topic: str
     partition: int | None
     record: KafkaRecord
+    prepared_before: Sequence[int] = ()
+    """In an ordered outbox, the xids that were prepared when the row got its id."""
 
 
 class TopicBacklog(msgspec.Struct, frozen=True):
@@ -563,9 +568,10 @@ def parse_rows(rows: Sequence[Sequence[Any]]) -> list[OutboxRow]:
 
 
 def _parse_row(columns: Sequence[Any]) -> OutboxRow:
-    id_, topic, partition, key, value, header_keys, header_values, timestamp_ms = columns
+    id_, topic, partition, key, value, header_keys, header_values, timestamp_ms, xids = columns
     headers = list(zip(header_keys or (), header_values or (), strict=True))
-    return OutboxRow(id_, topic, partition, KafkaRecord(value, key, timestamp_ms, headers))
+    record = KafkaRecord(value, key, timestamp_ms, headers)
+    return OutboxRow(id_, topic, partition, record, xids or ())
 
 
 async def fetch_rows(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any]:

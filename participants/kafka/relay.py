@@ -51,6 +51,7 @@ from .participant import Kafka
 from .relay_batches import (
     BatchPublisher,
 )
+from .relay_waits import RowWaits
 from .topic_health import TopicHealth, TopicInspector
 
 logger = logging.getLogger("syncpoint.relay")
@@ -68,6 +69,8 @@ MAX_INSPECTION_BACKOFF = 4.0
 """The limit for a row that is held without a write, which makes its retries cheap."""
 PARTITION_RETRY_SECONDS = 1.0
 """How long a round retries a failing partition before the relay continues without its topic."""
+SINGLE_PASS_WAIT_SECONDS = 2.0
+"""How long `once` lets a row wait for a transaction, which normally ends within milliseconds."""
 
 
 class Relay:
@@ -79,6 +82,9 @@ class Relay:
     Such a row is retried alone after one second, then with a backoff of up to a minute, or a few
     seconds while its partition is unavailable. A record whose transaction commits late is published
     late, not skipped.
+
+    A row that was sent with `ordered=True` waits, with the later rows of its topic, for the earlier
+    writers of the table that are still prepared. The relay's own participant needs no option.
 
     Each round is a transaction with the setting `timeout` as its deadline, and at most 4 MiB of
     keys and values unless its first row is larger. A relay that is paused in a round blocks the
@@ -133,6 +139,7 @@ class Relay:
         self._max_rows = rows_max
         self._progress = progress
         self._blocked: dict[str, BlockedTopic] = {}
+        self._waits = RowWaits(events._outbox.database.name)
         self._inspector = TopicInspector()
         self._retry_cutoff = -math.inf
         """Rows due by this time are retried. Only a successful round advances it, so that failing
@@ -141,8 +148,9 @@ class Relay:
 
     @property
     def held(self) -> Mapping[int, str]:
-        """The reason, by row id, for each row whose last attempt failed."""
-        return {blocked.id: blocked.reason for blocked in self._blocked.values()}
+        """The reason, by row id, for each row that has failed or waits for a transaction."""
+        waiting = {wait.row.id: wait.reason for wait in self._waits.topics.values()}
+        return waiting | {blocked.id: blocked.reason for blocked in self._blocked.values()}
 
     async def run(self) -> NoReturn:
         """Publish until cancelled. A round whose commit has started still finishes.
@@ -204,9 +212,15 @@ class Relay:
         if self._is_polling:
             return await self._publish_pending()
         self._floor.request_full_search()  # no later poll would find a row below the floor
-        self._retry_cutoff = asyncio.get_running_loop().time()
+        clock = asyncio.get_running_loop().time
+        self._retry_cutoff = clock()
         try:
-            return await self._publish_pending()
+            published = await self._publish_pending()
+            deadline = clock() + SINGLE_PASS_WAIT_SECONDS
+            while self._waits.topics and clock() < deadline:
+                await asyncio.sleep(ACTIVE_POLL_INTERVAL)
+                published += await self._publish_pending()
+            return published
         finally:
             self._inspector.reset()
 
@@ -244,6 +258,7 @@ class Relay:
                 connection = await self._outbox._connect()
                 with self._outbox.translate_errors():
                     if not await self._try_lock(connection):
+                        self._release_rows(self._waits.clear())  # the active relay has them now
                         return []
                     if not self._has_searched_other_tables:
                         await self._warn_of_other_tables(connection)
@@ -322,8 +337,18 @@ class Relay:
             self._unblock_topic(topic)  # another relay or an operator has dealt with the row
 
     async def _fetch_first(self, connection: Any, rows_max: int) -> list[OutboxRow]:
-        """Return the first unblocked rows in order."""
+        """Return the first rows that are neither blocked nor waiting, in order."""
+        self._release_rows(await self._waits.release(connection))
+        return await self._waits.fetch_ready(connection, lambda: self._peek(connection, rows_max))
+
+    def _release_rows(self, ids: Sequence[int]) -> None:
+        if ids:
+            self._floor.lower_to(min(ids))
+
+    async def _peek(self, connection: Any, rows_max: int) -> list[OutboxRow]:
         skipped = {topic: blocked.id for topic, blocked in self._blocked.items()}
+        for topic, wait in self._waits.topics.items():
+            skipped[topic] = min(wait.row.id, skipped.get(topic, wait.row.id))
         parameters = {
             "participant": self._kafka.name,
             "floor": await self._floor.advance(connection, skipped),

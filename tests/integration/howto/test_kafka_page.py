@@ -28,7 +28,7 @@ from tests.support.waiting import until
 TEXT = page.guide("kafka")
 SHOP, RELAY, ORDERED, PREPARED, SASL, PARTITIONER, CONSUMER, BATCHES = page.blocks(TEXT, "python")
 OUTBOX_COMMANDS, ACLS, CHECK, RECOVERY = page.blocks(TEXT, "sh")
-OUTBOX = 'events = Kafka("events", servers, mode="outbox", outbox=ledger)\n'
+OUTBOX = 'events = Kafka("events", servers, mode="outbox", outbox=ledger, ordered=True)\n'
 ENTRIES = "SELECT account, amount FROM entry"
 BACKLOG = "SELECT 1 FROM syncpoint_outbox"
 

@@ -12,7 +12,7 @@ import psycopg
 
 from syncpoint import Coordinator, Settings
 from syncpoint.kafka import Kafka, Relay
-from syncpoint.participants.kafka.outbox import CREATE
+from syncpoint.participants.kafka.outbox_table import CREATE, ORDERED_DEFINITION
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import read_committed
@@ -64,11 +64,11 @@ class Shop:
                 await self.events.send(topic, b"%d" % value, key=key.encode())
 
 
-def create_outbox_table(database: str) -> str:
+def create_outbox_table(database: str, *, ordered: bool = False) -> str:
     """Create an empty outbox table, and return `database`."""
     with psycopg.connect(database, autocommit=True) as connection:
         connection.execute(f"DROP TABLE IF EXISTS {TABLE}")
-        connection.execute(CREATE)
+        connection.execute(ORDERED_DEFINITION.create_sql if ordered else CREATE)
     return database
 
 

@@ -1,0 +1,56 @@
+"""Writers and relays of 0.7.0 share an outbox table with writers that have `ordered=True`."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.released import versions
+from tests.support.marks import long
+from tests.support.participants.kafka.outbox import Shop, check_exactly_once
+from tests.support.servers.postgres import new_log
+from tests.support.waiting import PATIENCE
+
+SERVICE = f"""
+import asyncio, sys
+from syncpoint import Coordinator
+from syncpoint.kafka import Kafka, Relay
+from syncpoint.postgres import PostgreSQL
+
+log, database, servers, topic, value, *relays = sys.argv[1:]
+ledger = PostgreSQL("ledger", database)
+events = Kafka("events", servers, mode="outbox", outbox=ledger)
+shop = Coordinator(log, cluster="shop", participants=[ledger, events])
+
+async def main():
+    await events.outbox.create()
+    async with shop:
+        if relays:
+            await Relay(shop, events).once()
+        async with shop.transaction(timeout={PATIENCE}):
+            await events.send(topic, value.encode(), key=b"key")
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("server", ["stock_database", long("database")])
+async def test_releases_publish_each_others_rows_after_migration(
+    request, v0_7_0, postgres_server, broker, topic, tmp_path, server
+):
+    log = new_log(postgres_server)
+    shop = Shop(request.getfixturevalue(server), broker.bootstrap_servers, log=log, ordered=True)
+
+    async def run_release(*arguments):
+        program = "-c", SERVICE, log, shop.database, shop.servers, topic, *arguments
+        await asyncio.to_thread(versions.run, v0_7_0, *program, cwd=tmp_path)
+
+    await run_release("1")
+    assert await shop.events.outbox.create()
+    async with shop.coordinator:
+        await shop.send(topic, [("key", 2), ("key", 3)])
+        await run_release("4", "relay")
+        await shop.send(topic, [("key", 5)])
+        assert await shop.relay().once() == 2
+    await check_exactly_once(shop.servers, topic, [("key", value) for value in range(1, 6)])
