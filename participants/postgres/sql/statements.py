@@ -267,7 +267,8 @@ UNDO_REQUIRE_CAN_RECORD = b"ROLLBACK TO syncpoint_record"
 DECISION_CURSOR = "syncpoint_decision"
 
 CHECK_BUILT_IN_CONSTRAINTS = b"""DO $$ BEGIN
-    IF NOT EXISTS (SELECT FROM pg_catalog.pg_constraint WHERE contype = 't' AND condeferrable) THEN
+    IF NOT EXISTS (SELECT FROM pg_catalog.pg_constraint WHERE contype = 't' AND condeferrable
+                      AND conname <> 'syncpoint_outbox_order') THEN
         SET CONSTRAINTS ALL IMMEDIATE;
     END IF; END $$; """
 """Checks deferred constraints early, unless a user's trigger could notice the difference."""

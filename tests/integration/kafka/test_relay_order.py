@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from math import inf
 
+import psycopg
 import pytest
 
 from syncpoint.participants.kafka import outbox_floor, relay, relay_waits
 from syncpoint.participants.kafka.outbox_table import ORDERED_DEFINITION
+from syncpoint.participants.postgres.sql.statements import CHECK_BUILT_IN_CONSTRAINTS
 from syncpoint.testing import crash_at
 from tests.support.marks import long
 from tests.support.participants.kafka.outbox import (
@@ -19,7 +21,7 @@ from tests.support.participants.kafka.outbox import (
     running_relay,
     until_published,
 )
-from tests.support.servers.postgres import gids, query
+from tests.support.servers.postgres import DEFERRED_VIOLATION, gids, query
 from tests.support.waiting import PATIENCE, until
 
 
@@ -192,3 +194,10 @@ async def test_crash_between_two_commits_keeps_order_only_with_option(
     async with third.coordinator, running_relay(third.relay()):
         await until_published(database)
     await check_values(third, topic, values)
+
+
+def test_order_trigger_does_not_postpone_the_check_of_constraints(database):
+    with psycopg.connect(create_outbox_table(database, ordered=True)) as connection:
+        connection.execute(DEFERRED_VIOLATION)
+        with pytest.raises(psycopg.errors.UniqueViolation):
+            connection.execute(CHECK_BUILT_IN_CONSTRAINTS)
