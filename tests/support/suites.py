@@ -76,6 +76,7 @@ MAIN = (
     # Kafka
     "integration/kafka/test_consumer.py",
     "integration/kafka/test_modes.py",
+    "integration/kafka/test_ordered_programs.py::test_race_keeps*assign_then_send",
     "integration/kafka/test_outbox.py",
     "integration/kafka/test_recover.py",
     # etcd, locks and limits

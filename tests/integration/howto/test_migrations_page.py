@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -9,8 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from syncpoint import Coordinator
+from syncpoint.participants.kafka.outbox_table import CREATE
 from tests.integration.howto.page import blocks, guide, snippets
 from tests.support.coordinator.restricted_role import RestrictedDatabase, list_tables, psql_path
+from tests.support.marks import long
 from tests.support.servers.postgres import query
 
 TEXT = guide("migrations")
@@ -77,6 +81,33 @@ def project(postgres_server, tmp_path) -> RestrictedDatabase:
     return database
 
 
+@pytest.fixture(params=["unordered", long("ordered"), "upgraded"])
+def outbox_kind(request, project) -> str:
+    """Configure the outbox. An upgraded one is ordered, but has a row in a table that is not."""
+    if request.param != "unordered":
+        project.configure(extra="ordered = true")
+    if request.param == "upgraded":
+        insert = "INSERT INTO syncpoint_outbox (participant, topic) VALUES ('events', 'old')"
+        query(project.admin_url, f"{CREATE}; {insert}")
+    return request.param
+
+
+def assert_outbox_works(project, kind):
+    async def send():
+        coordinator = Coordinator.from_config(project.config)
+        async with coordinator, coordinator.transaction():
+            await coordinator.participant("events").send("new", b"")
+
+    asyncio.run(send())
+    # The trigger replaces a new row's id with the next one.
+    rows = {
+        "unordered": [(1, "new")],
+        "ordered": [(2, "new")],
+        "upgraded": [(1, "old"), (3, "new")],
+    }
+    assert query(project.url, "SELECT id, topic FROM syncpoint_outbox ORDER BY id") == rows[kind]
+
+
 def substitute_role(text, project):
     return text.replace('"app"', f'"{project.role}"').replace("role app", f"role {project.role}")
 
@@ -108,7 +139,7 @@ def test_role_commands_create_tables_and_can_be_repeated(project):
     query(project.url, "SELECT FROM " + ", ".join(TABLES))
 
 
-def test_alembic_creates_tables_and_never_drops_them(project, tmp_path):
+def test_alembic_creates_tables_and_never_drops_them(project, outbox_kind, tmp_path):
     import alembic
 
     template = Path(alembic.__file__).parent / "templates/generic/script.py.mako"
@@ -122,9 +153,10 @@ def test_alembic_creates_tables_and_never_drops_them(project, tmp_path):
     own = {"public.orders", "public.legacy_report", "public.alembic_version"}
     assert list_tables(project.admin_url) == TABLES | own
     query(project.url, "SELECT FROM " + ", ".join(TABLES))
+    assert_outbox_works(project, outbox_kind)
 
 
-def test_django_commands_create_tables_and_keep_their_rows(project, tmp_path):
+def test_django_commands_create_tables_and_keep_their_rows(project, outbox_kind, tmp_path):
     files = {"settings.py": DJANGO_SETTINGS, "orders/tests.py": DJANGO_TEST}
     packages = ("orders/__init__.py", "orders/models.py", "orders/migrations/__init__.py")
     write_files(tmp_path, files | dict.fromkeys(packages, ""))
@@ -133,3 +165,4 @@ def test_django_commands_create_tables_and_keep_their_rows(project, tmp_path):
         assert expected in output
     assert list_tables(project.admin_url) == TABLES | {"public.django_migrations"}
     assert query(project.url, "SELECT name FROM syncpoint_fence") == [("kept",)]
+    assert_outbox_works(project, outbox_kind)
