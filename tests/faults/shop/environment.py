@@ -18,7 +18,7 @@ from pathlib import Path
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.kafka import outbox
+from syncpoint.participants.kafka import outbox_table
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.faults.timing import holds_within_blocking
@@ -157,7 +157,7 @@ class ShopEnvironment:
     def count_unpublished(self) -> int:
         if self.brokers is None:
             return 0
-        return _number(self, "stock", f"SELECT count(*) FROM {outbox.TABLE}")
+        return _number(self, "stock", f"SELECT count(*) FROM {outbox_table.TABLE}")
 
     def settle(self) -> float:
         """Wait until nothing is in doubt or unpublished, and return the seconds that this took."""
@@ -201,7 +201,7 @@ def open_shop_environment(
             query(databases[name], tables + FILL.get(name, ""))
         if brokers is not None:
             brokers.create_topic(TOPIC)
-            query(databases["stock"], outbox.CREATE)
+            query(databases["stock"], outbox_table.ORDERED_DEFINITION.create_sql)
             environment["KAFKA_SERVERS"] = brokers.bootstrap_servers
         programs = stack.enter_context(ServiceProcesses(environment, databases, modules))
         yield ShopEnvironment(servers, databases, programs, brokers)
