@@ -75,7 +75,7 @@ _Rows = tuple[str, int | None, list[KafkaRecord]]
 # SQL of the outbox table.
 
 MAX_ROWS_PER_INSERT = 500
-"""PostgreSQL allows 65,535 parameters per statement, and a row has eight."""
+"""asyncpg allows 32,767 parameters per statement, and a row has five."""
 
 # Only the holder of this lock publishes. The prepared branch keeps it, so no relay can overtake one
 # that was killed mid-transaction. It is a separate statement before PEEK, so that PEEK's snapshot
@@ -85,7 +85,9 @@ SELECT pg_try_advisory_xact_lock(
     hashtextextended(%(participant)s, '{TABLE}'::regclass::oid::bigint)
 )"""
 
-_ROW_COLUMNS = "id, topic, partition, key, value, header_keys, header_values, timestamp_ms"
+# Header keys are read as UTF-8, because the client encoding may lack some of their characters.
+_ROW_COLUMNS = """id, topic, partition, key, value,
+       ARRAY(SELECT convert_to(unnest(header_keys), 'UTF8')), header_values, timestamp_ms"""
 
 # A blocked topic is skipped from its blocked id on.
 UNBLOCKED_ROWS = f"""{TABLE} AS entry
@@ -569,16 +571,19 @@ def parse_rows(rows: Sequence[Sequence[Any]]) -> list[OutboxRow]:
 
 def _parse_row(columns: Sequence[Any]) -> OutboxRow:
     id_, topic, partition, key, value, header_keys, header_values, timestamp_ms, xids = columns
-    headers = list(zip(header_keys or (), header_values or (), strict=True))
+    headers = list(zip(map(bytes.decode, header_keys), header_values or (), strict=True))
     record = KafkaRecord(value, key, timestamp_ms, headers)
     return OutboxRow(id_, topic, partition, record, xids or ())
 
 
 async def fetch_rows(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any]:
-    """Return all rows as tuples, regardless of the connection's row factory."""
+    """Return all rows as tuples, regardless of the connection's row factory and string loaders."""
     from psycopg.rows import tuple_row
+    from psycopg.types.string import ByteaBinaryLoader, TextBinaryLoader
 
     async with connection.cursor(row_factory=tuple_row) as cursor:
+        cursor.adapters.register_loader("bytea", ByteaBinaryLoader)
+        cursor.adapters.register_loader("text", TextBinaryLoader)
         await cursor.execute(statement, parameters, binary=True)
         rows: list[Any] = await cursor.fetchall()
         return rows

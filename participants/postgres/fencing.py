@@ -284,7 +284,7 @@ class PostgresFences:
 
 async def _count_rows(entry: Enlistment, statement: str) -> int:
     if entry.driver is not None:
-        return await entry.driver.run_statement(statement, statement)
+        return await entry.driver.run_statement(statement)
     managed: Any = entry.managed
     return (await psycopg.AsyncCursor(managed).execute(statement)).rowcount
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -16,7 +16,9 @@ import asyncpg
 
 from syncpoint.coordinator.errors import one_line
 
+from ..sql.parameters import Parameter, bind_parameters, inline_parameters
 from ..sql.responses import PostgresReply, is_replication_warning
+from . import asyncpg_binding
 from .driver import ConnectionState, Driver
 
 _NULL = r"\N"
@@ -65,8 +67,13 @@ class AsyncpgDriver(Driver):
     async def end(self) -> None:
         await self._transaction.rollback()
 
-    async def run(self, statement: str) -> int:
-        count = (await self.raw.execute(statement)).rpartition(" ")[2]
+    async def run(self, statement: str, parameters: Sequence[Parameter] = ()) -> int:
+        if parameters and asyncpg_binding.IS_SUPPORTED:
+            query, values = bind_parameters(statement, parameters, "${}")
+            tag = await asyncpg_binding.execute_unnamed(self.raw, query, values)
+        else:
+            tag = await self.raw.execute(inline_parameters(statement, parameters))
+        count = tag.rpartition(" ")[2]
         return int(count) if count.isdigit() else 0
 
     async def execute(self, statement: str, seconds: float, *, rows: bool) -> PostgresReply:

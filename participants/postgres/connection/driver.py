@@ -10,10 +10,11 @@ Supported are asyncpg from 0.30 and psycopg2 from 2.9.10.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from enum import Enum, auto
 from typing import Any, ClassVar
 
+from ..sql.parameters import Parameter
 from ..sql.responses import PostgresReply
 
 StatementHook = Callable[[str], Awaitable[None] | None]
@@ -81,12 +82,15 @@ class Driver(ABC):
         """Roll back through the driver, so that it no longer expects a transaction."""
 
     @abstractmethod
-    async def run(self, statement: str) -> int:
-        """Run a statement and return the number of affected rows. Driver errors propagate."""
+    async def run(self, statement: str, parameters: Sequence[Parameter] = ()) -> int:
+        """Run a statement and return the number of affected rows. Driver errors propagate.
 
-    async def run_queued(self, statement: str) -> int:
+        The parameters replace each `%s`, regardless of the owner's codecs and adapters.
+        """
+
+    async def run_queued(self, statement: str, parameters: Sequence[Parameter] = ()) -> int:
         """Like `run`, while the connection's owner may be running a statement."""
-        return await self.run(statement)
+        return await self.run(statement, parameters)
 
     @abstractmethod
     async def execute(self, statement: str, seconds: float, *, rows: bool) -> PostgresReply:

@@ -25,10 +25,8 @@ import sys
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from enum import Enum, IntEnum, auto
-from typing import Any
 
 import msgspec
-from psycopg.sql import Literal
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -44,6 +42,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from ...sql_scanner import find_command
 from ..sql import statements, time_limits
 from ..sql.incarnations import IdentityCache
+from ..sql.parameters import Parameter
 from ..sql.responses import IN_FAILED_TRANSACTION, DatabaseUnavailable, PostgresReply
 from ..sql.statements import PostgresServerInfo
 from .driver import ConnectionState, Driver
@@ -372,14 +371,14 @@ class DriverSession:
                 return reply
         return await self.driver.execute(query, seconds, rows=True)
 
-    async def run_statement(self, statement: str, display_text: str) -> int:
+    async def run_statement(self, statement: str, parameters: Sequence[Parameter] = ()) -> int:
         """Run a statement as part of the user's work, and return the number of affected rows."""
         async with self._run_lock:
             self.check_usable()
             run = self.driver.run_queued if self.statement else self.driver.run
-            self.statement = display_text
+            self.statement = statement
             try:
-                return await run(statement)
+                return await run(statement, parameters)
             except BaseException:
                 self.verified_log = None
                 raise
@@ -514,21 +513,14 @@ def restore_sessions_blocking(
                 session.driver.close()
 
 
-def inline_parameters(statement: str, parameters: Sequence[Any]) -> str:
-    """Replace each `%s` by a literal, which no codec or adapter of the user's can change."""
-    first, *parts = statement.split("%s")
-    literals = (Literal(value).as_string(None) for value in parameters)
-    return first + "".join(f"({text}){part}" for text, part in zip(literals, parts, strict=True))
-
-
 class DriverExecutor:
     """The `execute` of a psycopg connection, without results. Driver errors propagate."""
 
     def __init__(self, session: DriverSession) -> None:
         self._session = session
 
-    async def execute(self, statement: str, parameters: Sequence[Any]) -> None:
-        await self._session.run_statement(inline_parameters(statement, parameters), statement)
+    async def execute(self, statement: str, parameters: Sequence[Parameter]) -> None:
+        await self._session.run_statement(statement, parameters)
 
 
 class BlockingDriverExecutor:
@@ -538,7 +530,7 @@ class BlockingDriverExecutor:
         self._executor = DriverExecutor(session)
         self._transaction = transaction
 
-    def execute(self, statement: str, parameters: Sequence[Any]) -> None:
+    def execute(self, statement: str, parameters: Sequence[Parameter]) -> None:
         self._transaction.run(self._executor.execute(statement, parameters))
 
 

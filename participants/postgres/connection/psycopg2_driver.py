@@ -10,7 +10,7 @@ import os
 import re
 import socket
 import weakref
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
@@ -21,6 +21,7 @@ from psycopg2 import extensions
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.runtime.loop_thread import run_in_thread
 
+from ..sql.parameters import Parameter, inline_parameters
 from ..sql.responses import PostgresReply
 from .driver import ConnectionState, Driver
 
@@ -125,10 +126,10 @@ class Psycopg2Driver(Driver):
 
         await run_in_thread(end)
 
-    async def run(self, statement: str) -> int:
+    async def run(self, statement: str, parameters: Sequence[Parameter] = ()) -> int:
         def run() -> int:
             with extensions.cursor(self.raw) as cursor:
-                cursor.execute(statement)
+                cursor.execute(inline_parameters(statement, parameters))  # psycopg2 cannot bind
                 return cursor.rowcount
 
         return await run_in_thread(run)

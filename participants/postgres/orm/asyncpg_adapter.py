@@ -12,7 +12,7 @@ object is not as expected, the server guards the whole branch.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any
@@ -24,6 +24,7 @@ from ...orm import sqlalchemy_compat
 from ...orm.tracer_proxies import unwrap_proxy
 from ..connection.asyncpg_driver import AsyncpgDriver
 from ..connection.driver import ConnectionState, StatementHook
+from ..sql.parameters import Parameter, inline_parameters
 from ..sql.responses import PostgresReply
 
 _STARTED = getattr(getattr(asyncpg.transaction, "TransactionState", None), "STARTED", None)
@@ -131,9 +132,13 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
             query = self._own_statement = rf"COPY ({query}) TO STDOUT (FORMAT csv, NULL E'\\N')"
         return str(await self.raw._copy_out(query, output, timeout))
 
-    async def run_queued(self, statement: str) -> int:
+    async def run_queued(self, statement: str, parameters: Sequence[Parameter] = ()) -> int:
         """Use that layer's lock. `run` avoids the layer, which caches every statement."""
-        return await greenlet_spawn(self._run_on_cursor, statement)
+        lock = getattr(self._dbapi_connection, "_execute_mutex", None)
+        if parameters and lock is not None:  # its cursor would apply the user's codecs
+            async with lock:
+                return await self.run(statement, parameters)
+        return await greenlet_spawn(self._run_on_cursor, inline_parameters(statement, parameters))
 
     def _run_on_cursor(self, statement: str) -> int:
         cursor = self._dbapi_connection.cursor()

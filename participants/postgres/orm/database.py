@@ -51,6 +51,7 @@ from ..connection.driver_session import (
     restore_sessions_blocking,
 )
 from ..connection.factory import ConnectionFactory
+from ..connection.psycopg_binding import PsycopgExecutor
 from ..connection.psycopg_compat import convert_connection
 from ..managed.external import ExternalConnection, check_candidate, enable_reset, enlist_error
 from ..resource_manager import Enlistment, PostgresResourceManager
@@ -516,7 +517,7 @@ class PostgresDatabase:
             await self._spawn(transaction, self._sqlalchemy.connect, None)
         entry = self._get_manager().find_open(transaction)
         if entry is None or entry.driver is None:
-            return await self.connection(transaction, None)
+            return PsycopgExecutor(await self.connection(transaction, None))
         entry.is_lent = True
         return DriverExecutor(await self._enlist_driver(transaction, entry.driver, None))
 
@@ -527,7 +528,7 @@ class PostgresDatabase:
             self._sqlalchemy.connect(transaction)
         entry = self._get_manager().find_open(transaction)
         if entry is None or entry.driver is None:
-            return self.get_connection(transaction, None)
+            return PsycopgExecutor(self.get_connection(transaction, None))
         session = transaction.run(self._enlist_driver(transaction, entry.driver, None))
         entry.is_lent = True
         return BlockingDriverExecutor(session, transaction)

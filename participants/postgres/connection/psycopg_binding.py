@@ -1,0 +1,35 @@
+"""Bind values on an application's psycopg connection, whatever its adapters and cursor class."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import psycopg
+from psycopg.client_cursor import ClientCursorMixin
+from psycopg.types.string import BytesBinaryDumper
+
+from ..sql.parameters import Parameter, bind_parameters
+
+_RAW_CURSORS = (psycopg.RawCursor, psycopg.AsyncRawCursor)
+
+
+class PsycopgExecutor:
+    """The counterpart of `DriverExecutor` for a managed connection, synchronous or not."""
+
+    def __init__(self, managed: Any) -> None:
+        self._managed = managed
+
+    def execute(self, statement: str, parameters: Sequence[Parameter]) -> Any:
+        """Run a statement. On an asynchronous connection, the result must be awaited."""
+        managed = self._managed
+        cursor = managed.cursor()
+        prepare = None
+        if isinstance(cursor, ClientCursorMixin):  # Django's default
+            is_async = isinstance(cursor, psycopg.AsyncCursor)
+            cursor_class = psycopg.AsyncCursor if is_async else psycopg.Cursor
+            cursor = managed._track_cursor(cursor_class(managed))
+            prepare = False  # the application prepares nothing, and its pooler may rely on that
+        cursor.adapters.register_dumper(bytes, BytesBinaryDumper)
+        placeholder = "${}" if isinstance(cursor, _RAW_CURSORS) else "%s"
+        return cursor.execute(*bind_parameters(statement, parameters, placeholder), prepare=prepare)

@@ -1,0 +1,65 @@
+"""Encode the parameters of Syncpoint's statements on an application's connection. No I/O.
+
+Every value is sent as `bytea`, and converted by the server. So it does not depend on the client
+encoding or on any setting for string constants, and a driver needs to handle only one type.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+Parameter = bytes | str | int | list[str] | list[bytes | None] | None
+"""A list becomes a `text[]` if it contains a string, and otherwise a `bytea[]`."""
+
+
+def bind_parameters(
+    statement: str, parameters: Sequence[Parameter], placeholder: str
+) -> tuple[str, list[bytes]]:
+    """Rewrite each `%s` for a driver, and return the statement with the values to bind.
+
+    Args:
+        placeholder: The driver's notation, in which `{}` stands for the parameter's number.
+    """
+    values: list[bytes] = []
+
+    def bind(value: bytes) -> str:
+        values.append(value)
+        return f"{placeholder.format(len(values))}::bytea"
+
+    return _substitute(statement, parameters, bind), values
+
+
+def inline_parameters(statement: str, parameters: Sequence[Parameter]) -> str:
+    """Replace each `%s` by a hexadecimal literal, for a driver that cannot bind values."""
+    return _substitute(statement, parameters, lambda value: f"decode('{value.hex()}', 'hex')")
+
+
+def _substitute(
+    statement: str, parameters: Sequence[Parameter], format_bytes: Callable[[bytes], str]
+) -> str:
+    if not parameters:  # as in psycopg, `%` is then an ordinary character
+        return statement
+    first, *parts = statement.split("%s")
+    pairs = zip(parameters, parts, strict=True)
+    return first + "".join(_format_value(value, format_bytes) + part for value, part in pairs)
+
+
+def _format_value(value: Parameter, format_bytes: Callable[[bytes], str]) -> str:
+    if value is None:
+        return "NULL"
+    if isinstance(value, bytes):
+        return format_bytes(value)
+    if isinstance(value, int):
+        return _format_value(str(int(value)), format_bytes) + "::bigint"
+    if isinstance(value, str):
+        return f"convert_from({format_bytes(value.encode())}, 'UTF8')"
+    # An array is one parameter, since asyncpg allows only 32,767 in a statement.
+    if texts := [_quote_element(element) for element in value if isinstance(element, str)]:
+        return _format_value("{" + ",".join(texts) + "}", format_bytes) + "::text[]"
+    # In an array constant, the meaning of NULL would depend on the setting `array_nulls`.
+    digits = [f"\\x{element.hex()}" if isinstance(element, bytes) else "-" for element in value]
+    return f"string_to_array({_format_value(','.join(digits), format_bytes)}, ',', '-')::bytea[]"
+
+
+def _quote_element(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
