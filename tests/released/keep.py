@@ -18,6 +18,7 @@ from tests.released.scenario_0_3_0 import VARIANTS, dump_rooms, run_hotel
 from tests.released.scenario_0_4_0 import RECORDED, WITHOUT_BACKUP, Bakery
 from tests.released.scenario_0_5_0 import RESTORED, Billing
 from tests.released.scenario_0_6_0 import DELEGATED, ID_FILE, SEALED, STOPPED, Market
+from tests.released.scenario_0_7_0 import Refunds
 from tests.released.service import BACKUP_LOGS
 from tests.released.versions import (
     COMMITS,
@@ -149,6 +150,15 @@ def record_market(target: Path) -> None:
         pack(data, target, EXCLUDED_SUFFIXES)
 
 
+def record_refunds(target: Path) -> None:
+    """Archive a log of 0.7.0 with unfinished remote calls that have idempotency keys."""
+    with tempfile.TemporaryDirectory() as name:
+        refunds = Refunds(Path(name, "data"))
+        refunds.programs = copy_as_foreign(RELEASE_0_7_0, Path(name, "refunds"))
+        refunds.leave(unpack_release(RELEASE_0_7_0, Path(name, "version")))
+        pack(refunds.folder, target, EXCLUDED_SUFFIXES)
+
+
 def copy_as_foreign(release: Path, folder: Path) -> Path:
     """Copy a release's programs, and add `OTHER_MACHINE` to the service named like `folder`."""
     shutil.copytree(release, folder)
@@ -206,3 +216,4 @@ if __name__ == "__main__":
         record_market(RELEASE_0_6_0 / "data.tar.xz")
     elif release == RELEASE_0_7_0:
         record_manual(COMMITS[release], release / manual.ARCHIVE)
+        record_refunds(RELEASE_0_7_0 / "data.tar.xz")

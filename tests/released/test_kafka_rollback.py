@@ -1,4 +1,4 @@
-"""After a rollback, 0.6.0 alone finishes the Kafka work that a crash of the present code left."""
+"""After a rollback, a release alone finishes the Kafka work of a crash of the present code."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ from tests.support.servers.kafka import stable_offset_lag
 from tests.support.servers.postgres import gids, new_log, query
 from tests.support.waiting import PATIENCE, until
 
-pytestmark = pytest.mark.long
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.parametrize("release", ["0.7.0", "0.6.0"], indirect=True),
+]
 
 INSERT = "INSERT INTO entry (note) VALUES (%s)"
 SERVICE = f"""
@@ -54,10 +57,10 @@ def log(postgres_server) -> str:
 
 
 @pytest.fixture
-def start_0_6_0(v0_6_0: Path, log, broker, topic, tmp_path) -> Callable[[str, str], Process]:
+def start_release(release: Path, log, broker, topic, tmp_path) -> Callable[[str, str], Process]:
     def start(database: str, mode: str) -> Process:
         arguments = "-c", SERVICE, log, database, broker.bootstrap_servers, topic, mode
-        return Process(v0_6_0, *arguments, cwd=tmp_path, variables={})
+        return Process(release, *arguments, cwd=tmp_path, variables={})
 
     return start
 
@@ -75,8 +78,8 @@ def read_notes(database: str) -> list[str]:
         ("last_resource", "ask:after", True),
     ],
 )
-async def test_release_0_6_0_finishes_kafka_transaction(
-    start_0_6_0, log, database, broker, topic, mode, point, is_committed
+async def test_release_finishes_kafka_transaction(
+    start_release, log, database, broker, topic, mode, point, is_committed
 ):
     servers = broker.bootstrap_servers
     ledger = PostgreSQL("ledger", database)
@@ -90,7 +93,7 @@ async def test_release_0_6_0_finishes_kafka_transaction(
     assert point == "ask:after" or await stable_offset_lag(servers, topic)
 
     expected = ["after", "before"] if is_committed else ["after"]
-    with start_0_6_0(database, mode):
+    with start_release(database, mode):
         await until(lambda: "after" in read_notes(database) and not gids(database))
         await check_exactly_once(servers, topic, [(key, 1) for key in expected])
     assert read_notes(database) == expected
@@ -98,8 +101,8 @@ async def test_release_0_6_0_finishes_kafka_transaction(
 
 @pytest.mark.parametrize("point", ["ask:before", "ask:after"])
 @pytest.mark.parametrize("server", ["database", "stock_database"])
-async def test_relay_of_0_6_0_publishes_interrupted_batch_once(
-    request, start_0_6_0, log, broker, topic, server, point
+async def test_relay_of_release_publishes_interrupted_batch_once(
+    request, start_release, log, broker, topic, server, point
 ):
     database = create_outbox_table(request.getfixturevalue(server))
     shop = Shop(database, broker.bootstrap_servers, log=log)
@@ -108,7 +111,7 @@ async def test_relay_of_0_6_0_publishes_interrupted_batch_once(
     async with crash_at(shop.coordinator, point):
         await shop.relay().once()
 
-    with start_0_6_0(database, "outbox"):
+    with start_release(database, "outbox"):
         await until(lambda: read_notes(database))
         await until_published(database)
         await check_exactly_once(shop.servers, topic, [("before", 1), ("before", 2), ("after", 1)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.released.manual import TIMEOUT, assemble_project, run_tests
-from tests.released.versions import HERE, RELEASE_0_4_0, RELEASE_0_5_0, RELEASE_0_6_0
+from tests.released.versions import HERE, RELEASE_0_4_0, RELEASE_0_5_0, RELEASE_0_6_0, RELEASE_0_7_0
 from tests.support.marks import long
 
 HOWTO = "tests/integration/howto"
@@ -49,7 +49,9 @@ PARTS = {
     ),
     "services": (
         f"{HOWTO}/test_passwords_page.py",
+        f"{HOWTO}/test_readme_kafka.py",
         f"{HOWTO}/test_readme_remote_saga.py",
+        f"{HOWTO}/test_request_bursts.py",
         f"{HOWTO}/test_separate_services_page.py",
         f"{HOWTO}/test_shop_example.py",
     ),
@@ -63,8 +65,9 @@ PARTS = {
 }
 """The arguments of each run of pytest. An empty `-m` includes the tests that are marked `long`."""
 CASES = [
-    (RELEASE_0_6_0.name, "guides"),
-    *(long(RELEASE_0_6_0.name, part) for part in PARTS if part != "guides"),
+    (RELEASE_0_7_0.name, "guides"),
+    *(long(RELEASE_0_7_0.name, part) for part in PARTS if part != "guides"),
+    long(RELEASE_0_6_0.name, "guides"),
     long(RELEASE_0_5_0.name, "guides"),
     *(long(RELEASE_0_4_0.name, part) for part in ("guides", "frameworks")),
 ]

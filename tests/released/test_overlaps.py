@@ -71,7 +71,9 @@ def open_log(database, holder, contender):
     )
 
 
-@pytest.mark.parametrize("release", long_except(("0.5.0", "0.6.0"), "0.6.0"), indirect=True)
+@pytest.mark.parametrize(
+    "release", long_except(("0.5.0", "0.6.0", "0.7.0"), "0.7.0"), indirect=True
+)
 @pytest.mark.parametrize("is_release_held", [True, False])
 async def test_decision_is_written_once_beside_a_release(
     release, present, is_release_held, database
@@ -83,8 +85,9 @@ async def test_decision_is_written_once_beside_a_release(
     assert report.overlaps == len(PAIRS) * len(log.hold_points)
 
 
+@pytest.mark.long
 async def test_upgrade_guide_finds_abort_that_0_6_0_overwrote(v0_6_0, database):
-    guide = (ROOT / "docs/operations/upgrading.md").read_text()
+    guide = (ROOT / "docs/operations/earlier-upgrades.md").read_text()
     query = re.search(r"```sql\n(.*?)```", guide, re.DOTALL)[1].replace("syncpoint.", f"{SCHEMA}.")
 
     async def find_damage():

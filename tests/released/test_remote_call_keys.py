@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.released import versions
+
+pytestmark = pytest.mark.long
 
 PROGRAM = """
 import asyncio, sys

@@ -33,7 +33,9 @@ async def main():
 asyncio.run(main())
 """
 
-releases = pytest.mark.parametrize("release", ["0.6.0", long("0.5.0")], indirect=True)
+releases = pytest.mark.parametrize(
+    "release", ["0.7.0", long("0.6.0"), long("0.5.0")], indirect=True
+)
 
 
 @releases

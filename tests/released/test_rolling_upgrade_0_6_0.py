@@ -1,4 +1,4 @@
-"""Release 0.6.0 and the present code finish each other's sagas, delegated commits and seals."""
+"""Releases from 0.6.0 on and the present code share sagas, delegated commits and seals."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from tests.released.scenario_0_6_0 import Market
 from tests.support.marks import long, long_except
 from tests.support.servers.postgres import new_database, query
 
+pytestmark = pytest.mark.parametrize("release", ["0.7.0", long("0.6.0")], indirect=True)
+
 
 @pytest.fixture(params=["upgrade", long("rollback")])
-def versions(request, v0_6_0, present):
+def versions(request, release, present):
     """The version that leaves work, and the one that finishes it."""
-    return (v0_6_0, present) if request.param == "upgrade" else (present, v0_6_0)
+    return (release, present) if request.param == "upgrade" else (present, release)
 
 
 @pytest.mark.parametrize(

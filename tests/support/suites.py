@@ -44,7 +44,7 @@ MAIN = (
     "faults/crash/test_saga_crash.py",
     "faults/crash/test_shared_log_crash.py",
     # The latest release
-    "released/test_data_0_6_0.py",
+    "released/test_data_0_7_0.py",
     # Interfaces
     "integration/conformance/test_freeze.py",
     "integration/conformance/test_journal.py",
@@ -102,7 +102,6 @@ SLOW = (
     "integration/differential/test_engines_and_drivers.py::test_matrix",
     "models/exhaustive/test_exhaustive.py::test_no_state*forgetting",
     "models/exhaustive/test_exhaustive.py::test_no_state*two branches",
-    "released/test_data_0_6_0.py::test_sealed",
     "unit/coordinator/engine/test_limiter_adaptation.py",
     "unit/coordinator/engine/test_logging_protocol.py",
     "unit/coordinator/members/test_election.py",
