@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property
-from typing import Protocol
+from typing import Any, Protocol
 
 from ..errors import (
     OutcomeUnknown,
@@ -56,6 +56,8 @@ class TransactionHooks:
     """Awaited at the start of an asynchronous function's next attempt, in its transaction."""
     pool_waits: Sequence[str] = ()
     """The waits for the application's pools at the deadline, for the timeout's message."""
+    sqlalchemy_scope: Any = None
+    """The `Scope` of the transaction's SQLAlchemy objects, while it has any."""
 
     def __init__(self) -> None:
         self.joined_blocks: set[JoinedBlock] = set()
@@ -66,6 +68,10 @@ class TransactionHooks:
         self.after_end: list[AfterCompletionCallback] = []
         self.outside_work_checks: list[Callable[[], Awaitable[None]]] = []
         self.unknown_outcomes: dict[str, OutcomeUnknown] = {}
+        self.lent_databases: set[object] = set()
+        """The SQL databases whose driver's connection the application has, as by `connection()`."""
+        self.outbox_senders: dict[str, list[tuple[object, Callable[[], None]]]] = {}
+        """For each database, the task or thread of each record, and the warning for its loss."""
 
     @cached_property
     def await_tracker(self) -> AwaitTracker:

@@ -52,6 +52,7 @@ from .outbox import Outbox, OutboxDatabase
 from .producer.producer import BranchProducer
 from .producer.records import Batch, Headers, KafkaRecord, ProducerOptions, add_trace_headers
 from .resource_manager import READ_ONLY_TOKEN, KafkaResourceManager
+from .unflushed import UnflushedUpdateWarning
 
 _T = TypeVar("_T")
 
@@ -151,6 +152,7 @@ class Kafka:
         self._outbox = None if outbox is None else Outbox(name, outbox, self._options, ordered)
         """The outbox that stores records in mode `outbox`, otherwise None."""
         self._manager: KafkaResourceManager | None = None
+        self._unflushed = UnflushedUpdateWarning(name, is_ordered=ordered)
         self._possible_outboxes: list[str] = []
         self.blocking = BlockingKafka(self)
         """The synchronous API."""
@@ -203,6 +205,8 @@ class Kafka:
             TransactionAborted: The branch has failed and cannot send any more.
         """
         transaction = required_for_write(f"{self._name}.send()", blocking=False)
+        if key is not None:
+            self._unflushed.check(topic)
         headers = add_trace_headers(headers)
         if self._outbox is not None:
             row = value, key, timestamp_ms, headers
@@ -243,6 +247,8 @@ class Kafka:
             TransactionAborted: As for `send`.
         """
         transaction = required_for_write(f"{self._name}.send_batch()", blocking=False)
+        if isinstance(batch, Batch) and batch._has_key:
+            self._unflushed.check(topic)
         if self._outbox is not None:
             coroutine = self._outbox.send_batch(transaction, batch, topic, partition)
         else:
@@ -628,6 +634,8 @@ class BlockingKafka:
         Returns:
             A future that completes when the brokers have acknowledged the record.
         """
+        if key is not None:
+            self._participant._unflushed.check(topic)
         headers = add_trace_headers(headers)
         if (outbox := self._participant._outbox) is not None:
             return outbox.send_blocking(topic, partition, (value, key, timestamp_ms, headers))
@@ -647,6 +655,8 @@ class BlockingKafka:
         Returns:
             A future for the metadata of the first record, or for None if the batch is empty.
         """
+        if isinstance(batch, Batch) and batch._has_key:
+            self._participant._unflushed.check(topic)
         if (outbox := self._participant._outbox) is not None:
             return outbox.send_batch_blocking(batch, topic, partition)
         return self._send("send_batch()", BranchProducer.send_batch, batch, topic, partition)

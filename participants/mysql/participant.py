@@ -45,6 +45,7 @@ from syncpoint.adapter import (
 )
 
 from ..orm import check_flush_option, enlist_django, is_from_package, unenlisted
+from ..orm.direct_writes import lend_async_connection, lend_connection
 from ..orm.interface import SQLDatabase
 from ..orm.tracer_proxies import unwrap_proxy
 from .branch import READ_ONLY_TOKEN, MySQLBranch
@@ -209,7 +210,8 @@ class MySQL:
             uses_engine = bool(self._engine) and await run_in_greenlet(self._connect, transaction)
             return await branches.connect(transaction, wraps_orm=uses_engine)
 
-        return create_handle(transaction, method, connect)
+        acquire = partial(lend_async_connection, transaction, self._orm_database, connect)
+        return create_handle(transaction, method, acquire)
 
     def session(self, *, lock: None = None) -> EnlistmentHandle[AsyncSession]:
         """Return the current transaction's SQLAlchemy session, which is flushed before the commit.
@@ -553,7 +555,7 @@ class BlockingMySQL:
         connection: BlockingMySQLConnection = (
             django.join() if django else transaction.run(connect())
         )
-        return connection
+        return lend_connection(transaction, self._participant._orm_database, connection)
 
     def session(self, *, lock: None = None) -> Session:
         """Return the current transaction's SQLAlchemy `Session`; see `MySQL.session`."""

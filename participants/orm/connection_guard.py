@@ -13,6 +13,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.orm import Session, SessionTransaction
 
 from syncpoint.adapter import (
     TransactionAborted,
@@ -25,6 +26,7 @@ from syncpoint.coordinator.transaction.context import (
 
 from ..sql_scanner import Effect, scan, split_statements
 from . import sqlalchemy_compat
+from .direct_writes import SavepointRecords
 from .function_calls import count_changes, find_volatile_calls
 from .guard import AUTOMATIC, BeginBlock, EnlistMode, Guard, Scope, guards, other_transaction_error
 from .interface import SQLDatabase, is_branch_over
@@ -168,6 +170,8 @@ class ConnectionGuard(Guard):
         savepoint = _find_savepoint(self.connection, statement)
         if savepoint and statement.endswith(savepoint[1]):
             statement += self._suffix  # each Connection counts its savepoints from 1
+        if savepoint:
+            self._track_records(*savepoint)
         if self.mode in AUTOMATIC:
             summary = scan(statement, self.shared.dialect.name)
             if summary.commands != ("select",):
@@ -188,6 +192,14 @@ class ConnectionGuard(Guard):
             self._end_statement()
             raise
         return statement
+
+    def _track_records(self, command: str, name: str) -> None:
+        savepoints = self._scope.savepoints
+        if command == "savepoint":
+            participant = self.shared.database.participant.name
+            savepoints[self, name] = SavepointRecords(participant, self.transaction)
+        elif (records := savepoints.pop((self, name), None)) and command == "rollback":
+            records.discard()
 
     def _classify(self, statement: str, effect: Effect, *, is_savepoint: bool) -> None:
         """Tell the handle if the statement's effects are known. Otherwise a rollback aborts."""
@@ -381,6 +393,14 @@ def listen() -> None:
         if not event.contains(Engine, "after_cursor_execute", _after_execute):
             event.listen(Engine, "before_cursor_execute", _before_execute, retval=True)
             event.listen(Engine, "after_cursor_execute", _after_execute)
+            event.listen(Session, "after_transaction_create", _on_session_transaction)
+
+
+def _on_session_transaction(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.nested:
+        guard = guards.get(session) or guards.get(session.bind)
+        if guard is not None and not guard.is_over:
+            guard._scope.watch_block(transaction)
 
 
 def _before_execute(

@@ -12,16 +12,16 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from enum import Enum, auto
 from functools import partial
-from itertools import starmap
+from itertools import chain, starmap
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary, WeakMethod, ref
 
 from sqlalchemy import Connection, Dialect, Pool
 from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.util import greenlet_spawn
 
 from syncpoint.adapter import (
@@ -40,7 +40,9 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..memory import Memory
 from . import sqlalchemy_compat
+from .direct_writes import SavepointRecords
 from .interface import SQLDatabase
+from .nested_blocks import NestedBlock, send_surrounding
 from .shared_connection import (
     SharedConnection,
     TransactionLock,
@@ -52,12 +54,14 @@ if TYPE_CHECKING:
     from .connection_guard import ConnectionGuard
     from .session_guard import SessionGuard
 
+OBJECTS_PER_SEARCH = 20
+"""The sessions and objects that `Scope.find_unflushed_update` may examine per call, on average."""
+
 participants: WeakKeyDictionary[Dialect, list[WeakMethod[Callable[[], SQLDatabase]]]]
 participants = WeakKeyDictionary()
 """Those with `auto_enlist`, by the dialect object, which all copies of an engine share."""
 guards: dict[object, Guard] = {}
 """The guard of each session and connection that is enlisted in an active transaction."""
-_scopes: dict[Transaction, Scope] = {}
 _interrupted: WeakKeyDictionary[object, ref[Transaction]] = WeakKeyDictionary()
 """For a session or connection of `auto_enlist`, the last transaction that discarded its work."""
 _lock = threading.Lock()
@@ -218,6 +222,7 @@ class Scope:
 
     has_earlier_connections = False
     """True if a session has joined through `auto_enlist` while it held a connection."""
+    _searches_to_skip = 0
 
     def __init__(self, transaction: Transaction) -> None:
         self.transaction = transaction
@@ -229,6 +234,9 @@ class Scope:
         self.sessions: list[SessionGuard] = []
         self.connections: list[ConnectionGuard] = []
         self.savepoint_owners: set[ConnectionGuard] = set()
+        self.savepoints: dict[tuple[ConnectionGuard, str], SavepointRecords] = {}
+        """The open savepoints that SQLAlchemy has sent, by connection and name."""
+        self.nested_blocks: dict[object, NestedBlock] = {}
         self.expiring: dict[Session, Callable[[Connection], None]] = {}
         """A callback for each session of `auto_enlist` whose objects a write may outdate."""
         self.saved_values: WeakKeyDictionary[InstanceState[Any], dict[str, Any]]
@@ -305,6 +313,37 @@ class Scope:
         finally:
             shared.statement_lock.release()
 
+    def watch_block(self, nested: SessionTransaction) -> None:
+        """Follow a `begin_nested()` block that is just beginning."""
+        NestedBlock(self, nested).cover_lent_connections()
+
+    def send_savepoints(self, database: SQLDatabase, *, for_record: bool) -> Any:
+        """See `direct_writes.send_savepoints`."""
+        return self.run(send_surrounding, self, database, for_record)
+
+    def find_unflushed_update(self) -> str | None:
+        """Return the name of a model whose row a session has yet to update or delete, or None.
+
+        It serves only a warning. After a long search without a result, some calls are skipped, so
+        that many records with many objects do not take quadratic time.
+        """
+        if self._searches_to_skip > 0:
+            self._searches_to_skip -= 1
+            return None
+        examined = len(self.sessions)
+        for guard in self.sessions:
+            session = guard.session
+            if sqlalchemy_compat.is_flushing(session):  # objects stay dirty after their UPDATE
+                continue
+            with suppress(Exception):  # another thread may change it, or a comparison may fail
+                dirty = session.dirty
+                examined += len(dirty)
+                is_updated = partial(session.is_modified, include_collections=False)
+                for changed in chain(session.deleted, filter(is_updated, dirty)):
+                    return type(changed).__name__
+        self._searches_to_skip = examined // OBJECTS_PER_SEARCH
+        return None
+
     def lock(self, *key: object) -> TransactionLock:
         return self._locks.setdefault(key, TransactionLock(self.transaction))
 
@@ -315,10 +354,12 @@ class Scope:
     def _break_cycles(self) -> None:
         for each in (self.sessions, self.connections, self.savepoint_owners, self.expiring):
             each.clear()
+        self.savepoints = {}
 
     def _end(self, outcome: Outcome) -> None:
-        del _scopes[self.transaction]
-        cast(Any, self.transaction)._hooks.after_return.remove(self._keep_work)
+        hooks = cast(Any, self.transaction)._hooks
+        hooks.sqlalchemy_scope = None
+        hooks.after_return.remove(self._keep_work)
         with self.cleanup as stack:  # every step runs, even if a listener raises
             stack.callback(self._break_cycles)
             for shared in self.shared.values():
@@ -375,18 +416,20 @@ def reject_twophase(target: object) -> None:
         )
 
 
-def find_scope(transaction: Transaction) -> Scope | None:
+def find_scope(transaction: Any) -> Scope | None:
     """Return the transaction's SQLAlchemy objects, or None if it has used none."""
-    return _scopes.get(transaction)
+    scope: Scope | None = transaction._hooks.sqlalchemy_scope
+    return scope
 
 
-def get_scope(transaction: Transaction) -> Scope:
+def get_scope(transaction: Any) -> Scope:
     """Return the transaction's SQLAlchemy objects."""
-    if (scope := _scopes.get(transaction)) is not None:
+    scope: Scope | None = transaction._hooks.sqlalchemy_scope
+    if scope is not None:
         return scope
     with _lock:
-        if transaction not in _scopes:
+        if (scope := find_scope(transaction)) is None:
             if transaction.is_over:
                 raise TransactionError("the transaction is over: nothing can enlist")
-            _scopes[transaction] = Scope(transaction)
-        return _scopes[transaction]
+            scope = transaction._hooks.sqlalchemy_scope = Scope(transaction)
+        return scope

@@ -21,6 +21,7 @@ from . import sqlalchemy_compat
 from .connection_guard import is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
 from .guard import BeginBlock, EnlistMode, Guard, Scope, SessionOver, guards
+from .nested_blocks import watch_open_blocks
 from .shared_connection import (
     refuse,
 )
@@ -48,6 +49,8 @@ class SessionGuard(Guard):
         scope.sessions.append(self)
         expire_deferred(session)
         self._intercept()
+        if session.in_nested_transaction():
+            watch_open_blocks(scope, session)
         scope.transaction.before_commit(self._before_commit)
 
     def _intercept(self) -> None:

@@ -19,7 +19,7 @@ from weakref import ref
 import sqlalchemy
 from sqlalchemy import Connection, Dialect, Engine, NestedTransaction, Pool, QueuePool
 from sqlalchemy.engine.default import DefaultDialect
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import Mapper, Session, SessionTransaction
 from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.pool.events import PoolEvents
 
@@ -28,6 +28,8 @@ from syncpoint.coordinator.runtime.posix import get_start_time
 
 OPEN_BLOCK = dict.fromkeys(("_transaction_is_active", "_rollback_can_be_called"), lambda: True)
 """The methods with which an ended transaction lets its `with` block continue."""
+ACQUIRE_CONNECTION = "_connection_for_bind"
+"""The method in which a session's transaction begins on a connection, or sends its SAVEPOINT."""
 EXECUTION_GLOBALS = vars(sqlalchemy.engine.default)
 """The globals of the module that creates the cursors of SQLAlchemy's own statements."""
 _POOL_EVENTS = [name for name in vars(PoolEvents) if name[0] != "_" and name != "dispatch"]
@@ -51,6 +53,7 @@ def verify() -> None:
             DefaultDialect, "_on_connect_isolation_level"
         ),
         "Session._flushing": class_uses(Session, "_flushing"),
+        "Session._new": class_uses(Session, "_new"),
     }
     for name in ("_restore_snapshot", "_connection_for_bind", *OPEN_BLOCK):
         present[f"SessionTransaction.{name}"] = hasattr(SessionTransaction, name)
@@ -86,6 +89,34 @@ def list_session_connections(session: Session) -> list[Connection]:
     return [] if root is None else list_connections(root)
 
 
+def send_savepoint(nested: SessionTransaction, bind: Engine | Connection) -> None:
+    """Send the SAVEPOINT that `begin_nested()` has delayed.
+
+    `Session.connection` would too, but the session rejects the calls of other tasks meanwhile.
+    """
+    assert nested.parent is not None
+    connection = nested.parent._connection_for_bind(bind, None)
+    entry = connection, connection.begin_nested(), True, False  # commit it, but close nothing
+    nested._connections[connection] = nested._connections[connection.engine] = entry
+    nested.session.dispatch.after_begin(nested.session, nested, connection)
+
+
+def get_savepoints(nested: SessionTransaction) -> set[Any]:
+    """Return the `NestedTransaction` of each connection on which a block has its savepoint."""
+    return {entry[1] for entry in nested._connections.values()}
+
+
+def find_last_added_mapper(session: Session) -> Mapper[Any] | None:
+    """Return the mapper of the latest pending object. `Session.new` would copy all of them."""
+    return next(reversed(session._new)).mapper if session._new else None
+
+
+def list_model_binds(session: Session) -> list[Engine | Connection]:
+    """Return the values of a session's `binds`, which are private before SQLAlchemy 2.1."""
+    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
+    return list(binds.values())
+
+
 def suspend_ended_block(session: Session) -> Callable[[], None]:
     """Let a session work in a `with session.begin()` block whose transaction has ended.
 
@@ -111,6 +142,11 @@ def prepare_transaction(transaction: SessionTransaction) -> None:
 def is_prepared(transaction: SessionTransaction) -> bool:
     """Return True if `prepare_transaction` has succeeded and the transaction is still open."""
     return transaction._state.name == "PREPARED"
+
+
+def is_committed(transaction: SessionTransaction) -> bool:
+    """Return True if a transaction that is about to close has committed."""
+    return transaction._state.name == "COMMITTED"
 
 
 def is_flushing(session: Session) -> bool:

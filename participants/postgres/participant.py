@@ -58,6 +58,7 @@ from syncpoint.coordinator.transaction.unawaited import AwaitTracker, Enlistment
 from syncpoint.coordinator.urls.sources import URLSource
 
 from ..orm import check_flush_option, enlist_django, unenlisted
+from ..orm.direct_writes import lend_async_connection, lend_connection
 from .barriers import PostgreSQLBarriers
 from .connection.capacity import ColocatedDatabases
 from .connection.dsn import PostgresDSN
@@ -236,7 +237,8 @@ class PostgreSQL(OutageProbe):
             return EnlistmentHandle(method, reader.connection, AwaitTracker())
         transaction = required(method, blocking=False)
         self._require_open()
-        acquire = partial(self._database.connection, transaction, lock)
+        connect = partial(self._database.connection, transaction, lock)
+        acquire = partial(lend_async_connection, transaction, self._database, connect)
         return EnlistmentHandle(method, acquire, transaction._hooks.await_tracker)
 
     def _connect_for_own_statements(self) -> Coroutine[Any, Any, Any]:
@@ -774,7 +776,8 @@ class BlockingPostgreSQL:
         transaction = required(method, blocking=True)
         if (django := self._participant._django) is not None:
             return cast("psycopg.Connection[Any]", django.join(lock))
-        managed = self._participant._sql_database().get_connection(transaction, lock)
+        database = self._participant._sql_database()
+        managed = lend_connection(transaction, database, database.get_connection(transaction, lock))
         return cast("psycopg.Connection[Any]", managed)
 
     def fenced(self, lock: LockHandle) -> AbstractContextManager[psycopg.Connection[Any]]:

@@ -290,6 +290,7 @@ class Batch:
             batch_size=options.max_batch_size,
         )
         self._count = 0
+        self._has_key = False
         self._closed = False
         self._is_sent = False
 
@@ -335,6 +336,7 @@ class Batch:
             self._closed = True
         else:
             self._count += 1
+            self._has_key |= record.key is not None
         return appended
 
     def close(self) -> None:

@@ -22,6 +22,7 @@ from psycopg.rows import Row
 
 from syncpoint.coordinator.transaction.unawaited import format_call
 
+from ...orm.direct_writes import SavepointRecords
 from ..connection.channel import FOREIGN_LOOP, ExchangeTimeout
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
 from ..connection.psycopg_compat import rebind_notifies
@@ -198,6 +199,7 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
     ) -> AsyncIterator[AsyncTransaction]:
         """Run the block in a savepoint, which is rolled back if the block raises."""
         savepoint = _AsyncSavepoint(self, savepoint_name, force_rollback)
+        savepoint.records = SavepointRecords(self.context.participant)
         if self.is_in_pipeline:
             async with self.pipeline(), savepoint, self.pipeline():
                 yield savepoint
@@ -284,6 +286,8 @@ for _name, _method in (_TRACKED_METHODS | ASYNC_REJECTIONS).items():
 class _AsyncSavepoint(AsyncTransaction):
     """Savepoint that does not mask the user's exception if the connection is unusable."""
 
+    records: SavepointRecords
+
     async def __aexit__(
         self,
         exc_type: type[BaseException] | None,
@@ -292,4 +296,6 @@ class _AsyncSavepoint(AsyncTransaction):
     ) -> bool:
         if exc_val is not None and fail_savepoint_if_unusable(self):
             return False
+        if exc_val is not None or self.force_rollback:
+            self.records.discard()
         return await super().__aexit__(exc_type, exc_val, exc_tb)

@@ -22,6 +22,7 @@ from psycopg.rows import Row
 
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 
+from ...orm.direct_writes import SavepointRecords
 from ..connection.channel import ExchangeTimeout, run_blocking
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
 from ..connection.psycopg_compat import rebind_notifies
@@ -139,6 +140,7 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
     ) -> Iterator[Transaction]:
         """Run the block in a savepoint, which is rolled back if the block raises."""
         savepoint = _SyncSavepoint(self, savepoint_name, force_rollback)
+        savepoint.records = SavepointRecords(self.context.participant)
         if self.is_in_pipeline:
             with self.pipeline(), savepoint, self.pipeline():
                 yield savepoint
@@ -224,6 +226,8 @@ def _cursor_class_before_begin(cls: Any) -> type:
 class _SyncSavepoint(Transaction):
     """Savepoint that does not mask the user's exception if the connection is unusable."""
 
+    records: SavepointRecords
+
     def __exit__(
         self,
         exc_type: type[BaseException] | None,
@@ -232,4 +236,6 @@ class _SyncSavepoint(Transaction):
     ) -> bool:
         if exc_val is not None and fail_savepoint_if_unusable(self):
             return False
+        if exc_val is not None or self.force_rollback:
+            self.records.discard()
         return super().__exit__(exc_type, exc_val, exc_tb)

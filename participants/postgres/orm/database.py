@@ -34,7 +34,7 @@ from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.context import required, suspend_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ...orm import is_from_package
+from ...orm import direct_writes, is_from_package
 from ...orm.interface import ORMBranch, note_statement, open_transaction_error, run_coroutine
 from ...orm.tracer_proxies import unwrap_proxy
 from ...sql_scanner import scan
@@ -123,6 +123,7 @@ class PostgresDatabase:
         self._lock = threading.Lock()
         self._functions = FunctionCatalog()
         self._has_warned = False
+        self._has_warned_of_record = False
         if factory.engine is not None or auto_enlist:
             self.load_sqlalchemy(factory.engine, auto_enlist=auto_enlist)
             from ...orm.sessions import get_modes
@@ -365,6 +366,7 @@ class PostgresDatabase:
             await self._enlist_driver(transaction, DriverSession(driver), lock)
         else:
             await self._enlist_async_psycopg(transaction, raw, lock)
+            transaction._hooks.lent_databases.add(self)
 
     def enlist_blocking(
         self, transaction: GlobalTransaction, given: Any, lock: LockHandle | None, flush: bool
@@ -376,6 +378,7 @@ class PostgresDatabase:
             transaction.run(self._enlist_driver(transaction, DriverSession(driver), lock))
         else:
             self._enlist_psycopg(transaction, raw, lock)
+            transaction._hooks.lent_databases.add(self)
 
     def begin(self, transaction: Transaction, connection: Any, lock: Any = None) -> ORMBranch:
         """Begin the branch on an ORM's DBAPI connection; see `SQLDatabase.begin`."""
@@ -513,6 +516,13 @@ class PostgresDatabase:
     async def executor(self) -> Any:
         """Return an object whose `execute(statement, parameters)` runs in the current branch."""
         transaction = required(f"{self._name}.connection()", blocking=False)
+        executor = await self._open_executor(transaction)
+        if sending := direct_writes.send_savepoints(transaction, self, for_record=True):
+            await sending
+        direct_writes.note_record(transaction, self._name, self._warn_of_discarded_record)
+        return executor
+
+    async def _open_executor(self, transaction: GlobalTransaction) -> Any:
         if self._sqlalchemy is not None and self._sqlalchemy.uses_engine(transaction):
             await self._spawn(transaction, self._sqlalchemy.connect, None)
         entry = self._get_manager().find_open(transaction)
@@ -524,6 +534,12 @@ class PostgresDatabase:
     def blocking_executor(self) -> Any:
         """Like `executor`, for a synchronous transaction."""
         transaction = required(f"{self._name}.blocking.connection()", blocking=True)
+        executor = self._open_blocking_executor(transaction)
+        direct_writes.send_savepoints(transaction, self, for_record=True)
+        direct_writes.note_record(transaction, self._name, self._warn_of_discarded_record)
+        return executor
+
+    def _open_blocking_executor(self, transaction: GlobalTransaction) -> Any:
         if self._sqlalchemy is not None and self._sqlalchemy.uses_engine(transaction):
             self._sqlalchemy.connect(transaction)
         entry = self._get_manager().find_open(transaction)
@@ -532,6 +548,16 @@ class PostgresDatabase:
         session = transaction.run(self._enlist_driver(transaction, entry.driver, None))
         entry.is_lent = True
         return BlockingDriverExecutor(session, transaction)
+
+    def _warn_of_discarded_record(self) -> None:
+        if not self._has_warned_of_record:
+            self._has_warned_of_record = True
+            message = (
+                "rolling back a savepoint on {participant} has discarded an outbox record that "
+                "another task or thread sent meanwhile. To keep such a record, send it before or "
+                "after the savepoint"
+            )
+            emit(logger, logging.WARNING, "record-rolled-back", message, participant=self._name)
 
 
 def _note_sent(connection: Any, _: object, statement: str, parameters: Any, *__: object) -> None:
