@@ -170,7 +170,9 @@ class ConnectionGuard(Guard):
         savepoint = _find_savepoint(self.connection, statement)
         if savepoint and statement.endswith(savepoint[1]):
             statement += self._suffix  # each Connection counts its savepoints from 1
+        skips_release = False
         if savepoint:
+            skips_release = savepoint[0] == "release" and self._precedes_other(savepoint[1])
             self._track_records(*savepoint)
         if self.mode in AUTOMATIC:
             summary = scan(statement, self.shared.dialect.name)
@@ -191,7 +193,16 @@ class ConnectionGuard(Guard):
         except BaseException:
             self._end_statement()
             raise
-        return statement
+        return "SELECT 1" if skips_release else statement
+
+    def _precedes_other(self, name: str) -> bool:
+        """Return True if releasing a savepoint would destroy that of another connection."""
+        for guard, open_name in reversed(list(self._scope.savepoints)):
+            if guard is self and open_name == name:
+                break
+            if guard is not self and guard.shared is self.shared:
+                return True
+        return False
 
     def _track_records(self, command: str, name: str) -> None:
         savepoints = self._scope.savepoints

@@ -262,6 +262,29 @@ async def test_psycopg_savepoint_warns_of_another_tasks_record(app, caplog):
     assert len(list_warnings(caplog, "discarded an outbox record")) == 1
 
 
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+async def test_overlapping_blocks_of_two_tasks_commit(app):
+    second_has_sent = asyncio.Event()
+    first_is_done = asyncio.Event()
+
+    def first():
+        with app.sessions.begin() as session, session.begin_nested():
+            session.add(Note(id=2))
+            app.send(2)
+            wait(second_has_sent.wait())
+        first_is_done.set()
+
+    def second():
+        with app.sessions.begin() as session, session.begin_nested():
+            session.add(Note(id=3))
+            app.send(3)
+            second_has_sent.set()
+            wait(first_is_done.wait())
+
+    await app.run(lambda: wait(asyncio.gather(greenlet_spawn(first), greenlet_spawn(second))))
+    assert (app.stored, sorted(app.records)) == ([1, 2, 3], [2, 3])
+
+
 @on("psycopg", among=POSTGRES)
 async def test_unsent_savepoint_keeps_the_work_of_another_session(app):
     def work(session):
