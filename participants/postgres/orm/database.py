@@ -597,6 +597,9 @@ class _BorrowedConnection(ORMBranch):
 class _DriverBranch(ORMBranch):
     """A branch on asyncpg or psycopg2; `connection` is the DBAPI connection."""
 
+    _last_task: object = None
+    """The task of the last statement in SQLAlchemy's queue, until whose end the session is busy."""
+
     def __init__(
         self,
         transaction: Transaction,
@@ -627,11 +630,15 @@ class _DriverBranch(ORMBranch):
             session.guard = CommitGuard.CURSOR  # first, since other tasks run while it is declared
             with closing(self._connection.cursor()) as cursor:
                 cursor.execute(DECLARE_GUARD)
+        if session.driver.is_async:
+            self._last_task = asyncio.current_task()
 
     def after_statement(self, statement: str, rowcount: int) -> None:
         if self.is_provided and self._functions.may_change_session(statement, self._connection):
             self._has_changed_session = True
-        self._session.statement = ""
+        if self._last_task is None or self._last_task is asyncio.current_task():
+            self._last_task = None
+            self._session.statement = ""
         commands = scan(statement, "postgresql").commands
         if rowcount < 0 and commands in _RETURNS_ROWS:
             self._session.has_stream = True
@@ -643,5 +650,6 @@ class _DriverBranch(ORMBranch):
         self._has_changed_session |= self.is_provided and may_change_session(statement, parameters)
 
     def note_error(self, error: BaseException) -> None:
+        self._last_task = None
         self._session.statement = ""
         self._session.verified_log = None
