@@ -431,6 +431,11 @@ def can_track_transaction(adapter: Any) -> bool:
     return all(hasattr(adapter, name) for name in names)
 
 
+def get_statement_lock(adapter: Any) -> Any:
+    """Return the lock that the adapter holds during a statement, or None if it is missing."""
+    return getattr(adapter, "_execute_mutex", None)
+
+
 def track_transaction(adapter: Any, transaction: object) -> None:
     """Tell the adapter that an asyncpg transaction is open, or with None that it has ended."""
     adapter._transaction = transaction

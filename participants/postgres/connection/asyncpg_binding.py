@@ -23,14 +23,15 @@ _descriptions: WeakKeyDictionary[object, dict[str, Any]] = WeakKeyDictionary()
 
 
 def _has_private_names() -> bool:
+    connection_class: Any = asyncpg.Connection
     try:
         module = asyncpg.protocol.protocol
-        describe = inspect.signature(asyncpg.Connection._get_statement)
+        describe = inspect.signature(connection_class._get_statement)
         describe.bind(None, "", None, named="", use_cache=False, ignore_custom_codec=True)
         execute = inspect.signature(module.Protocol.bind_execute)
         execute.bind(None, None, (), portal_name="", limit=0, return_extra=True, timeout=None)
         return (
-            hasattr(asyncpg.Connection, "_protocol")
+            hasattr(connection_class, "_protocol")
             and hasattr(module.Protocol, "__weakref__")
             and hasattr(module.PreparedStatementState, "mark_unprepared")
         )

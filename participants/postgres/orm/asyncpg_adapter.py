@@ -134,7 +134,7 @@ class AdaptedAsyncpgDriver(AsyncpgDriver):
 
     async def run_queued(self, statement: str, parameters: Sequence[Parameter] = ()) -> int:
         """Use that layer's lock. `run` avoids the layer, which caches every statement."""
-        lock = getattr(self._dbapi_connection, "_execute_mutex", None)
+        lock = sqlalchemy_compat.get_statement_lock(self._dbapi_connection)
         if parameters and lock is not None:  # its cursor would apply the user's codecs
             async with lock:
                 return await self.run(statement, parameters)
