@@ -48,7 +48,7 @@ from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
 from . import sqlalchemy_compat
 from .auto_session import AutoSessionGuard
-from .checkout_settings import can_replace_checkout, check_out, separate_settings
+from .checkout_settings import allows_sharing, find_conflicting_settings
 from .connection_guard import ConnectionGuard, begin_guarded
 from .expiry import expire_unmodified, kept
 from .guard import (
@@ -95,6 +95,8 @@ _strict: WeakSet[object] = WeakSet()
 _held: dict[Connection, tuple[TransactionLock, LocalSettings]] = {}
 """The checkout lock and the local settings of each connection that `_join_held_connection` has
 enlisted, until its own next use."""
+_declined: dict[Connection, LocalSettings] = {}
+"""The search path and role of each held connection that other work could not use."""
 _lock = threading.Lock()
 
 
@@ -191,7 +193,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     if (found := _find(dialect)) is None:
         if (reader := find_reader(dialect)) is not None:
             return ConnectionHandle(lend_snapshot(reader), check_out=engine.raw_connection)
-        return check_out(pool, dialect)
+        return type(pool).connect(pool)
     transaction, participant = found
     try:
         database: SQLDatabase = participant._sql_database()
@@ -214,7 +216,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
             try:
                 # The pool may be held by those who wait for a slot.
                 with lend_slot(transaction), mark_database_outage():
-                    proxy = check_out(pool, dialect)
+                    proxy = type(pool).connect(pool)
             except PoolTimeout as error:
                 error.args = ("; ".join((*map(str, error.args), _describe_pool_wait(database))),)
                 raise
@@ -237,9 +239,11 @@ def _join_held_connection(scope: Scope, database: SQLDatabase, engine: Engine) -
 
     Requests that each hold one connection and wait for another would deadlock a full pool.
     """
+    if not allows_sharing(engine):
+        return
     for session in [guard.session for guard in scope.sessions]:
         for held in (*list_session_connections(session), session.bind):
-            if not isinstance(held, Connection) or not can_replace_checkout(held, engine):
+            if not isinstance(held, Connection) or held.dialect is not engine.dialect:
                 continue
             if held.closed or held in guards:
                 continue
@@ -252,7 +256,7 @@ def _join_held_connection(scope: Scope, database: SQLDatabase, engine: Engine) -
             scope.cleanup.callback(_held.pop, held, None)
             # If it has done more than read, its own next use reports that.
             with suppress(ConfigurationError):
-                _join_earlier_connection(scope, database, held, proxy, None, is_held=True)
+                _join_earlier_connection(scope, database, held, proxy, None, held_for=engine)
                 return
 
 
@@ -261,9 +265,28 @@ def _resume_held_connection(connection: Connection) -> ConnectionGuard | None:
     guard = cast("ConnectionGuard | None", guards.get(connection))
     _, settings = _held.pop(connection, (None, ()))
     if settings and guard is not None and not guard.is_over:
-        apply_settings(connection, settings)
-        guard.handle.forget_work()
+        had_work = guard.handle.has_work
+        _restore_settings(guard, settings)
+        if not had_work:
+            guard.handle.forget_work()
     return guard
+
+
+def _restore_settings(guard: ConnectionGuard, settings: LocalSettings) -> None:
+    """Apply a connection's settings, and again if another's open savepoint is rolled back."""
+    scope = get_scope(guard.transaction)
+
+    def on_rollback(open_name: str, _: Connection, name: str, __: object) -> None:
+        if name == open_name and not guard.is_over:
+            _held[guard.connection] = scope.lock(guard.shared.database, "checkout"), settings
+            scope.cleanup.callback(_held.pop, guard.connection, None)
+
+    apply_settings(guard.connection, settings)
+    for other, name in list(scope.savepoints):
+        if other.shared is guard.shared:
+            listener = other.connection, "rollback_savepoint", partial(on_rollback, name)
+            event.listen(*listener)
+            scope.cleanup.callback(event.remove, *listener)
 
 
 def _report_pool_waits(transaction: Transaction) -> Iterator[str]:
@@ -397,12 +420,12 @@ def _join_earlier_connection(
     proxy: Any,
     lock: Any,
     *,
-    is_held: bool = False,
+    held_for: Engine | None = None,
 ) -> ConnectionGuard:
     """Enlist a connection that was checked out before the transaction, and may have read.
 
     The caller holds the checkout lock, so that no other work precedes the local settings. If it
-    `is_held` for other work, they wait for its own next use, since that work does not expect them.
+    is `held_for` other work of an engine, which does not expect them, they wait for its next use.
     """
     sqlalchemy_compat.replace_proxy(connection, proxy)
     reject_autocommit(is_autocommit(connection))
@@ -413,8 +436,11 @@ def _join_earlier_connection(
     options = connection.get_execution_options()
     modes = {key: options[key] for key in MODES if key in options}
     try:
-        if is_held:
-            overrides, later = separate_settings(connection, settings, database.participant.name)
+        name = database.participant.name
+        if held_for and (own := find_conflicting_settings(connection, held_for, settings, name)):
+            _declined[connection] = own
+            scope.cleanup.callback(_declined.pop, connection, None)
+            raise ConfigurationError("the connection's settings do not suit other work")
         if (shared := scope.shared.get(database)) is None or (
             shared.dialect is not connection.dialect
         ):
@@ -433,9 +459,10 @@ def _join_earlier_connection(
                 apply_settings(connection, settings)
         raise
     _checkpoints.pop(connection, None)
-    if is_held:
-        _held[connection] = scope.lock(database, "checkout"), later
-    apply_settings(connection, overrides if is_held else settings)
+    if held_for:
+        _held[connection] = scope.lock(database, "checkout"), settings
+    elif settings := settings or _declined.get(connection, ()):
+        _restore_settings(guard, settings)
     guard.has_session = checkpoint is not None
     guard.handle.forget_work()  # it has only read
     if database.participant not in _strict:

@@ -1,84 +1,124 @@
-"""Make the PostgreSQL connection that a session holds equivalent to a checkout, for other work.
+"""Decide whether other work can use the PostgreSQL connection that a session holds.
 
-A plain SET outlives the session's transaction, so the outbox and other sessions would inherit its
-search path and role. SET LOCAL overrides both in the branch, until the session's next statement.
-The session's schemas stay at the end of the path, for the tables that only a tenant has.
+A plain SET outlives the session's transaction, so that work inherits it. Other sessions may rely on
+this to see only a tenant's rows. A second connection is therefore used only if `send()` begins the
+branch and cannot reach the outbox, or if the connection is read-only and selects no tenant.
 """
 
 from __future__ import annotations
 
 import logging
 from contextlib import closing
+from contextvars import ContextVar
 from functools import cache
 from typing import Any, NamedTuple
 
-from sqlalchemy import Connection, Dialect, Engine, Pool
+from sqlalchemy import Connection, Engine
 
-from syncpoint.adapter import ConfigurationError
 from syncpoint.coordinator.runtime.log_setup import emit
 
 from .handover import LocalSettings, histories, use_driver
-from .interface import Statement
 from .shared_connection import LIBPQ_IDLE
 from .sqlalchemy_compat import has_custom_creator
 
 logger = logging.getLogger("syncpoint.postgres")
 
-_INITIAL = "syncpoint.initial_settings"
-"""In a connection's `info`: its search path and role when it was new."""
-_SERVER_DEFAULTS = (None, None)  # `set_config` resets a setting for NULL
-_INHERITED = ("search_path", "role", "default_transaction_read_only")
+is_for_outbox: ContextVar[bool] = ContextVar("syncpoint_is_for_outbox", default=False)
+"""True during a checkout for `send()`."""
+
 _READ_STATE = """
-SELECT current_setting('search_path'), current_setting('role'), current_schemas(false)::text[],
-       (SELECT oid FROM pg_class
-         WHERE oid = to_regclass('syncpoint_outbox') AND has_any_column_privilege(oid, 'INSERT')),
-       (SELECT reset_val FROM pg_settings WHERE name = 'search_path'),
-       current_setting('default_transaction_read_only')::boolean AND NOT (
-           SELECT reset_val::boolean FROM pg_settings WHERE name = 'default_transaction_read_only')
+SELECT setting, setting <> reset_val, current_setting('role'), current_schemas(false)::text[],
+       (SELECT nspname::text FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+         WHERE pg_class.oid = to_regclass('syncpoint_outbox')
+           AND has_any_column_privilege(pg_class.oid, 'INSERT')),
+       (SELECT count(*) FROM pg_class WHERE relname = 'syncpoint_outbox'),
+       current_setting('transaction_read_only')::boolean
+  FROM pg_settings WHERE name = 'search_path'
 """
 
 
 class _State(NamedTuple):
     search_path: str
+    has_changed_path: bool
     role: str
     schemas: list[str]
-    outbox: int | None
-    """The oid of the outbox table on the path, if the role may write to it."""
-    default_path: str
+    outbox_schema: str | None
+    """The schema of the first outbox table on the path, if the role may write to that table."""
+    outbox_count: int
     is_read_only: bool
-    """True if SET, not the server's configuration, has made new transactions read-only."""
 
 
-def check_out(pool: Pool, dialect: Dialect) -> Any:
-    """Return a connection of the pool, and record the settings of a new one."""
-    proxy = type(pool).connect(pool)
-    if _INITIAL not in proxy.info:
-        is_needed = _allows_sharing(pool, dialect) and _has_custom_setup(pool, dialect)
-        try:
-            proxy.info[_INITIAL] = _read_initial(proxy) if is_needed else _SERVER_DEFAULTS
-        except BaseException as error:
-            proxy.invalidate(error)
-            raise
-    return proxy
+def allows_sharing(engine: Engine) -> bool:
+    """Return False if a held connection can never replace a checkout.
+
+    Listeners of a checkout may select a tenant. On MySQL its caller may also choose an isolation
+    level, which is too late once the branch has begun.
+    """
+    only_counts = all(_is_from(each, "opentelemetry.") for each in engine.pool.dispatch.checkout)
+    return engine.dialect.name == "postgresql" and only_counts
 
 
-def _has_custom_setup(pool: Pool, dialect: Dialect) -> bool:
-    """Return True if the application may run SET on new connections, which RESET would undo."""
-    listeners = (*pool.dispatch.connect, *dialect.dispatch.do_connect)
+def find_conflicting_settings(
+    held: Connection, engine: Engine, settings: LocalSettings, participant: str
+) -> LocalSettings:
+    """Return nothing if a connection can be shared, or else the statements for its path and role.
+
+    `settings` is the result of `hand_over_connection`.
+    """
+    names = {name for _, (name, _) in settings}
+    was_examined = held in histories and histories[held].statements
+    may_miss_outbox = is_for_outbox.get() and (not was_examined or names & {"search_path", "role"})
+    has_read_only_option = _is_read_only(held) and not _is_read_only(engine)
+    if not (may_miss_outbox or has_read_only_option or "default_transaction_read_only" in names):
+        return ()
+    if not _is_idle(held.connection.driver_connection):  # beginning the branch deals with that
+        return ()
+    with use_driver(held) as driver, closing(driver.cursor()) as cursor:
+        own = _read_state(cursor)
+        if is_for_outbox.get():
+            has_conflict = own.is_read_only or _misses_outbox(held, cursor, own, participant)
+        else:
+            has_custom_setting = any("." in name for name in names)
+            selects_tenant = own.has_changed_path or own.role != "none" or has_custom_setting
+            has_conflict = own.is_read_only and not selects_tenant
+        driver.commit()
+    if not has_conflict:
+        return ()
+    markers = "$1, $2" if held.dialect.driver == "asyncpg" else "%s, %s"
+    query = f"SELECT set_config({markers}, true)"
+    return [(query, ("search_path", own.search_path)), (query, ("role", own.role))]
+
+
+def _misses_outbox(held: Connection, cursor: Any, own: _State, participant: str) -> bool:
+    """Return True if `send()` would fail, or if SET has removed the shared outbox from the path."""
+    if own.outbox_schema is None:
+        return own.outbox_count > 0
+    if own.outbox_count == 1 or not own.has_changed_path or _may_have_engine_path(held):
+        return False
+    cursor.execute("SET LOCAL search_path TO DEFAULT")
+    shared_schema = _read_state(cursor).outbox_schema
+    if shared_schema in (None, own.outbox_schema):
+        return False
+    # A path with both tables states their order, and another connection would lack the role.
+    uses_shared = shared_schema not in own.schemas and own.role == "none"
+    _warn_of_two_outboxes(participant, uses_shared)
+    return uses_shared
+
+
+def _may_have_engine_path(held: Connection) -> bool:
+    """Return True if the path may come from a SET that the engine runs on each new connection."""
+    statements = histories[held].statements if held in histories else None
+    if any("search_path" in statement.lower() for statement, _ in statements or ()):
+        return False
+    pool = held.engine.pool
+    listeners = (*pool.dispatch.connect, *held.dialect.dispatch.do_connect)
     built_in = ("sqlalchemy.engine.", "sqlalchemy.util.", "syncpoint.")
     return has_custom_creator(pool) or not all(_is_from(each, *built_in) for each in listeners)
 
 
-def _read_initial(proxy: Any) -> tuple[str, ...]:
-    was_idle = _is_idle(proxy.driver_connection)
-    values = []
-    with closing(proxy.cursor()) as cursor:
-        for name in ("search_path", "role"):
-            cursor.execute(f"SHOW {name}")  # takes no snapshot in a listener's open transaction
-            values.append(cursor.fetchone()[0])
-    if was_idle:
-        proxy.commit()
-    return tuple(values)
+def _read_state(cursor: Any) -> _State:
+    cursor.execute(_READ_STATE)
+    return _State(*cursor.fetchone())
 
 
 def _is_idle(driver: Any) -> bool:
@@ -91,98 +131,16 @@ def _is_from(listener: object, *packages: str) -> bool:
     return str(getattr(listener, "__module__", "")).startswith(packages)
 
 
-def _allows_sharing(pool: Pool, dialect: Dialect) -> bool:
-    only_counts = all(_is_from(each, "opentelemetry.") for each in pool.dispatch.checkout)
-    return dialect.name == "postgresql" and only_counts
-
-
-def can_replace_checkout(held: Connection, engine: Engine) -> bool:
-    """Return False if a checkout could differ from the connection in more than its settings.
-
-    Listeners of a checkout may select a tenant. On MySQL its caller may also choose an isolation
-    level, which is too late once the branch has begun.
-    """
-    if _is_read_only(held) and not _is_read_only(engine):
-        return False
-    return held.dialect is engine.dialect and _allows_sharing(engine.pool, engine.dialect)
-
-
 def _is_read_only(bind: Connection | Engine) -> bool:
     return bool(bind.get_execution_options().get("postgresql_readonly"))
 
 
-def separate_settings(
-    held: Connection, settings: LocalSettings, participant: str
-) -> tuple[LocalSettings, LocalSettings]:
-    """Return the settings for other work, and those for the connection's own next statement.
-
-    `settings` is the result of `hand_over_connection`.
-
-    Raises:
-        ConfigurationError: The connection's transactions have been made read-only.
-    """
-    was_examined = held in histories and histories[held].statements
-    if was_examined and not any(name in _INHERITED for _, (name, _) in settings):
-        return (), settings
-    if not _is_idle(held.connection.driver_connection):  # beginning the branch deals with that
-        return (), settings
-    with use_driver(held) as driver, closing(driver.cursor()) as cursor:
-        own = _read_state(cursor)
-        overrides = _choose_overrides(held, cursor, own, participant)
-        driver.commit()
-    if own.is_read_only:
-        raise ConfigurationError("a read-only connection cannot be shared")
-    if not overrides:
-        return (), settings
-    # The role comes last, because it may lack the privilege to change the other settings.
-    values = dict(parameters for _, parameters in settings)
-    path, role = values.get("search_path", own.search_path), values.get("role", own.role)
-    return overrides, [*settings, _set_config(held.dialect, path, role)]
-
-
-def _choose_overrides(
-    held: Connection, cursor: Any, own: _State, participant: str
-) -> LocalSettings:
-    """Try the connection's initial settings in the cursor's transaction."""
-    initial = held.info.get(_INITIAL, _SERVER_DEFAULTS)
-    unchanged = (own.default_path, "none") if initial == _SERVER_DEFAULTS else initial
-    if own.is_read_only or (own.search_path, own.role) == unchanged:
-        return ()
-    cursor.execute(*_set_config(held.dialect, *initial))
-    fresh = _read_state(cursor)
-    path = ", ".join(map(_quote, dict.fromkeys(fresh.schemas + own.schemas))) or "''"
-    # Unlike `set_config`, SET takes no snapshot, so other work can still choose an isolation level.
-    set_path = f"SET LOCAL search_path = {path}"
-    if own.outbox and not fresh.outbox:
-        cursor.execute(set_path)
-        if not _read_state(cursor).outbox:  # only the session's role can send
-            return ()
-    elif own.outbox and own.outbox != fresh.outbox:
-        _warn_of_two_outboxes(participant)
-    return [(set_path, None), (f"SET LOCAL ROLE {_quote(fresh.role)}", None)]
-
-
-def _read_state(cursor: Any) -> _State:
-    cursor.execute(_READ_STATE)
-    return _State(*cursor.fetchone())
-
-
-def _set_config(dialect: Dialect, search_path: str | None, role: str | None) -> Statement:
-    markers = ("$1", "$2") if dialect.driver == "asyncpg" else ("%s", "%s")
-    query = "SELECT set_config('search_path', {}, true), set_config('role', {}, true)"
-    return query.format(*markers), (search_path, role)
-
-
-def _quote(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
-
-
 @cache
-def _warn_of_two_outboxes(participant: str) -> None:
+def _warn_of_two_outboxes(participant: str, uses_shared: bool) -> None:
+    owner = "engine" if uses_shared else "session"
     message = (
         "a session of {participant} has set a search_path that leads to another outbox table than "
-        "its engine's. send() writes to the engine's table until that session's first statement in "
-        "the transaction. Fix: drop the table that no relay reads, or call session.connection() "
-        "first to use the session's table"
+        "its engine's, and send() writes to the {owner}'s table. Fix: drop the table that no relay "
+        "reads, or call session.connection() first to choose the session's table"
     )
-    emit(logger, logging.WARNING, "two-outboxes", message, participant=participant)
+    emit(logger, logging.WARNING, "two-outboxes", message, participant=participant, owner=owner)

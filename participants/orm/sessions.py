@@ -47,6 +47,7 @@ from syncpoint.coordinator.transaction.retries import is_retryable
 
 from . import auto_enlist as automatic
 from . import snapshots, sqlalchemy_compat, unenlisted
+from .checkout_settings import is_for_outbox
 from .connection_guard import ConnectionGuard, begin_guarded, listen
 from .expiry import expire_deferred
 from .guard import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
@@ -197,6 +198,14 @@ class SQLAlchemyIntegration:
                 self._open(scope, database, lock)
             else:
                 self._skip_dead_connections(transaction, begin)
+
+    def connect_outbox(self, transaction: Transaction, lock: Any = None) -> None:
+        """Like `connect`, but avoid a session's connection that cannot reach the outbox."""
+        token = is_for_outbox.set(True)
+        try:
+            self.connect(transaction, lock)
+        finally:
+            is_for_outbox.reset(token)
 
     def check_out_idle(self, transaction: Transaction) -> tuple[Connection, Sequence[Statement]]:
         """Return a connection of the engine, and the local settings that its listeners made."""

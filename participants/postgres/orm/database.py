@@ -524,7 +524,7 @@ class PostgresDatabase:
 
     async def _open_executor(self, transaction: GlobalTransaction) -> Any:
         if self._sqlalchemy is not None and self._sqlalchemy.uses_engine(transaction):
-            await self._spawn(transaction, self._sqlalchemy.connect, None)
+            await self._spawn(transaction, self._sqlalchemy.connect_outbox, None)
         entry = self._get_manager().find_open(transaction)
         if entry is None or entry.driver is None:
             return PsycopgExecutor(await self.connection(transaction, None))
@@ -541,7 +541,7 @@ class PostgresDatabase:
 
     def _open_blocking_executor(self, transaction: GlobalTransaction) -> Any:
         if self._sqlalchemy is not None and self._sqlalchemy.uses_engine(transaction):
-            self._sqlalchemy.connect(transaction)
+            self._sqlalchemy.connect_outbox(transaction)
         entry = self._get_manager().find_open(transaction)
         if entry is None or entry.driver is None:
             return PsycopgExecutor(self.get_connection(transaction, None))

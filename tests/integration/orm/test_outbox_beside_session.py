@@ -1,4 +1,4 @@
-"""The outbox and helpers share a request's connection, but not its dependency's settings.
+"""The outbox and helpers share a request's connection, unless its settings prevent their work.
 
 Unless a test says otherwise, the engine has one connection, so a second checkout times out.
 """
@@ -44,7 +44,7 @@ class Shop(App):
         participants = [self.notes, self.other, self.events]
         self.coordinator = Coordinator("memory:", cluster="shop", participants=participants)
         self.server = server
-        self.role = f"tenant_{uuid.uuid4().hex}"
+        self.role = f"tenant_{uuid.uuid4().hex[:12]}"
         self.administer(
             f"DROP TABLE IF EXISTS syncpoint_outbox; {CREATE}; CREATE ROLE {self.role}; "
             f"CREATE SCHEMA {TENANT} AUTHORIZATION {self.role} "
@@ -123,7 +123,8 @@ async def make(database, driver, second_database):
 @sampled
 @pytest.mark.parametrize("commits", [False, True])
 @pytest.mark.parametrize("form", ["set", "set_config", "function"])
-async def test_other_work_does_not_inherit_the_path_or_the_role(app, form, commits):
+async def test_send_avoids_a_connection_that_cannot_reach_the_outbox(make, form, commits):
+    app = await make(pool_size=2)
     path = f"set_config('search_path', $p${TENANT}$p$, false)"
     select = f"SELECT {path} || set_config('role', '{app.role}', false)"
     app.administer(f"CREATE FUNCTION {TENANT}.enter() RETURNS text LANGUAGE sql AS $${select}$$")
@@ -138,17 +139,98 @@ async def test_other_work_does_not_inherit_the_path_or_the_role(app, form, commi
 
 
 @every_driver
-async def test_burst_uses_the_shared_outbox_without_a_second_connection(app, caplog):
-    app.administer(COPY_OUTBOX)
+@pytest.mark.parametrize("has_copy", [False, True])
+async def test_burst_follows_the_path_without_a_second_connection(app, caplog, has_copy):
+    if has_copy:
+        app.administer(COPY_OUTBOX)
     endpoints = [partial(app.place, key=key) for key in range(1, 5)]
     await asyncio.gather(*(app.serve(each, f"{SET_PATH}, public") for each in endpoints))
-    tables = "syncpoint_outbox", f"{TENANT}.syncpoint_outbox", f"{TENANT}.note"
-    assert app.count_rows(*tables) == [4, 0, 4]
-    assert caplog.text.count("leads to another outbox table") == 1
+    schema = TENANT if has_copy else "public"
+    assert app.count_rows(f"{schema}.syncpoint_outbox", f"{TENANT}.note") == [4, 8]
+    assert caplog.text.count("writes to the session's table") == has_copy
+
+
+@every_driver
+async def test_path_without_the_shared_outbox_does_not_select_a_copy(make, caplog):
+    app = await make(pool_size=2)
+    app.administer(COPY_OUTBOX)
+    await app.serve(app.place, SET_PATH)
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.note") == [1, 1]
+    assert "writes to the engine's table" in caplog.text
 
 
 @sampled
-async def test_retry_uses_the_shared_outbox(app):
+async def test_role_that_cannot_send_still_applies_to_its_session(make):
+    def endpoint(session):
+        session.add(Note(id=1))
+        app.send()
+        assert session.scalar(SETTINGS) == app.role
+        session.commit()
+
+    app = await make(pool_size=2)
+    await app.serve(endpoint, f"{SET_PATH}, public", f"SET ROLE {app.role}")
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.note") == [1, 1]
+
+
+@sampled
+@pytest.mark.parametrize("case", ["cannot send", "sends", "has a copy", "read-only"])
+async def test_other_session_sees_only_the_rows_of_the_role(app, case):
+    def endpoint(session):
+        session.add(note := Note(id=3))
+        session.expunge(note)
+        if sends:
+            app.send()
+        with app.sessions() as other:
+            assert other.scalars(text("SELECT id FROM public.note")).all() == [1]
+
+    app.administer(
+        f"INSERT INTO note (id, body) VALUES (1, '{app.role}'), (2, 'other'); {COPY_OUTBOX}; "
+        f"ALTER TABLE note ENABLE ROW LEVEL SECURITY; GRANT SELECT ON note TO {app.role}; "
+        f"CREATE POLICY own ON note TO {app.role} USING (body = current_user)"
+    )
+    if sends := case in ("sends", "has a copy"):
+        app.administer(f"GRANT INSERT ON syncpoint_outbox, {TENANT}.syncpoint_outbox TO {app.role}")
+    statements = {"has a copy": SET_PATH, "read-only": "SET default_transaction_read_only = on"}
+    await app.serve(endpoint, f"SET ROLE {app.role}", statements.get(case, "SELECT 1"))
+
+
+@sampled
+@pytest.mark.parametrize("statement", [SET_PATH, f"{SET_PATH}, public"])
+async def test_other_connection_writes_to_the_schema_of_the_session(app, statement):
+    def endpoint(session):
+        session.add(Note(id=1))
+        with app.engine.begin() as connection:
+            connection.execute(text("INSERT INTO note (id) VALUES (2)"))
+        session.commit()
+
+    await app.serve(endpoint, statement)
+    assert app.count_rows("note", f"{TENANT}.note") == [0, 2]
+
+
+@sampled
+@pytest.mark.parametrize(
+    "statement", [SET_PATH, f"{SET_PATH}, public", f"SET LOCAL search_path = {TENANT}"]
+)
+async def test_settings_survive_the_rollback_of_another_savepoint(make, statement):
+    def endpoint(session):
+        session.add(Note(id=1))
+        app.send()
+        with app.sessions() as other, session.no_autoflush:
+            savepoint = other.begin_nested()
+            count(other)
+            count(session)
+            savepoint.rollback()
+            other.commit()
+        session.commit()
+
+    app = await make(pool_size=2)
+    await app.serve(endpoint, statement)
+    assert app.count_rows("note", f"{TENANT}.note") == [0, 1]
+
+
+@sampled
+async def test_retry_uses_the_shared_outbox(make):
+    app = await make(pool_size=2)
     failures = [TransactionAborted("conflict", retryable=True)]
 
     def endpoint(session):
@@ -195,7 +277,7 @@ async def test_role_stays_if_no_other_can_send(app):
 @pytest.mark.parametrize(
     ("driver", "hook"), [*((each, "connect") for each in DRIVERS), ("psycopg", "creator")]
 )
-async def test_other_work_gets_the_path_of_a_new_connection(make, database, monkeypatch, hook):
+async def test_path_of_the_engine_needs_no_second_connection(make, database, monkeypatch, hook):
     def connect():
         return run_on_connect(SET_PATH, psycopg.connect(database))
 
@@ -205,14 +287,17 @@ async def test_other_work_gets_the_path_of_a_new_connection(make, database, monk
     if hook == "connect":
         event.listen(app.engine, "connect", partial(run_on_connect, SET_PATH))
     app.administer(COPY_OUTBOX)
-    await app.serve(app.place, "SET search_path = public")
-    assert app.stored == [1]
+    await app.serve(app.place, "SELECT 1")
+    assert app.stored == []
     assert app.count_rows("syncpoint_outbox", f"{TENANT}.syncpoint_outbox") == [0, 1]
 
 
 @every_driver
-async def test_plain_engine_needs_no_query_for_a_new_connection(app):
-    assert not checkout_settings._has_custom_setup(app.engine.pool, app.engine.dialect)
+async def test_committed_path_does_not_select_a_copy(make):
+    app = await make(pool_size=2)
+    app.administer(COPY_OUTBOX)
+    await app.serve(app.place, SET_PATH, commits=True)
+    assert app.count_rows("syncpoint_outbox", f"{TENANT}.note") == [1, 1]
 
 
 @sampled
@@ -229,14 +314,16 @@ async def test_helper_chooses_the_isolation_level_after_a_plain_set(app):
 @pytest.mark.parametrize(
     "statement", [None, "SET TRANSACTION READ ONLY", "SET default_transaction_read_only = on"]
 )
-async def test_read_only_session_lets_other_work_write(make, statement):
+@pytest.mark.parametrize("sends_first", [False, True])
+async def test_read_only_session_lets_other_work_write(make, statement, sends_first):
     app = await make(pool_size=2)
 
     def endpoint(session):
         session.add(note := Note(id=1))
         session.expunge(note)
-        app.send()
-        app.add(2)
+        calls = [app.send, partial(app.add, 2)]
+        for call in calls if sends_first else reversed(calls):
+            call()
         assert count(session) == 1
 
     def request():
@@ -293,7 +380,9 @@ async def test_commit_runs_beside_send(app, dependency):
 
 
 @on("psycopg_async", "asyncpg", among=["psycopg_async", "asyncpg"])
-async def test_send_that_starts_before_a_concurrent_commit_uses_the_shared_outbox(app):
+async def test_send_that_starts_before_a_concurrent_commit_uses_the_shared_outbox(make):
+    app = await make(pool_size=2)
+
     def endpoint(session):
         session.add(Note(id=1))
         app.run_concurrently([app.send, session.commit])
