@@ -68,8 +68,6 @@ class TransactionHooks:
         self.after_end: list[AfterCompletionCallback] = []
         self.outside_work_checks: list[Callable[[], Awaitable[None]]] = []
         self.unknown_outcomes: dict[str, OutcomeUnknown] = {}
-        self.lent_databases: set[object] = set()
-        """The SQL databases whose driver's connection the application has, as by `connection()`."""
         self.outbox_senders: dict[str, list[tuple[object, Callable[[], None]]]] = {}
         """For each database, the task or thread of each record, and the warning for its loss."""
 

@@ -24,8 +24,7 @@ _T = TypeVar("_T")
 
 
 def lend_connection(transaction: Any, database: SQLDatabase, connection: _T) -> _T:
-    """Return a branch's connection, once present and future savepoints cover its statements."""
-    transaction._hooks.lent_databases.add(database)
+    """Return a branch's connection, once the surrounding blocks have sent their savepoints."""
     send_savepoints(transaction, database)
     return connection
 
@@ -35,7 +34,6 @@ async def lend_async_connection(
 ) -> _T:
     """Like `lend_connection`, for the result of `acquire` in an asynchronous transaction."""
     connection = await acquire()
-    transaction._hooks.lent_databases.add(database)
     if sending := send_savepoints(transaction, database):
         await sending
     return connection

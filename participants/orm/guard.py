@@ -315,7 +315,7 @@ class Scope:
 
     def watch_block(self, nested: SessionTransaction) -> None:
         """Follow a `begin_nested()` block that is just beginning."""
-        NestedBlock(self, nested).cover_lent_connections()
+        NestedBlock(self, nested)
 
     def send_savepoints(self, database: SQLDatabase, *, for_record: bool) -> Any:
         """See `direct_writes.send_savepoints`."""

@@ -1,9 +1,9 @@
 """Make `Session.begin_nested()` cover the writes of an outbox and of `connection()`.
 
 SQLAlchemy delays SAVEPOINT until the session's next statement, and those writes bypass the session.
-So it is sent before a record or a call of `connection()` in the block, or at the block's start if
-the application already has that connection. Otherwise it stays delayed, because an earlier
-savepoint would also cover more work of the other sessions and tasks that share the connection.
+So it is sent before a record or a call of `connection()` in the block. Otherwise it stays delayed,
+even if the application already has that connection, because an earlier savepoint would also cover
+more work of the other sessions and tasks that share the connection.
 """
 
 from __future__ import annotations
@@ -12,11 +12,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, SessionTransaction
-from sqlalchemy.util.concurrency import in_greenlet
 
 from syncpoint.adapter import TransactionAborted
 
@@ -59,18 +58,6 @@ class NestedBlock:
         vars(nested).update(self._overrides)
         scope.nested_blocks[self._key] = self
         _surrounding.set((*_surrounding.get(), self._key))
-
-    def cover_lent_connections(self) -> None:
-        """Send the savepoint to each database whose `connection()` the application has."""
-        transaction = cast(Any, self._scope.transaction)
-        if not (transaction.blocking or in_greenlet()):
-            return
-        try:
-            for database in list(transaction._hooks.lent_databases):
-                send_surrounding(self._scope, database, for_record=False)
-        except BaseException:
-            self._nested.close()  # `begin_nested()` fails, so its caller cannot
-            raise
 
     @property
     def is_sending_here(self) -> bool:

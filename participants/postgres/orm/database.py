@@ -366,7 +366,6 @@ class PostgresDatabase:
             await self._enlist_driver(transaction, DriverSession(driver), lock)
         else:
             await self._enlist_async_psycopg(transaction, raw, lock)
-            transaction._hooks.lent_databases.add(self)
 
     def enlist_blocking(
         self, transaction: GlobalTransaction, given: Any, lock: LockHandle | None, flush: bool
@@ -378,7 +377,6 @@ class PostgresDatabase:
             transaction.run(self._enlist_driver(transaction, DriverSession(driver), lock))
         else:
             self._enlist_psycopg(transaction, raw, lock)
-            transaction._hooks.lent_databases.add(self)
 
     def begin(self, transaction: Transaction, connection: Any, lock: Any = None) -> ORMBranch:
         """Begin the branch on an ORM's DBAPI connection; see `SQLDatabase.begin`."""

@@ -54,12 +54,15 @@ class OutboxApp(App):
         wait(self.events.send("notes", b"%d" % number, key))
 
     def send_elsewhere(self, number, context):
-        """Send from another task or thread, and wait for it."""
+        self.call_elsewhere(partial(self.send, number), context)
+
+    def call_elsewhere(self, function, context):
+        """Call a function in another task or thread, and wait for it."""
         if self.is_async:
-            wait(asyncio.create_task(greenlet_spawn(self.send, number), context=context))
+            wait(asyncio.create_task(greenlet_spawn(function), context=context))
         else:
             with ThreadPoolExecutor() as pool:
-                pool.submit(context.run, self.send, number).result()
+                pool.submit(context.run, function).result()
 
     async def run_in_session(self, work):
         def body():
@@ -149,8 +152,8 @@ async def test_savepoint_covers_writes_through_connection(app, is_earlier):
         earlier = wait(app.database.connection()) if is_earlier else None
         for key, ending in ((2, undone), (3, entered), (4, undone)):
             with ending(session.begin_nested()):
-                connection = earlier or wait(app.database.connection())
-                execute(connection, f"INSERT INTO note VALUES ({key}, '')")
+                connection = wait(app.database.connection())
+                execute(earlier or connection, f"INSERT INTO note VALUES ({key}, '')")
 
     await app.run_in_session(work)
     assert app.stored == [1, 3]
@@ -161,9 +164,9 @@ async def test_savepoint_covers_only_its_own_database(app):
     other = app.other if app.is_async else app.other.blocking
 
     def work():
-        connection = wait(other.connection())
         session = wait(other.session())
         with undone(session.begin_nested()):
+            connection = wait(other.connection())
             execute(connection, "INSERT INTO entry (note) VALUES ('undone')")
             app.send(1)
         return execute(connection, "SELECT note FROM entry")
@@ -294,6 +297,37 @@ async def test_unsent_savepoint_keeps_the_work_of_another_session(app):
 
     await app.run_in_session(work)
     assert (app.stored, app.records) == ([1, 2], [1])
+
+
+@on("psycopg_async", among=WITH_CONNECTION)
+@pytest.mark.parametrize("writer", ["session", "task"])
+async def test_earlier_connection_does_not_make_a_block_undo_the_work_of_others(app, writer):
+    def work(session):
+        connection = wait(app.database.connection())
+        execute(connection, "SELECT 1")
+        outside = copy_context()
+        with undone(session.begin_nested()):
+            session.add(Note(id=3))
+            if writer == "session":
+                app.add(2)
+            else:
+                insert = partial(execute, connection, "INSERT INTO note VALUES (2, '')")
+                app.call_elsewhere(insert, outside)
+
+    await app.run_in_session(work)
+    assert app.stored == [1, 2]
+
+
+@on("psycopg", among=["psycopg", "psycopg_async"])
+async def test_earlier_connection_does_not_make_a_block_discard_another_tasks_record(app):
+    def work(session):
+        wait(app.database.connection())
+        outside = copy_context()
+        with undone(session.begin_nested()):
+            app.send_elsewhere(1, outside)
+
+    await app.run_in_session(work)
+    assert app.records == [1]
 
 
 @on("psycopg", among=POSTGRES)
