@@ -48,6 +48,7 @@ SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off 
 DECLARE
     outbox regclass = coalesce(pg_partition_root(TG_RELID), TG_RELID::regclass);
     xids bigint[];
+    updated bigint;
 BEGIN
     IF (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = outbox) <> current_user THEN
         RAISE insufficient_privilege USING
@@ -58,6 +59,12 @@ BEGIN
       FROM pg_prepared_xacts WHERE database = current_database();
     EXECUTE 'UPDATE ' || outbox || ' SET id = DEFAULT, prepared_before = $1'
         || ' WHERE ctid = $2 AND tableoid = $3' USING xids, NEW.ctid, TG_RELID;
+    GET DIAGNOSTICS updated = ROW_COUNT;
+    IF updated = 0 AND row_security_active(outbox) THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = 'row security keeps the owner of ' || outbox || ' from ordering its rows',
+            HINT = 'Add a policy for SELECT and UPDATE, or use NO FORCE ROW LEVEL SECURITY.';
+    END IF;
     RETURN NULL;
 END $order$"""
 

@@ -201,3 +201,17 @@ def test_order_trigger_does_not_postpone_the_check_of_constraints(database):
         connection.execute(DEFERRED_VIOLATION)
         with pytest.raises(psycopg.errors.UniqueViolation):
             connection.execute(CHECK_BUILT_IN_CONSTRAINTS)
+
+
+def test_order_trigger_fails_if_row_security_hides_the_row(database):
+    with psycopg.connect(create_outbox_table(database)) as connection:
+        connection.execute(
+            f"CREATE ROLE outbox_owner; ALTER TABLE {TABLE} OWNER TO outbox_owner, "
+            "ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+        )
+        connection.execute(ORDERED_DEFINITION.create_sql)
+        connection.execute(
+            f"INSERT INTO {TABLE} (participant, topic, ordered) VALUES ('events', 'a', true)"
+        )
+        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="row security"):
+            connection.commit()
