@@ -87,6 +87,7 @@ from .read_only import ReadOnlyReporter
 from .recovery.circuit_breaker import CircuitBreakerContext, UnlistedParticipant
 from .recovery.rules import RecoveryCase
 from .statistics.stats import CoordinatorStats, count_stalled
+from .visibility import VisibilityMonitor
 
 logger = logging.getLogger("syncpoint.engine")
 
@@ -156,6 +157,7 @@ class TransactionEngine:
             on_read=self.names.observe,
         )
         self.reachability = ReachabilityMonitor(self)
+        self.visibility = VisibilityMonitor(self)
         self.read_only = ReadOnlyReporter(
             lambda name: self.participants.get(name), self.duties.note_problem
         )
@@ -239,6 +241,7 @@ class TransactionEngine:
             self.loop.create_task(self.deadlocks.run()),
             self.loop.create_task(self.retention.run()),
             self.loop.create_task(self.read_only.run()),
+            self.loop.create_task(self.visibility.run()),
         ]
 
     async def refresh_horizon(self) -> None:
@@ -465,6 +468,12 @@ class TransactionEngine:
         if not self._completions:
             self._has_completions.set()
         self._completions.append(completion)
+        self.visibility.note_completion(completion)
+
+    @property
+    def unwritten_completions(self) -> Sequence[CompletionRecord]:
+        """The completion records that wait for the next batch."""
+        return self._completions
 
     def on_driver_done(self, driver: TransactionDriver) -> None:
         # A driver can report twice, and by then recovery may have another one for the same id.

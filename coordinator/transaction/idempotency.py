@@ -26,6 +26,7 @@ import inspect
 import logging
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, get_type_hints
@@ -38,6 +39,7 @@ from ..engine.names import RegisteredName
 from ..errors import (
     AlreadyDecided,
     ConfigurationError,
+    CoordinatorClosed,
     LogUnavailable,
     TransactionAborted,
     TransactionError,
@@ -147,7 +149,7 @@ async def begin_with_key(
     propagate.
 
     Raises:
-        AlreadyDecided: The key has already committed.
+        AlreadyDecided: The key has already committed. Its rows are visible, or the deadline passed.
         TransactionAborted: Another attempt held the key until the deadline. Retryable.
         LogUnavailable: The log did not respond before the deadline.
     """
@@ -155,6 +157,12 @@ async def begin_with_key(
     try:
         async with asyncio.timeout_at(deadline + GRACE_SECONDS):
             return await _begin_queued(engine, key, timeout, deadline, named)
+    except AlreadyDecided as decided:
+        assert decided.transaction_id is not None
+        with suppress(TimeoutError, CoordinatorClosed):  # as for the first caller, it has committed
+            async with asyncio.timeout_at(deadline):
+                await engine.visibility.wait([decided.transaction_id])
+        raise
     except TimeoutError as error:
         raise LogUnavailable(
             f"the log did not answer within {timeout:g} s, so nothing was started under "
