@@ -24,10 +24,11 @@ from typing import TYPE_CHECKING
 from ..errors import CoordinatorClosed
 from ..log.base import PAGE_SIZE, CompletionRecord, DecisionRecord, Log, RecordUnreadable
 from ..members.cluster import LOG_ACCESS_ERRORS
-from ..model import Branch, BranchId, TransactionId, id_floor, id_time_ms
+from ..model import Branch, BranchId, MemberId, TransactionId, id_floor, id_time_ms
 from ..runtime.log_setup import log_transaction
 from ..runtime.retry import Backoff
 from ..runtime.scheduling import run_background_job
+from .locator import BranchLocator
 
 if TYPE_CHECKING:
     from .engine import TransactionEngine
@@ -97,16 +98,6 @@ class VisibilityMonitor:
         if commit := self._commits.get(completion.transaction):
             self._remove_branches(commit, [completion.branch])
 
-    async def find_uncommitted(self, record: DecisionRecord) -> list[Branch]:
-        """Return the unfinished branches that have rows. Raises `LogUnavailable`."""
-        if record.finished:
-            return []
-        branches = [each for each in record.decision.branches if each.id not in record.ended]
-        await self._engine.locator.load_members(
-            (branch.participant, branch.xid.member) for branch in branches
-        )
-        return [branch for branch in branches if not self._is_kafka(branch)]
-
     async def run(self) -> None:
         """Poll until cancelled. Nothing is read while no commit is awaited."""
         try:
@@ -174,7 +165,7 @@ class VisibilityMonitor:
         records = await _read_records(engine.log, [commit.transaction for commit in commits])
         for commit in commits:
             record = records.get(commit.transaction)
-            branches = [] if record is None else await self.find_uncommitted(record)
+            branches = [] if record is None else await find_uncommitted(engine.locator, record)
             uncommitted = {branch.id: branch for branch in branches}
             if commit.branches is None:
                 commit.branches = uncommitted
@@ -186,12 +177,6 @@ class VisibilityMonitor:
             for commit in overdue:
                 lost = [each.id for each in commit.uncommitted if str(each.xid) in reported]
                 self._remove_branches(commit, lost)
-
-    def _is_kafka(self, branch: Branch) -> bool:
-        locator = self._engine.locator
-        resource = locator.find_resource(branch)
-        identity = resource.identity if resource else locator.identities.get(branch.participant, "")
-        return identity.startswith(_KAFKA_IDENTITIES)
 
     # Asking a database. Each has its own task, so that one that hangs delays no other commit.
 
@@ -289,6 +274,35 @@ class _AwaitedCommit:
     @property
     def participants(self) -> list[str]:
         return sorted({branch.participant for branch in self.uncommitted})
+
+
+async def find_uncommitted(locator: BranchLocator, record: DecisionRecord) -> list[Branch]:
+    """Return a record's unfinished branches that have rows. Raises `LogUnavailable`."""
+    if record.finished:
+        return []
+    branches = [branch for branch in record.decision.branches if branch.id not in record.ended]
+    await locator.load_members((branch.participant, branch.xid.member) for branch in branches)
+    return [branch for branch in branches if not _is_kafka(locator, branch)]
+
+
+def _is_kafka(locator: BranchLocator, branch: Branch) -> bool:
+    resource = locator.find_resource(branch)
+    identity = resource.identity if resource else locator.identities.get(branch.participant, "")
+    return identity.startswith(_KAFKA_IDENTITIES)
+
+
+async def describe_invisible(
+    log: Log, records: Collection[DecisionRecord]
+) -> dict[TransactionId, str]:
+    """Return `describe_commit` for each record that delays its successors, for operators."""
+    locator = BranchLocator(log, MemberId(""))
+    reported = {incident.gid for incident in await log.incidents()} if records else set()
+    descriptions = {}
+    for record in records:
+        branches = await find_uncommitted(locator, record)
+        if names := {each.participant for each in branches if str(each.xid) not in reported}:
+            descriptions[record.transaction] = describe_commit(record.transaction, sorted(names))
+    return descriptions
 
 
 def describe_commit(transaction: TransactionId, participants: Iterable[str]) -> str:

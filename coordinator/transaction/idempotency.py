@@ -158,10 +158,9 @@ async def begin_with_key(
         async with asyncio.timeout_at(deadline + GRACE_SECONDS):
             return await _begin_queued(engine, key, timeout, deadline, named)
     except AlreadyDecided as decided:
-        assert decided.transaction_id is not None
         with suppress(TimeoutError, CoordinatorClosed):  # as for the first caller, it has committed
             async with asyncio.timeout_at(deadline):
-                await engine.visibility.wait([decided.transaction_id])
+                await engine.visibility.wait(filter(None, [decided.transaction_id]))
         raise
     except TimeoutError as error:
         raise LogUnavailable(

@@ -1,6 +1,6 @@
 """The `syncpoint outbox` command group: the outbox table, its backlog and the relay.
 
-`create` and `status` open only the database, so they work while Kafka and the log are down.
+`create` and `status` need only the database, so they work while Kafka and the log are down.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ from syncpoint._console import (
 )
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, one_line
+from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.sanitize import escape_text
 
-from .loader import ConfigOptions, open_service
+from .loader import ConfigOptions, open_service, try_with_log
 from .options import CommonOptions, Listen, command, until_signal
 from .schema import get_participant, print_table_sql
 
@@ -77,18 +78,23 @@ def create(
 def status(name: NameArgument, options: CommonOptions) -> int:
     """Show the number of unpublished rows and the age of the oldest, by topic.
 
-    Also names outbox tables in other schemas that have old rows. Changes nothing; safe to run at
-    any time.
+    Also names the transaction that a topic's first row waits for, and outbox tables in other
+    schemas that have old rows. Changes nothing; safe to run at any time.
     """
     from syncpoint.participants.kafka.outbox import OTHER_TABLES_FIX, describe_other_tables
 
-    _, outbox = _find_outbox(options.load_coordinator(), name)
+    coordinator = options.load_coordinator()
+    _, outbox = _find_outbox(coordinator, name)
     waiting = asyncio.run(outbox.backlog())
+    waits = _find_waits(coordinator, outbox, waiting) if waiting else {}
     others = asyncio.run(outbox._list_other_tables())
     rows = sum(backlog.rows for backlog in waiting)
     oldest = max((backlog.oldest_seconds for backlog in waiting), default=None)
     if options.json:
         topics = msgspec.to_builtins(waiting)
+        for topic in topics:
+            if topic["topic"] in waits:
+                topic["waits_for"] = waits[topic["topic"]]
         result = {"rows": rows, "oldest_seconds": oldest, "topics": topics}
         print_json(result | {"other_tables": others} if others else result)
         return ExitCode.OK
@@ -97,6 +103,8 @@ def status(name: NameArgument, options: CommonOptions) -> int:
         print_line(f"{_format_row_count(rows)}; the oldest has waited for {oldest:.1f} s.")
     else:
         print_line(f"No rows are pending in the outbox of {name}.")
+    for topic, awaited in waits.items():
+        print_line(f"Topic {topic} waits for {awaited}.")
     if others:
         print_line(f"Warning: {describe_other_tables(others)}. Fix: {OTHER_TABLES_FIX}.")
     return ExitCode.OK
@@ -136,6 +144,23 @@ def _find_outbox(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
         )
     events: Kafka = participant  # type: ignore[assignment]
     return events, outbox
+
+
+def _find_waits(
+    coordinator: Coordinator, outbox: Outbox, backlog: list[TopicBacklog]
+) -> dict[str, str]:
+    """Describe the transaction, if any, that each topic's first row waits for."""
+    from syncpoint.participants.kafka import relay_waits
+
+    topics = {each.first_id: each.topic for each in backlog}
+    rows, awaited = asyncio.run(relay_waits.inspect_rows(outbox, list(topics)))
+
+    async def add_commits(log: Log) -> None:
+        awaited.update(await relay_waits.find_invisible_commits(log, rows))
+
+    if problem := try_with_log(coordinator.log_url, add_commits):
+        notify(f"cannot tell whether rows wait for their own commits: {problem}")
+    return {topics[row]: transaction.description for row, transaction in awaited.items()}
 
 
 async def _run_relay(

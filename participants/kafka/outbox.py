@@ -85,9 +85,16 @@ SELECT pg_try_advisory_xact_lock(
     hashtextextended(%(participant)s, '{TABLE}'::regclass::oid::bigint)
 )"""
 
-# Header keys are read as UTF-8, because the client encoding may lack some of their characters.
-_ROW_COLUMNS = """id, topic, partition, key, value,
-       ARRAY(SELECT convert_to(unnest(header_keys), 'UTF8')), header_values, timestamp_ms"""
+# Header keys are read as UTF-8, because the client encoding may lack some of their characters. If
+# the table has no column `prepared_before`, that name refers to the outer query's NULL, so a
+# running relay notices the migration that adds it.
+_SELECT_ROWS = f"""
+SELECT entry.* FROM (SELECT NULL::bigint[] AS prepared_before) AS defaults, LATERAL (
+    SELECT id, topic, partition, key, value,
+           ARRAY(SELECT convert_to(unnest(header_keys), 'UTF8')), header_values, timestamp_ms,
+           (extract(epoch FROM created_at) * 1000000)::bigint, prepared_before
+      FROM {TABLE} WHERE participant = %(participant)s
+) AS entry"""
 
 # A blocked topic is skipped from its blocked id on.
 UNBLOCKED_ROWS = f"""{TABLE} AS entry
@@ -97,8 +104,7 @@ UNBLOCKED_ROWS = f"""{TABLE} AS entry
         WHERE held.topic = entry.topic AND held.id <= entry.id)
 """
 
-# The first rows, limited by count and size. If the table has no column `prepared_before`, that name
-# refers to the outer query's NULL, so a running relay notices the migration that adds it.
+# The first rows, limited by count and size.
 PEEK = f"""
 WITH waiting AS (
     SELECT id, size, sum(size) OVER (ORDER BY id) AS total
@@ -109,20 +115,17 @@ WITH waiting AS (
          LIMIT %(rows)s
       ) AS first
 )
-SELECT entry.* FROM (SELECT NULL::bigint[] AS prepared_before) AS defaults, LATERAL (
-    SELECT {_ROW_COLUMNS}, prepared_before FROM {TABLE}
-     WHERE participant = %(participant)s
-       AND id = ANY (ARRAY(SELECT id FROM waiting WHERE total - size < %(bytes)s))
-) AS entry
+{_SELECT_ROWS}
+ WHERE id = ANY (ARRAY(SELECT id FROM waiting WHERE total - size < %(bytes)s))
 """
 
-_ROWS_BY_ID = f"{TABLE} WHERE participant = %(participant)s AND id = ANY (%(ids)s::bigint[])"
-SELECT_BY_ID = f"SELECT {_ROW_COLUMNS}, NULL FROM {_ROWS_BY_ID}"
-DELETE_BY_ID = f"DELETE FROM {_ROWS_BY_ID} RETURNING id"
+_HAS_ID = "id = ANY (%(ids)s::bigint[])"
+SELECT_BY_ID = f"{_SELECT_ROWS} WHERE {_HAS_ID}"
+DELETE_BY_ID = f"DELETE FROM {TABLE} WHERE participant = %(participant)s AND {_HAS_ID} RETURNING id"
 
 COUNT = f"""
 SELECT topic, count(*), min(id),
-       extract(epoch FROM clock_timestamp() - min(created_at))::float8
+       greatest(extract(epoch FROM clock_timestamp() - min(created_at)), 0)::float8
   FROM {TABLE}
  WHERE participant = %(participant)s
  GROUP BY topic
@@ -178,6 +181,7 @@ class Outbox:
         self._definition = ORDERED_DEFINITION if ordered else DEFINITION
         self._configured = check_name(database) if isinstance(database, str) else database
         self._options = options
+        self._has_other_participants = False
         self._database: OutboxDatabase | None = None if isinstance(database, str) else database
 
     @property
@@ -218,6 +222,7 @@ class Outbox:
                 "which cannot hold rows of the outbox: name a PostgreSQL participant"
             )
         self._database = participant
+        self._has_other_participants = bool(participants.keys() - {self.name, database_name})
 
     # Sending.
 
@@ -285,9 +290,7 @@ class Outbox:
         connection = await self.database._outbox_drivers.executor()
         for chunk in _chunks(records):
             with _doom_on_error(transaction), self.translate_errors():
-                await connection.execute(
-                    *build_insert(self.name, topic, partition, chunk, self.ordered)
-                )
+                await connection.execute(*self._build_insert(transaction, topic, partition, chunk))
 
     def _insert_blocking(
         self,
@@ -301,7 +304,18 @@ class Outbox:
         connection = self.database._outbox_drivers.blocking_executor()
         for chunk in _chunks(records):
             with _doom_on_error(transaction), self.translate_errors():
-                connection.execute(*build_insert(self.name, topic, partition, chunk, self.ordered))
+                connection.execute(*self._build_insert(transaction, topic, partition, chunk))
+
+    def _build_insert(
+        self,
+        transaction: GlobalTransaction,
+        topic: str,
+        partition: int | None,
+        records: list[KafkaRecord],
+    ) -> tuple[str, list[Any]]:
+        may_have_other_branch = self._has_other_participants or transaction._hooks.is_called
+        awaited = transaction.id_in_logs if may_have_other_branch else None
+        return build_insert(self.name, topic, partition, records, self.ordered, awaited)
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -531,6 +545,7 @@ class OutboxRow(msgspec.Struct, frozen=True, gc=False):
     topic: str
     partition: int | None
     record: KafkaRecord
+    created_us: int = 0
     prepared_before: Sequence[int] = ()
     """In an ordered outbox, the xids that were prepared when the row got its id."""
 
@@ -570,10 +585,11 @@ def parse_rows(rows: Sequence[Sequence[Any]]) -> list[OutboxRow]:
 
 
 def _parse_row(columns: Sequence[Any]) -> OutboxRow:
-    id_, topic, partition, key, value, header_keys, header_values, timestamp_ms, xids = columns
+    id_, topic, partition, key, value, header_keys, header_values, timestamp_ms = columns[:-2]
+    created_us, xids = columns[-2:]
     headers = list(zip(map(bytes.decode, header_keys), header_values or (), strict=True))
     record = KafkaRecord(value, key, timestamp_ms, headers)
-    return OutboxRow(id_, topic, partition, record, xids or ())
+    return OutboxRow(id_, topic, partition, record, created_us, xids or ())
 
 
 async def fetch_rows(connection: Any, statement: str, parameters: Mapping[str, Any]) -> list[Any]:

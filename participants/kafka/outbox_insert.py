@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
+from zlib import crc32
+
+from syncpoint.coordinator.model import TransactionId, id_time_ms
 
 from .outbox_table import TABLE
 from .producer.records import KafkaRecord
@@ -18,18 +21,39 @@ def build_insert(
     partition: int | None,
     records: Sequence[KafkaRecord],
     ordered: bool = False,
+    transaction: TransactionId | None = None,
 ) -> tuple[str, list[Any]]:
-    """Return the statement and parameters that insert these records in order."""
-    columns = f"{_COLUMNS}, ordered" if ordered else _COLUMNS
-    selected = "%s, %s, %s::int, *, true" if ordered else "%s, %s, %s::int, *"
+    """Return the statement and parameters that insert these records in order.
+
+    If `transaction` is given, the relay publishes them only when all of its rows are visible.
+    """
+    columns = _COLUMNS
+    selected = "%s, %s, %s::int, *"
+    parameters: list[Any] = [participant, topic, partition]
+    if ordered:
+        columns += ", ordered"
+        selected += ", true"
+    if transaction is not None:
+        columns += ", created_at"
+        selected += ", 'epoch'::timestamptz + %s::bigint * interval '1 microsecond'"
+        parameters.append(encode_transaction(transaction))
     rows = ", ".join([_RECORD] * len(records))
     statement = f"INSERT INTO {TABLE} ({columns}) SELECT {selected} FROM (VALUES {rows}) AS record"
-    parameters: list[Any] = [participant, topic, partition]
     for record in records:
         keys = [_validate_header_key(key) for key, _ in record.headers] or None
         values = [value for _, value in record.headers] or None
         parameters += (record.key, record.value, keys, values, record.timestamp_ms)
     return statement, parameters
+
+
+def encode_transaction(transaction: TransactionId) -> int:
+    """Return the `created_at`, in Unix microseconds, by which rows name their transaction.
+
+    It is the millisecond in which the transaction began, followed by a hash of its id. A new column
+    would need a migration, and an older relay would publish a header. Two transactions rarely have
+    the same value, and then their rows only wait for both.
+    """
+    return id_time_ms(transaction) * 1000 + crc32(transaction.encode()) % 1000
 
 
 def _validate_header_key(key: str) -> str:

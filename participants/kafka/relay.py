@@ -83,8 +83,10 @@ class Relay:
     seconds while its partition is unavailable. A record whose transaction commits late is published
     late, not skipped.
 
-    A row that was sent with `ordered=True` waits, with the later rows of its topic, for the earlier
-    writers of the table that are still prepared. The relay's own participant needs no option.
+    A row waits, with the later rows of its topic, until its transaction has committed in every
+    database. For that, the relay must use its writers' decision log. A row that was sent with
+    `ordered=True` also waits for the table's earlier writers that are still prepared. The relay's
+    own participant needs no option.
 
     Each round is a transaction with the setting `timeout` as its deadline, and at most 4 MiB of
     keys and values unless its first row is larger. A relay that is paused in a round blocks the
@@ -139,7 +141,7 @@ class Relay:
         self._max_rows = rows_max
         self._progress = progress
         self._blocked: dict[str, BlockedTopic] = {}
-        self._waits = RowWaits(events._outbox.database.name)
+        self._waits = RowWaits(coordinator, events._outbox)
         self._inspector = TopicInspector()
         self._retry_cutoff = -math.inf
         """Rows due by this time are retried. Only a successful round advances it, so that failing

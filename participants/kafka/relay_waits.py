@@ -1,9 +1,13 @@
 """Hold back the outbox rows that must wait for a prepared transaction.
 
-A row of an ordered outbox lists the transactions that were prepared when it got its id; see
-`outbox_table`. One of them may have an earlier record for the same key that is not visible yet. The
-row therefore waits for those that have inserted into the table, and so do the later rows of its
-topic. No clock is involved, and a new relay needs nothing from its predecessor.
+A row waits, together with the later rows of its topic, for two kinds of transaction:
+
+- Its own, while that has a prepared branch, because a consumer would miss that branch's rows. The
+  row's `created_at` identifies the transaction; see `outbox_insert.encode_transaction`.
+- With `ordered=True`, the table's writers that were prepared when the row got its id, because one
+  of them may have an earlier record for the same key; see `outbox_table`.
+
+Neither compares clocks, and a new relay needs nothing from its predecessor.
 """
 
 from __future__ import annotations
@@ -16,15 +20,24 @@ from typing import Any
 
 import msgspec
 
-from syncpoint.coordinator.model import Xid
+from syncpoint.coordinator import Coordinator
+from syncpoint.coordinator.engine.visibility import (
+    WARN_AFTER_SECONDS,
+    describe_invisible,
+    scan_unfinished,
+)
+from syncpoint.coordinator.log.base import DecisionRecord, Log
+from syncpoint.coordinator.model import TransactionId, Xid
 from syncpoint.coordinator.runtime.log_setup import emit
 
-from .outbox import OutboxRow, fetch_rows
+from .outbox import SELECT_BY_ID, Outbox, OutboxRow, fetch_rows, parse_rows
+from .outbox_insert import encode_transaction
 from .outbox_table import SEQUENCE
 
 logger = logging.getLogger("syncpoint.relay")
 
-WARN_AFTER_SECONDS = 10.0
+COMMIT_WAIT_SECONDS = 0.02
+"""How long a round waits for its rows' commits before it continues without those rows."""
 
 # Drawing an id locks the sequence until the transaction ends. A lock on the table would also match
 # other participants' relays. PostgreSQL lists a prepared transaction until its commit is visible.
@@ -40,18 +53,19 @@ SELECT transaction::text::bigint, gid FROM pg_catalog.pg_prepared_xacts
 class RowWaits:
     """The topics that a relay skips, because their next row waits for a transaction."""
 
-    def __init__(self, database: str) -> None:
-        self._database = database
+    def __init__(self, coordinator: Coordinator, outbox: Outbox) -> None:
+        self._coordinator = coordinator
+        self._outbox = outbox
         self.topics: dict[str, WaitingRow] = {}
 
     async def release(self, connection: Any) -> list[int]:
         """End the waits that are over, and return the ids of their rows."""
         waits = list(self.topics.values())
-        reasons = await self._find_reasons(connection, [wait.row for wait in waits])
+        awaited = await self._find_awaited(connection, [wait.row for wait in waits], 0)
         released = []
         for wait in waits:
-            if wait.row.id in reasons:
-                wait.reason = reasons[wait.row.id]
+            if wait.row.id in awaited:
+                wait.awaited = awaited[wait.row.id]
                 wait.warn_if_long()
             else:
                 del self.topics[wait.row.topic]
@@ -68,45 +82,50 @@ class RowWaits:
     ) -> list[OutboxRow]:
         """Return the first rows that need not wait. `fetch` reads rows, and skips `topics`."""
         rows = await fetch()
-        while any(row.prepared_before for row in rows):
-            reasons = await self._find_reasons(connection, rows)
+        while rows:
+            awaited = await self._find_awaited(connection, rows, COMMIT_WAIT_SECONDS)
+            if not awaited and not any(row.prepared_before for row in rows):
+                break
             now = asyncio.get_running_loop().time()
             for row in reversed(rows):
-                if row.id in reasons:
-                    self.topics[row.topic] = WaitingRow(row, reasons[row.id], now)
-            ended = {xid for row in rows if row.id not in reasons for xid in row.prepared_before}
-            # A transaction that has just ended may have rows that the first read could not see.
-            rows = await fetch()
-            if ready := _take_ready(rows, ended):
+                if row.id in awaited:
+                    self.topics[row.topic] = WaitingRow(row, awaited[row.id], now)
+            # A writer that has just ended may have rows that the first read could not see.
+            checked, rows = rows, await fetch()
+            if ready := _take_checked(rows, checked):
                 return ready
         return rows
 
-    async def _find_reasons(self, connection: Any, rows: Collection[OutboxRow]) -> dict[int, str]:
-        """Return the reason, by id, for each of the rows that must wait."""
-        xids = list({xid for row in rows for xid in row.prepared_before})
-        if not xids:
-            return {}
-        writers = dict(await fetch_rows(connection, _PREPARED_WRITERS, {"xids": xids}))
-        return {
-            row.id: self._describe_wait(writers[xid])
-            for row in rows
-            for xid in row.prepared_before
-            if xid in writers
-        }
+    async def _find_awaited(
+        self, connection: Any, rows: Collection[OutboxRow], seconds: float
+    ) -> dict[int, AwaitedTransaction]:
+        """Return a transaction, by row id, for each of the rows that must wait."""
+        engine = self._coordinator._require_engine()
+        records = await _find_unfinished(engine.log, rows)
+        invisible = await engine.visibility.wait([each.transaction for each in records], seconds)
+        commits = _match_rows(rows, {id: engine.visibility.describe(id) for id in invisible})
+        return commits | await _find_prepared_writers(self._outbox, connection, rows)
 
-    def _describe_wait(self, gid: str) -> str:
-        xid = Xid.parse(gid)
-        name = repr(gid) if xid is None else xid.transaction
-        return f"it waits for {name}, a transaction that is prepared in {self._database}"
+
+class AwaitedTransaction(msgspec.Struct, frozen=True):
+    """A transaction that a row waits for. One that Syncpoint did not prepare has no `id`."""
+
+    id: TransactionId | None
+    description: str
 
 
 class WaitingRow(msgspec.Struct):
     """The first row of a topic that must wait. `since` is in event loop time."""
 
     row: OutboxRow
-    reason: str
+    awaited: AwaitedTransaction
     since: float
     has_warned: bool = False
+
+    @property
+    def reason(self) -> str:
+        """Why the row is not published."""
+        return f"it waits for {self.awaited.description}"
 
     def warn_if_long(self) -> None:
         """Log the wait once, if it has lasted."""
@@ -122,8 +141,65 @@ class WaitingRow(msgspec.Struct):
             row=self.row.id,
             topic=self.row.topic,
             reason=self.reason,
+            transaction=self.awaited.id,
         )
 
 
-def _take_ready(rows: list[OutboxRow], ended: set[int]) -> list[OutboxRow]:
-    return list(takewhile(lambda row: ended.issuperset(row.prepared_before), rows))
+async def inspect_rows(
+    outbox: Outbox, ids: list[int]
+) -> tuple[list[OutboxRow], dict[int, AwaitedTransaction]]:
+    """Open the database, and return these rows with the earlier writers that they wait for."""
+    async with outbox._admin_connection() as connection:
+        parameters = {"participant": outbox.name, "ids": ids}
+        with outbox.translate_errors():
+            rows = parse_rows(await fetch_rows(connection, SELECT_BY_ID, parameters))
+            return rows, await _find_prepared_writers(outbox, connection, rows)
+
+
+async def find_invisible_commits(
+    log: Log, rows: Collection[OutboxRow]
+) -> dict[int, AwaitedTransaction]:
+    """Return the transaction, by row id, of each row that waits for its own commit."""
+    return _match_rows(rows, await describe_invisible(log, await _find_unfinished(log, rows)))
+
+
+async def _find_unfinished(log: Log, rows: Collection[OutboxRow]) -> list[DecisionRecord]:
+    """Return the unfinished records of the transactions that wrote the rows."""
+    times = {row.created_us for row in rows}
+    if not times:
+        return []
+    records = await scan_unfinished(log, min(times) // 1000, max(times) // 1000)
+    return [record for record in records if encode_transaction(record.transaction) in times]
+
+
+def _match_rows(
+    rows: Collection[OutboxRow], descriptions: dict[TransactionId, str]
+) -> dict[int, AwaitedTransaction]:
+    commits = {
+        encode_transaction(transaction): AwaitedTransaction(transaction, description)
+        for transaction, description in descriptions.items()
+    }
+    return {row.id: commits[row.created_us] for row in rows if row.created_us in commits}
+
+
+async def _find_prepared_writers(
+    outbox: Outbox, connection: Any, rows: Collection[OutboxRow]
+) -> dict[int, AwaitedTransaction]:
+    xids = list({xid for row in rows for xid in row.prepared_before})
+    if not xids:
+        return {}
+    found = await fetch_rows(connection, _PREPARED_WRITERS, {"xids": xids})
+    writers = {xid: _describe_writer(gid, outbox.database.name) for xid, gid in found}
+    return {row.id: writers[xid] for row in rows for xid in row.prepared_before if xid in writers}
+
+
+def _describe_writer(gid: str, database: str) -> AwaitedTransaction:
+    xid = Xid.parse(gid)
+    name = repr(gid) if xid is None else xid.transaction
+    description = f"the earlier transaction {name} to end in {database}"
+    return AwaitedTransaction(None if xid is None else xid.transaction, description)
+
+
+def _take_checked(rows: list[OutboxRow], checked: list[OutboxRow]) -> list[OutboxRow]:
+    ids = {row.id for row in checked}
+    return list(takewhile(lambda row: row.id in ids, rows))

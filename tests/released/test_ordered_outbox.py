@@ -1,4 +1,4 @@
-"""Writers and relays of 0.7.0 share an outbox table with writers that have `ordered=True`."""
+"""Writers and relays of 0.7.0 share an outbox table with ordered writers of two databases."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 from tests.released import versions
 from tests.support.marks import long
 from tests.support.participants.kafka.outbox import Shop, check_exactly_once
+from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import new_log
 from tests.support.waiting import PATIENCE
 
@@ -37,10 +38,11 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("server", ["stock_database", long("database")])
 async def test_releases_publish_each_others_rows_after_migration(
-    request, v0_7_0, postgres_server, broker, topic, tmp_path, server
+    request, v0_7_0, postgres_server, second_database, broker, topic, tmp_path, server
 ):
     log = new_log(postgres_server)
-    shop = Shop(request.getfixturevalue(server), broker.bootstrap_servers, log=log, ordered=True)
+    database = request.getfixturevalue(server)
+    shop = Shop(database, broker.bootstrap_servers, log=log, other=second_database, ordered=True)
 
     async def run_release(*arguments):
         program = "-c", SERVICE, log, shop.database, shop.servers, topic, *arguments
@@ -54,3 +56,4 @@ async def test_releases_publish_each_others_rows_after_migration(
         await shop.send(topic, [("key", 5)])
         assert await shop.relay().once() == 2
     await check_exactly_once(shop.servers, topic, [("key", value) for value in range(1, 6)])
+    assert not any(record.headers for record in await read_committed(shop.servers, topic))

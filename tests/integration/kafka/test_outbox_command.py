@@ -28,6 +28,7 @@ from tests.support.participants.kafka.outbox import (
     check_exactly_once,
     create_outbox_table,
     rows,
+    slow_second_phase,
     until_published,
 )
 from tests.support.servers.daemon import listening
@@ -103,6 +104,29 @@ def test_outbox_status_counts_pending_rows_by_topic(
     assert outbox(config, "status", "events") == 0
     output = capsys.readouterr().out
     assert re.search(r"a +1 +2 +36\d\d\.\d", output) and "3 rows; the oldest has waited" in output
+
+
+async def test_outbox_status_names_awaited_commit(database, second_database, tmp_path, capsys):
+    config = write_config(tmp_path, create_outbox_table(database))
+    log = f"sqlite:///{tmp_path}/log.db"
+    async with slow_second_phase(database, second_database, UNREACHABLE_BROKER, log, "a") as id:
+        query(database, f"INSERT INTO {TABLE} (participant, topic) VALUES ('events', 'b')")
+        assert await asyncio.to_thread(outbox, config, "status", "events", "--json") == 0
+    waiting, unrelated = json.loads(capsys.readouterr().out)["topics"]
+    assert waiting["waits_for"].startswith(f"transaction {id} to commit in accounts")
+    assert "waits_for" not in unrelated
+
+
+def test_outbox_status_names_earlier_writer_without_log(database, tmp_path, capsys):
+    config = write_config(tmp_path, create_outbox_table(database, ordered=True))
+    (tmp_path / "log.db").write_text("not a database")
+    insert = f"INSERT INTO {TABLE} (participant, topic, ordered) VALUES ('events', 'a', true)"
+    query(database, f"BEGIN; {insert}; PREPARE TRANSACTION 'slow'")
+    query(database, insert)
+    assert outbox(config, "status", "events") == 0
+    output = capsys.readouterr()
+    assert "Topic a waits for the earlier transaction 'slow' to end in ledger." in output.out
+    assert "cannot tell" in output.err
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A relay without options holds back the ordered rows that follow a prepared writer."""
+"""A relay holds back rows behind a prepared writer, or their own prepared branch."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ from tests.support.participants.kafka.outbox import (
     check_exactly_once,
     create_outbox_table,
     running_relay,
+    slow_second_phase,
     until_published,
 )
-from tests.support.servers.postgres import DEFERRED_VIOLATION, gids, query
+from tests.support.servers.kafka import read_committed
+from tests.support.servers.postgres import DEFERRED_VIOLATION, gids, new_log, query
 from tests.support.waiting import PATIENCE, until
 
 
@@ -194,6 +196,33 @@ async def test_crash_between_two_commits_keeps_order_only_with_option(
     async with third.coordinator, running_relay(third.relay()):
         await until_published(database)
     await check_values(third, topic, values)
+
+
+@pytest.mark.parametrize("has_other_database", [False, long(True)])
+async def test_only_its_topic_waits_for_a_commit_in_another_database(
+    database, second_database, postgres_server, broker, topic, has_other_database
+):
+    servers = broker.bootstrap_servers
+    log = new_log(postgres_server)
+    other = second_database if has_other_database else ""
+    shop = Shop(create_outbox_table(database), servers, log=log, other=other)
+    worker = shop.relay(rows_max=2)
+    broker.create_topic(f"{topic}-unrelated")
+    await shop.coordinator.open(sweep=False)
+    try:
+        await shop.send(topic, [("key", 0)])
+        async with slow_second_phase(database, second_database, servers, log, topic) as id:
+            await shop.send(topic, [("key", 2), ("key", 3)])
+            await shop.send(f"{topic}-unrelated", [("key", 9)])
+            assert await worker.once() == 2
+            (reason,) = worker.held.values()
+            assert f"{id} to commit in accounts" in reason
+            await check_values(shop, topic, [0])
+        assert await until(worker.once) == 3
+    finally:
+        await shop.coordinator.close()
+    await check_values(shop, topic, range(4))
+    assert not any(record.headers for record in await read_committed(servers, topic))
 
 
 def test_order_trigger_does_not_postpone_the_check_of_constraints(database):

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
+from urllib.parse import urlsplit
 
 import psycopg
 
@@ -15,6 +16,7 @@ from syncpoint.kafka import Kafka, Relay
 from syncpoint.participants.kafka.outbox_table import CREATE, ORDERED_DEFINITION
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
+from tests.support.proxy import Proxy
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
@@ -87,6 +89,37 @@ async def running_relay(relay: Relay) -> AsyncIterator[asyncio.Task[None]]:
         task.cancel()
         with suppress(asyncio.CancelledError):
             await task
+
+
+@asynccontextmanager
+async def slow_second_phase(
+    database: str, other: str, servers: str, log: str, topic: str
+) -> AsyncIterator[str]:
+    """Commit the record ("key", 1), but keep a row in `other` prepared during the block.
+
+    Yields the transaction's id.
+    """
+    async with Proxy(urlsplit(other).port) as proxy:
+        shop = Shop(database, servers, log=log, other=proxy.url(other))
+        ids = []
+
+        async def place() -> None:
+            async with shop.coordinator.transaction(timeout=PATIENCE) as transaction:
+                ids.append(transaction.id)
+                await shop.events.send(topic, b"1", key=b"key")
+                connection = await shop.accounts.connection()
+                await connection.execute("INSERT INTO entry (note) VALUES ('placed')")
+
+        async with shop.coordinator:
+            before = rows(database)
+            proxy.hold(b"COMMIT PREPARED")
+            placing = asyncio.create_task(place())
+            await until(lambda: proxy.held.is_set() and rows(database) != before)
+            try:
+                yield ids[0]
+            finally:
+                proxy.deliver.set()
+                await placing
 
 
 async def until_published(database: str) -> None:
