@@ -112,3 +112,20 @@ def test_appended_field_is_stored_only_if_it_is_set(struct: msgspec.Struct) -> N
 )
 def test_unused_fields_are_omitted_as_in_older_releases(struct: Any, length: int) -> None:
     assert len(msgspec.msgpack.decode(store(struct))) == length
+
+
+@pytest.mark.parametrize(
+    ("body", "stored"),
+    [
+        (START, "01032f01cb98c4045b34325dac336633663366336633663366c0a080c0c0c0"),
+        (
+            replace(START, ahead_ms=7),
+            "012d8d72dc9bc4045b34325dac336633663366336633663366c0a080c0c0c0908007",
+        ),
+    ],
+)
+def test_start_record_of_0_7_0_is_read_and_written_unchanged(
+    body: SagaStartRecord, stored: str
+) -> None:
+    assert codec.decode_start(bytes.fromhex(stored), run=RUN) == body
+    assert codec.encode_start(body, run=RUN).hex() == stored
