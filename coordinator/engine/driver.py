@@ -85,6 +85,8 @@ from ..model import (
     Claim,
     Outcome,
     Phase,
+    SagaStart,
+    TransactionId,
     Verdict,
     Vote,
     VoteKind,
@@ -175,6 +177,8 @@ class TransactionDriver:
     _raised_failure = False
     debug_logger: DebugTransactionLogger | None = None
     entry: CarriedEntry | None = None
+    name_commit: Callable[[SagaStart, TransactionId], SagaStart] | None = None
+    """Adds this transaction's id to a saga's start, if the decision leaves a branch prepared."""
     known_decision: Recorded | None = None  # set if the record was already read from the log
     route_branches: Callable[[Sequence[Branch]], Awaitable[None]] | None = None
     """In recovery, fills `remote_branches` for a decision's branches before it is followed."""
@@ -518,8 +522,11 @@ class TransactionDriver:
         return await self._retry(LOG_TARGET, lambda: self.context.log.propose(proposal), failure)
 
     def _build_proposal(self, action: Decide | CommitWithDecision) -> Proposal:
-        extras = action.claims, action.attachment, action.sagas, action.locks
         ended = action.branch.xid.branch if isinstance(action, CommitWithDecision) else None
+        sagas = action.sagas
+        if self.name_commit and any(branch.id != ended for branch in action.decision.branches):
+            sagas = tuple(self.name_commit(start, self.core.id) for start in sagas)
+        extras = action.claims, action.attachment, sagas, action.locks
         description = self.encode_description(is_abort=action.decision.verdict is Verdict.ABORT)
         return Proposal(self.core.id, action.decision, *extras, ended, description, self.entry)
 

@@ -327,6 +327,10 @@ class GlobalTransaction:
             raise TransactionError(f"transaction {self.id_in_logs} is over: it can start no saga")
         return self._sagas.setdefault(start.saga, start)
 
+    def _name_in_starts(self, name_commit: Callable[[SagaStart, TransactionId], SagaStart]) -> None:
+        """Set the function that makes a saga wait for this transaction's prepared branches."""
+        self._driver.name_commit = name_commit
+
     def _replace_start(self, start: SagaStart) -> None:
         self._start_saga(start)
         self._sagas[start.saga] = start

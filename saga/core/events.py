@@ -275,6 +275,18 @@ class HeartbeatDue(msgspec.Struct, frozen=True, gc=False):
     operation: OperationKind
 
 
+class RowsAwaited(msgspec.Struct, frozen=True, gc=False):
+    """A `CallStep` or `FenceStep` waits for the rows of its commit, or has ended that wait.
+
+    It is recorded with `note` as `LimitAwaited.limit`. Unlike `CallWaiting`, the call was made.
+    """
+
+    step: StepId
+    operation: OperationKind
+    note: str
+    has_ended: bool = False
+
+
 class StepFenced(msgspec.Struct, frozen=True, gc=False):
     """Result of `FenceStep`. `result` is None if no attempt took effect or ever will."""
 
@@ -327,6 +339,7 @@ SagaInput = (
     | ChildReported
     | OldReaderGuardNeeded
     | HeartbeatDue
+    | RowsAwaited
     | ActivationCompleted
     | ActivationFailed
     | CallCompleted

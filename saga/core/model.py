@@ -524,6 +524,7 @@ class LimitAwaited(msgspec.Struct, frozen=True, array_like=True, tag="limit", gc
 
     Attributes:
         limit: The name of a limit or of a setting. Empty if the call waits for another worker.
+            A wait for the rows of a commit has a phrase that names it; see `is_commit_wait`.
         is_uncalled: No process has called the step, and the writer will record the end of the wait
             before it does. A takeover voids this, since releases up to 0.4.0 ignore it.
     """
@@ -532,6 +533,11 @@ class LimitAwaited(msgspec.Struct, frozen=True, array_like=True, tag="limit", gc
     limit: str
     has_ended: bool = False
     is_uncalled: bool = False
+
+
+def is_commit_wait(limit: str) -> bool:
+    """Return whether `LimitAwaited.limit` describes a commit, as `describe_commit` does."""
+    return limit.startswith("transaction ") and " to commit in " in limit
 
 
 class ChildStart(StrEnum):

@@ -85,6 +85,7 @@ from .events import (
     ReleaseSaga,
     ReportOutcome,
     ResumeFunction,
+    RowsAwaited,
     SagaAction,
     SagaCommand,
     SagaInput,
@@ -781,6 +782,12 @@ class SagaStateMachine:
             operation_state.call_after = self._recorded_count
             wait.note = None
 
+    def _on_rows_awaited(self, event: RowsAwaited) -> None:
+        step, _ = self._find_in_flight(event, CallStep, CancelOperation, FenceStep)
+        if not step.undone:  # otherwise an operator has skipped its compensation
+            self._record(LimitAwaited(step.id, event.note, event.has_ended))
+        self._advance()
+
     def _on_step_fenced(self, event: StepFenced) -> None:
         step, operation_state = self._find_in_flight(event, FenceStep)
         operation_state.in_flight = None
@@ -846,7 +853,7 @@ class SagaStateMachine:
 
     def _find_in_flight(
         self,
-        event: CallCompleted | CallDeferred | CallWaiting | CallAdmitted | StepFenced,
+        event: CallCompleted | CallDeferred | CallWaiting | CallAdmitted | RowsAwaited | StepFenced,
         *actions: type,
     ) -> tuple[StepState, StepOperation]:
         step = self.journal_state.steps.get(event.step)
@@ -1419,6 +1426,7 @@ RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
     (SagaPhase.FORWARD, CallDeferred): _S._on_call_deferred,
     (SagaPhase.FORWARD, CallWaiting): _S._on_call_waiting,
     (SagaPhase.FORWARD, CallAdmitted): _S._on_call_admitted,
+    (SagaPhase.FORWARD, RowsAwaited): _S._on_rows_awaited,
     (SagaPhase.FORWARD, StepFenced): _S._on_step_fenced,
     (SagaPhase.FORWARD, ChildReported): _S._on_child_reported,
     (SagaPhase.FORWARD, MarkChecked): _S._on_mark_checked,
@@ -1432,6 +1440,7 @@ RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
     (SagaPhase.BACKWARD, CallDeferred): _S._on_call_deferred,
     (SagaPhase.BACKWARD, CallWaiting): _S._on_call_waiting,
     (SagaPhase.BACKWARD, CallAdmitted): _S._on_call_admitted,
+    (SagaPhase.BACKWARD, RowsAwaited): _S._on_rows_awaited,
     (SagaPhase.BACKWARD, StepFenced): _S._on_step_fenced,
     (SagaPhase.BACKWARD, ChildReported): _S._on_child_reported,
     (SagaPhase.BACKWARD, MarkChecked): _S._on_mark_checked,
@@ -1444,6 +1453,7 @@ RULES: dict[tuple[SagaPhase, type], Callable[..., None]] = {
     (SagaPhase.PARKED, CallDeferred): _S._ignore,
     (SagaPhase.PARKED, CallWaiting): _S._ignore,
     (SagaPhase.PARKED, CallAdmitted): _S._ignore,
+    (SagaPhase.PARKED, RowsAwaited): _S._ignore,
     (SagaPhase.PARKED, StepFenced): _S._ignore,
     (SagaPhase.PARKED, ChildReported): _S._ignore,
     (SagaPhase.PARKED, MarkChecked): _S._ignore,
@@ -1463,6 +1473,7 @@ for _phase in (SagaPhase.ENDED, SagaPhase.RELEASED):
             CallDeferred,
             CallWaiting,
             CallAdmitted,
+            RowsAwaited,
             StepFenced,
             ChildReported,
             MarkChecked,

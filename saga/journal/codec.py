@@ -24,7 +24,7 @@ import msgspec
 
 from syncpoint.coordinator.errors import PayloadCodecError
 from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES
-from syncpoint.coordinator.model import SagaStart
+from syncpoint.coordinator.model import SagaStart, TransactionId
 from syncpoint.coordinator.runtime.payloads import NOT_DECODED, is_encoded
 from syncpoint.coordinator.values.stored import EXACT
 
@@ -102,6 +102,8 @@ class SagaStartRecord(msgspec.Struct, array_like=True, frozen=True):
     """The headers of the trace that the saga's spans continue."""
     ahead_ms: int = 0
     """The head start; see `worker.priority`. Releases up to 0.5.0 ignore it."""
+    after: TransactionId | None = None
+    """The commit that started it and left a branch prepared. Releases up to 0.7.0 ignore it."""
 
     @property
     def at_ms(self) -> int:
@@ -198,10 +200,12 @@ def encode_start(body: SagaStartRecord, *, run: str) -> bytes:
 
 
 def to_stored_start(body: SagaStartRecord) -> Any:
-    """Omit the fields that 0.5.0 lacks if they are unused."""
-    stored = omit_defaults_after(body, "key_base")
+    """Omit the fields that older releases lack if they are unused."""
     # `optional_arguments` and `trace` are omitted only together.
-    return omit_defaults_after(body, "trace") if stored is body else stored
+    for last_field in ("key_base", "trace", "ahead_ms"):
+        if (stored := omit_defaults_after(body, last_field)) is not body:
+            return stored
+    return body
 
 
 def decode_start(data: bytes, *, run: str) -> SagaStartRecord:

@@ -24,7 +24,7 @@ from syncpoint.coordinator.log.journal import (
     ScannedStart,
     TombstoneFactory,
 )
-from syncpoint.coordinator.model import RunId, SagaStart
+from syncpoint.coordinator.model import RunId, SagaStart, TransactionId
 from syncpoint.coordinator.runtime.payloads import PREFIX, Payloads, is_encoded
 
 from ..core.model import (
@@ -178,12 +178,29 @@ def decode_start(payloads: Payloads, start: SagaStart) -> SagaStart:
     try:
         envelope = _start_decoder.decode(start.body[len(PREFIX) :])
         if envelope.body:
-            return replace(start, body=payloads.decode(envelope.body))
+            decoded = replace(start, body=payloads.decode(envelope.body))
+            after = envelope.outline.after
+            return decoded if after is None else name_commit(decoded, after)
         body = codec.decode_start(payloads.decode(envelope.digests), run=start.run)
     except ValueError:
         return start
     body = replace(body, state=envelope.outline.state)
     return replace(start, body=codec.encode_start(body, run=start.run))
+
+
+def name_commit(start: SagaStart, transaction: TransactionId) -> SagaStart:
+    """Return a start whose work waits for a transaction's rows. An opaque one is returned as is.
+
+    An envelope gets the id in its outline, so that the payload codec does not run again.
+    """
+    try:
+        body = replace(outline_start(start), after=transaction)
+        if not is_encoded(start.body):
+            return replace(start, body=codec.encode_start(body, run=start.run))
+    except ValueError:
+        return start
+    envelope = _start_decoder.decode(start.body[len(PREFIX) :])
+    return replace(start, body=_pack(replace(envelope, outline=body)))
 
 
 def outline_start(start: SagaStart) -> codec.SagaStartRecord:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
+from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from msgspec.structs import replace
@@ -144,6 +145,8 @@ class SagaDriver:
         self.run = run = start.run
         self.saga_id = start.saga
         self.ahead_ms = body.ahead_ms
+        self.starting_commit = body.after
+        """The transaction that started the saga, until its rows are known to be visible."""
         self.token = WriterToken(secrets.token_hex(8))
         started_ms = max(id_time_ms(TransactionId(run)), body.at_ms)
         self.keys = StepKeys(run, body, saga, host.registry, host.engine)
@@ -222,8 +225,10 @@ class SagaDriver:
 
     def is_working(self) -> bool:
         """Return whether the saga has work other than waits, so that it needs its capacity slot."""
-        return bool(self._tasks) or any(
+        awaiting_rows = self._host.row_waits.tasks
+        return not self._tasks <= awaiting_rows or any(
             task not in self._host.executor.backoffs
+            and task not in awaiting_rows
             and call.started.name != LOCK_STEP
             and (step not in self.admissions or self.admissions[step].queue is None)
             and self._host.child_waits.get_awaited(self.run, step) is None
@@ -341,9 +346,14 @@ class SagaDriver:
 
     async def _wait_until_idle(self) -> None:
         # Checked again after each wake-up: a call's carried entry is posted before its end.
-        while not self.is_stopped and (self._tasks or any(self._iter_working_calls())):
+        while not self.is_stopped and self._delays_drain():
             self._idle.clear()
             await self._idle.wait()
+
+    def _delays_drain(self) -> bool:
+        """Return whether work is in progress. The next owner repeats a wait for rows."""
+        tasks = chain(self._tasks, self._iter_working_calls())
+        return any(task not in self._host.row_waits.tasks for task in tasks)
 
     def _dismiss(self, step: StepId) -> None:
         """Cancel a call without reporting its end, which leaves it to the next owner."""
@@ -627,7 +637,7 @@ class SagaDriver:
         """Return the capacity slot and end a drain, if the saga does nothing but wait."""
         if not self.is_stopped and self.run in self._host.capacity and not self.is_working():
             self._host.capacity.release(self.run)
-        if self._is_draining and not self._tasks and not any(self._iter_working_calls()):
+        if self._is_draining and not self._delays_drain():
             self._idle.set()
 
     def _handle_error(self, error: BaseException) -> None:
@@ -790,7 +800,11 @@ class SagaDriver:
             self._enter_context(call)
             with self._trace.child("step", step=call.started.name, operation=call.operation):
                 completion = await self._host.executor.call(
-                    self.run, admission, self._guard_writer, self._held
+                    self.run,
+                    admission,
+                    self._guard_writer,
+                    self._held,
+                    partial(self._wait_for_rows, call),
                 )
         except StepUnavailable as error:
             self.drop(str(error))
@@ -827,6 +841,12 @@ class SagaDriver:
                     self.post(held.recorded)
         self.post(completion)
 
+    async def _wait_for_rows(self, action: CallStep | FenceStep, attempt: TransactionId) -> None:
+        self._failing.pop(action.started.step, None)  # another worker would have to wait too
+        if self._held is not None:  # the commit wrote it, and other inputs queue behind it
+            self.post(self._held.recorded)
+        await self._host.row_waits.wait_for_operation(self, action, attempt)
+
     def _enter_context(self, call: CallStep) -> None:
         """Set the saga's context variables in the task of a call. Raises `StepUnavailable`."""
         try:
@@ -837,10 +857,11 @@ class SagaDriver:
     async def _fence(self, action: FenceStep) -> None:
         failpoint.reach("close:before", self)
         step = action.started
+        wait_for_rows = partial(self._wait_for_rows, action)
 
         async def fence() -> bytes | None:
             try:
-                return await self._host.executor.fence(self.run, action)
+                return await self._host.executor.fence(self.run, action, wait_for_rows)
             except TransactionError:
                 if step.kind.resource:
                     self._failing[step.step] = frozenset([step.kind.resource])

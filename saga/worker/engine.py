@@ -60,6 +60,7 @@ from .discovery.watch_list import Block, Handover, WatchList
 from .driver import PARKED_REASON, SagaDriver
 from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
+from .row_waits import RowWaits
 from .stats import SagaCensusJob
 from .steps.executor import StepExecutor, logger
 
@@ -105,6 +106,7 @@ class SagaEngine:
         self.takeovers = SagaTakeovers(self, registry)
         self.scheduler = Scheduler(self, registry, coordinator._payloads)
         self.child_waits = ChildWaits(self)
+        self.row_waits = RowWaits(self)
         self.fitness = WorkerFitness(self)
         self.queue = WorkQueue(self, registry)
         self.capacity = SagaCapacity(self.engine.settings.saga_concurrency, self.queue.on_room)

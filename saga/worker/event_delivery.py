@@ -123,6 +123,7 @@ async def _send_on_commit(
     delivery = envelopes.encode_start(engine.engine.payloads, delivery)
     _check_size(sent, delivery.body)  # a payload codec may have enlarged it
     transaction._replace_start(delivery)
+    transaction._name_in_starts(envelopes.name_commit)
     if transaction not in _outboxes:
         _deliver_after_commit(engine, transaction, run)
     _outboxes[transaction] = run, recipients
@@ -167,7 +168,7 @@ def _deliver_after_commit(engine: SagaEngine, transaction: GlobalTransaction, ru
                     engine.raise_if_stopped()
                     # A delegated commit starts the run only when its outcome is recorded.
                     with suppress(LogUnavailable):
-                        if await deliver(engine, run):
+                        if await deliver(engine, run, is_visible=transaction._has_ended):
                             return
                     await asyncio.sleep(store.RETRY_INTERVAL)
 
@@ -186,26 +187,34 @@ def _deliver_after_commit(engine: SagaEngine, transaction: GlobalTransaction, ru
     transaction.after_end(wait)
 
 
-async def deliver(engine: SagaEngine, run: RunId) -> bool:
-    """Append a delivery's events to their sagas, and end it. Return False if it does not exist.
+async def deliver(engine: SagaEngine, run: RunId, *, is_visible: bool = False) -> bool:
+    """Append a delivery's events to their sagas, and end it.
+
+    Return False if it does not exist, or if its transaction's rows are not visible yet. A caller
+    that has seen all branches commit passes `is_visible`, which saves a read.
 
     Raises:
         LogUnavailable: The log did not respond. Repeating the delivery is safe.
         ValueError: A record is damaged, too new, or encoded by another payload codec.
     """
     # Another service may lack this process's codec, so its plain events must stay plain.
+    plain = envelopes.without_payload_codec(engine.journal)
     try:
-        return await _deliver_through(envelopes.without_payload_codec(engine.journal), engine, run)
+        return await _deliver_through(plain, engine, run, is_visible=is_visible)
     except PayloadCodecError:
-        return await _deliver_through(engine.journal, engine, run)
+        return await _deliver_through(engine.journal, engine, run, is_visible=is_visible)
 
 
-async def _deliver_through(journal: Journal, engine: SagaEngine, run: RunId) -> bool:
+async def _deliver_through(
+    journal: Journal, engine: SagaEngine, run: RunId, *, is_visible: bool
+) -> bool:
     found = await journal.find_saga(run)
     if found is None or found.ended_ms is not None:
         return found is not None
-    arguments = codec.decode_start(found.start.body, run=run).arguments
-    for recipient in msgspec.msgpack.decode(arguments, type=list[Recipient]):
+    body = codec.decode_start(found.start.body, run=run)
+    if body.after and not is_visible and await engine.engine.visibility.wait([body.after], 0):
+        return False
+    for recipient in msgspec.msgpack.decode(body.arguments, type=list[Recipient]):
         await _append(journal, engine, recipient)
     # Ended last, so that a scan repeats a delivery that a crash has interrupted.
     done = (SagaFinished(SagaState.COMPLETED),)

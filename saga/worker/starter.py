@@ -251,6 +251,7 @@ class SagaStarter:
         transaction.after_end(begin)
         payloads = self._coordinator._payloads
         encoded = transaction._start_saga(envelopes.encode_start(payloads, start))
+        transaction._name_in_starts(envelopes.name_commit)
         return envelopes.decode_start(payloads, encoded)
 
     def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:

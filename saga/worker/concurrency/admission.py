@@ -3,10 +3,10 @@
 `driver` passes calls through this *admission*, so that they respect retry delays and concurrency
 limits.
 
-A call waits for its backoff, its limit, the worker's capacity, a thread and a transaction slot, in
-that order, and can be cancelled throughout. A call that gets them without a wait just begins. One
-that has to wait tells the state machine, which treats it as not made, and begins only when the
-state machine agrees.
+A call waits for the rows of the commit that started its saga, its backoff, its limit, the worker's
+capacity, a thread and a transaction slot, in that order, and can be cancelled throughout. A call
+that gets them without a wait just begins. One that has to wait tells the state machine, which
+treats it as not made, and begins only when the state machine agrees.
 
 A long wait is recorded, so that operators and later owners know about it. Its end is then durable
 before the call begins.
@@ -21,12 +21,13 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.engine.limiter import ConcurrencySlot
-from syncpoint.coordinator.model import id_time_ms
+from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 
 from ...core.events import CallAdmitted, CallStep, CallWaiting
 from ...core.model import CHILD_STEP_PREFIX, LOCK_STEP, OperationKind
 from ...definition.options import Limit
+from ..row_waits import NOTE_INTERVAL, noting
 from .limits import LimitQueue
 from .thread_pool import StepThread
 
@@ -38,8 +39,6 @@ NOTE_AFTER_SECONDS = 1.0
 """A shorter wait for a limit is not recorded in the journal."""
 LOCAL_NOTE_AFTER_SECONDS = 30.0
 """The same for a resource of this process, for which every call of a busy worker waits."""
-NOTE_INTERVAL = 240.0
-"""Seconds between the entries that keep a waiting saga from being taken over."""
 RENEWAL_INTERVAL = 120.0
 """Seconds between the heartbeats of a call in a long backoff."""
 MAX_ATTEMPT_AGE = 30.0
@@ -53,7 +52,6 @@ class Admission:
 
     Attributes:
         call: The call, which gets a new transaction id after a long wait.
-        awaited: The name of the limit or setting for which it last waited.
         queue: The queue of its limit, while it waits there.
         is_noted: The wait has been passed to the journal.
         is_admitted: It has all resources, so a stopping worker lets it run.
@@ -62,7 +60,6 @@ class Admission:
 
     def __init__(self, host: SagaEngine, driver: SagaDriver, call: CallStep) -> None:
         self.call = call
-        self.awaited = ""
         self.queue: LimitQueue | None = None
         self.is_noted = False
         self.is_admitted = False
@@ -80,6 +77,8 @@ class Admission:
         self, backoff: float | None, limit: Limit | None, key: str, *, needs_thread: bool
     ) -> None:
         """Return when the call may begin. Call `release` afterwards, even if this raises."""
+        if self._driver.starting_commit is not None:
+            await self._wait_for_rows(self._driver.starting_commit)
         if backoff is not None and not self._is_urgent:
             await self._back_off(backoff)
         rate = None
@@ -145,26 +144,26 @@ class Admission:
         self._driver.post(CallWaiting(self.call.started.step, self.call.operation, note))
 
     @contextmanager
-    def _waiting(self, name: str, note_after: float = LOCAL_NOTE_AFTER_SECONDS) -> Iterator[None]:
+    def _waiting(
+        self, name: str | Callable[[], str], note_after: float = LOCAL_NOTE_AFTER_SECONDS
+    ) -> Iterator[None]:
         """Report the wait in this block, and record it if it lasts."""
-        loop = self._host.engine.loop
-        timer: asyncio.TimerHandle
 
         def note() -> None:
-            nonlocal timer
-            timer = loop.call_later(NOTE_INTERVAL, note)
             self.is_noted = True
-            self._report(name)
+            self._report(name if isinstance(name, str) else name())
 
-        self.awaited = name
         # A report would cost an early call a write. A fence finds out whether such a call was made.
         if not (self._is_reported or self._driver.has_early_call):
             self._report()
-        timer = loop.call_later(min(note_after, self._max_attempt_age), note)
-        try:
+        with noting(note, min(note_after, self._max_attempt_age), NOTE_INTERVAL):
             yield
-        finally:
-            timer.cancel()
+
+    async def _wait_for_rows(self, transaction: TransactionId) -> None:
+        visibility = self._host.engine.visibility
+        with self._waiting(lambda: visibility.describe(transaction), NOTE_AFTER_SECONDS):
+            await self._host.row_waits.wait(self._driver, transaction)
+        self._driver.starting_commit = None
 
     async def _back_off(self, seconds: float) -> None:
         executor = self._host.executor

@@ -251,8 +251,8 @@ class SagaScanner:
         try:
             saga = self._registry.functions.get(saga_run.start.definition)
             if saga_run.start.definition == codec.DELIVERY_FUNCTION:
-                if await self._find_abandoned(saga_run, alive, member_died=False):
-                    await deliver(self._host, run)
+                abandoned = await self._find_abandoned(saga_run, alive, member_died=False)
+                if abandoned and await deliver(self._host, run):
                     self.job.note(RoundResult.PROGRESS)
             elif saga is None:
                 await self._check_unknown_saga(saga_run, alive)

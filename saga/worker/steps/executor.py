@@ -20,11 +20,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from syncpoint.coordinator.barrier import (
     BarrierProvider,
@@ -35,7 +37,7 @@ from syncpoint.coordinator.barrier import (
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.log.journal import step_claim
-from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.model import RunId, TransactionId
 from syncpoint.coordinator.runtime.log_setup import format_user_locations, retry_level
 from syncpoint.coordinator.runtime.outages import mark_participant_outage, used_participants
 from syncpoint.coordinator.runtime.retry import exponential_delay, is_resource_exhaustion
@@ -96,6 +98,9 @@ DEADLINE_MARGIN = 2.0
 MAX_SHORTAGE_RETRIES = 10
 """After this many failures, which take minutes, a resource shortage is an ordinary failure."""
 
+RowWait = Callable[[TransactionId], Awaitable[None]]
+"""Returns once the rows of a committed attempt are visible."""
+
 
 class StepUnavailable(Exception):
     """This process lacks a definition that matches the recorded step. Another one may have it."""
@@ -139,6 +144,7 @@ class StepExecutor:
         admission: Admission,
         guard_writer: OldReaderGuardWriter,
         held_entry: HeldEntry | None,
+        wait_for_rows: RowWait,
     ) -> CallCompleted | CallDeferred:
         """Run one attempt once it is admitted.
 
@@ -166,10 +172,17 @@ class StepExecutor:
             context = self._create_attempt_context(run, admission, step)
             context.guard_writer = guard_writer
             context.held_entry = held_entry
-            return await self._attempt(run, admission, step, context, refusal)
+            completion = await self._attempt(run, admission, step, context, refusal)
         finally:
             self.running.discard(admission)
             admission.release()
+        # After the release and outside the timeout. A failed attempt waits in its fence instead.
+        unfinished = context.timeout.find_unfinished_commit()
+        match completion:
+            case CallCompleted(outcome=StepResult()) if unfinished is not None:
+                await wait_for_rows(unfinished.id_in_logs)
+                return replace(completion, clock_ms=self.clock.now_ms())
+        return completion
 
     def _get_backoff(
         self, run: RunId, call: CallStep, step: StepFunction[..., Any, Any]
@@ -254,6 +267,8 @@ class StepExecutor:
         except (StepUnavailable, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # sys.exit() would otherwise kill each worker in turn
+            if isinstance(error, TimeoutError) and (commit := context.timeout.interrupted_commit):
+                return completed(StepResult(commit._attachment), self.clock.now_ms())
             if call.operation is OperationKind.STEP and step._error_codec.declares(error):
                 return completed(
                     DeclaredError(step._error_codec.encode(error)), self.clock.now_ms()
@@ -373,7 +388,7 @@ class StepExecutor:
         if force or task not in self._in_threads:
             task.cancel()
 
-    async def fence(self, run: RunId, action: FenceStep) -> bytes | None:
+    async def fence(self, run: RunId, action: FenceStep, wait_for_rows: RowWait) -> bytes | None:
         """Fence an operation; return the result of the call that took effect, or None if none will.
 
         Raises:
@@ -385,7 +400,7 @@ class StepExecutor:
             committed = await operation.decide(action.attempt)
             if committed is None:
                 return None
-            await operation.wait_for_branches(committed)
+            await wait_for_rows(committed.transaction)
             return committed.result
         try:
             barriers = self._get_barriers(action.started.kind.resource)

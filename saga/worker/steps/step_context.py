@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from syncpoint.coordinator.barrier import Barrier, BarrierEffect
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.members.drain import exempt_from_drain
-from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.model import Outcome, RunId
 from syncpoint.coordinator.runtime import asyncio_compat
 from syncpoint.coordinator.runtime.scheduling import DeadlineTimer, get_deadline_timer
 from syncpoint.coordinator.transaction import unawaited
@@ -141,6 +141,8 @@ class AttemptTimeout:
         self.read_lost_seconds: Callable[[], float] = float
         """Returns for how long other steps have stalled the event loop, which does not count."""
         self.has_expired = False
+        self.interrupted_commit: GlobalTransaction | None = None
+        """The step's transaction, if the timeout has only ended the wait for its second phase."""
         self._extension = 0.0
         self._timeout: asyncio.Timeout | None = None
 
@@ -172,6 +174,13 @@ class AttemptTimeout:
             message = ": ".join(filter(None, (f"it took longer than {self.seconds:g} s", *waits)))
             raise TimeoutError(message) from error
 
+    def find_unfinished_commit(self) -> GlobalTransaction | None:
+        """Return the step's transaction if it has committed, but a branch may still be prepared."""
+        transaction = self.transaction
+        if transaction is None or transaction._has_ended:
+            return None
+        return transaction if transaction.outcome is Outcome.COMMITTED else None
+
     def _diagnose_and_expire(self) -> None:
         if (lost := self.read_lost_seconds()) > self._extension:
             self._extension = lost
@@ -185,6 +194,7 @@ class AttemptTimeout:
 
     def _expire(self, _: object = None) -> None:
         if self._timeout is not None:
+            self.interrupted_commit = self.find_unfinished_commit()
             self._timeout.reschedule(asyncio.get_running_loop().time())
 
 

@@ -5,7 +5,6 @@ A *transactional step* does its work in a global transaction. `executor` calls t
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
 from typing import Any
 
@@ -21,8 +20,6 @@ from syncpoint.coordinator.transaction.scope import (
     TransactionOptions,
     TransactionScope,
 )
-
-POLL_INTERVAL = 0.05
 
 
 class TransactionalOperation:
@@ -108,22 +105,6 @@ class TransactionalOperation:
                 return CommittedAttempt(state.holder, result)
             # Another attempt holds the claim and may still commit, so decide that one too.
             attempt = state.holder
-
-    async def wait_for_branches(self, committed: CommittedAttempt) -> None:
-        """Wait until all branches have committed, so that the next step sees this one's writes.
-
-        The wait ends after the transaction timeout if a database is unreachable. Raises
-        `LogUnavailable`.
-        """
-        engine = self._coordinator._require_engine()
-        clock = asyncio.get_running_loop().time
-        deadline = clock() + engine.settings.timeout
-        while clock() < deadline:
-            await engine.flush_completions()
-            record = (await engine.log.read(committed.transaction)).record
-            if record is None or record.finished:
-                return
-            await asyncio.sleep(POLL_INTERVAL)
 
 
 class CommittedAttempt(msgspec.Struct, frozen=True):

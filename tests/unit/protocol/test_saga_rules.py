@@ -24,6 +24,7 @@ from syncpoint.saga.core.events import (
     JournalPurged,
     MarkChecked,
     OldReaderGuardNeeded,
+    RowsAwaited,
     SagaInput,
     StepFenced,
     TimerDue,
@@ -55,6 +56,7 @@ EVENTS: tuple[SagaInput, ...] = (
     JournalPurged(),
     OldReaderGuardNeeded(),
     HeartbeatDue(STEP, OperationKind.STEP),
+    RowsAwaited(STEP, OperationKind.STEP, "transaction 1 to commit in stock"),
     MarkChecked(MarkValidated(STEP, 0, b"1")),
     ChildReported(ChildEnded(STEP, "child")),
 )

@@ -1,0 +1,90 @@
+"""Hold a saga back until the rows of a commit are visible, which is invariant I13.
+
+A saga that a transaction has started waits before its first call; see `Admission`. A transactional
+operation waits before its end is reported, so a recorded end implies visible rows. That covers all
+that follows it in any process: steps, compensations, the saga's end, and its callers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from syncpoint.coordinator.errors import CoordinatorClosed
+from syncpoint.coordinator.model import TransactionId
+
+from ..core.events import CallStep, FenceStep, RowsAwaited
+
+if TYPE_CHECKING:
+    from .driver import SagaDriver
+    from .engine import SagaEngine
+
+HOLD_SECONDS = 0.5
+"""How long a waiting saga keeps its capacity slot, so that a healthy worker claims no excess."""
+NOTE_AFTER_SECONDS = 1.0
+"""A shorter wait is not recorded in the journal."""
+NOTE_INTERVAL = 240.0
+"""Seconds between the entries that keep a waiting saga from being taken over."""
+
+
+class RowWaits:
+    """The waits of one worker's sagas for the rows of commits.
+
+    Attributes:
+        tasks: The calls and fences in a long wait. They need no capacity, and delay no shutdown.
+    """
+
+    def __init__(self, host: SagaEngine) -> None:
+        self.tasks: set[asyncio.Future[None] | None] = set()
+        self._visibility = host.engine.visibility
+
+    async def wait(self, driver: SagaDriver, transaction: TransactionId) -> None:
+        """Wait without a time limit, in a task of `driver`."""
+        task = asyncio.current_task()
+        try:
+            # In an outage, each of many waiters would otherwise hold a slot in turn.
+            if await self._visibility.wait([transaction], 0 if self.tasks else HOLD_SECONDS):
+                self.tasks.add(task)
+                driver.update_idle()
+                await self._visibility.wait([transaction])
+        except CoordinatorClosed:
+            driver.drop()
+            raise asyncio.CancelledError from None
+        finally:
+            self.tasks.discard(task)
+
+    async def wait_for_operation(
+        self, driver: SagaDriver, action: CallStep | FenceStep, transaction: TransactionId
+    ) -> None:
+        """Wait for the rows of a step or compensation, and record the wait if it lasts."""
+        step = action.started.step
+        description = ""
+
+        def note() -> None:
+            nonlocal description
+            description = self._visibility.describe(transaction)
+            driver.post(RowsAwaited(step, action.operation, description))
+
+        with noting(note, NOTE_AFTER_SECONDS, NOTE_INTERVAL):
+            await self.wait(driver, transaction)
+        if description:
+            driver.post(RowsAwaited(step, action.operation, description, has_ended=True))
+
+
+@contextmanager
+def noting(note: Callable[[], None], after_seconds: float, interval: float) -> Iterator[None]:
+    """Call `note` if the block lasts for `after_seconds`, and then at every `interval`."""
+    loop = asyncio.get_running_loop()
+
+    def repeat() -> None:
+        nonlocal timer
+        timer = loop.call_later(interval, repeat)
+        note()
+
+    timer = loop.call_later(after_seconds, repeat)
+    try:
+        yield
+    finally:
+        timer.cancel()
