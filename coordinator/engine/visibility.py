@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -60,11 +60,16 @@ class VisibilityMonitor:
         self._is_closed = False
 
     async def wait(
-        self, transactions: Iterable[TransactionId], seconds: float = math.inf
+        self,
+        transactions: Iterable[TransactionId],
+        seconds: float = math.inf,
+        *,
+        records: Mapping[TransactionId, DecisionRecord] | None = None,
     ) -> set[TransactionId]:
         """Wait for the rows of decided transactions; return those that may still be invisible.
 
-        The first read of the log is awaited even if it takes longer than `seconds`.
+        The first read of the log is awaited even if it takes longer than `seconds`. A caller that
+        has just read the `records` passes them, which saves that read.
 
         Raises:
             CoordinatorClosed: The coordinator closed first.
@@ -72,6 +77,9 @@ class VisibilityMonitor:
         clock = self._engine.loop.time
         deadline = None if seconds == math.inf else clock() + seconds
         commits = [self._watch(transaction) for transaction in set(transactions)]
+        for commit in commits:
+            if records and not commit.polled.is_set():
+                commit.known_record = records.get(commit.transaction)
         try:
             for commit in commits:
                 await commit.polled.wait()
@@ -162,9 +170,12 @@ class VisibilityMonitor:
 
     async def _read_log(self, commits: Collection[_AwaitedCommit]) -> None:
         engine = self._engine
-        records = await _read_records(engine.log, [commit.transaction for commit in commits])
+        known = {commit.transaction: commit.known_record for commit in commits}
+        unknown = [transaction for transaction, record in known.items() if record is None]
+        records = known | await _read_records(engine.log, unknown)
         for commit in commits:
-            record = records.get(commit.transaction)
+            commit.known_record = None
+            record = records[commit.transaction]
             branches = [] if record is None else await find_uncommitted(engine.locator, record)
             uncommitted = {branch.id: branch for branch in branches}
             if commit.branches is None:
@@ -260,6 +271,8 @@ class _AwaitedCommit:
         self.transaction = transaction
         self.branches: dict[BranchId, Branch] | None = None
         """The branches that may be prepared, or None until the record has been read."""
+        self.known_record: DecisionRecord | None = None
+        """A waiter's copy of the record, for the first poll."""
         self.since = now
         self.awaited_at = now
         self.waiters = 0

@@ -33,7 +33,7 @@ from collections.abc import (
 )
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from itertools import islice, zip_longest
+from itertools import islice, takewhile, zip_longest
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener, TopicPartition
@@ -59,6 +59,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .client import aiokafka_compat
 from .client.failures import GroupMembershipLost, KafkaUnavailable, is_temporary
+from .consumer_waits import PartitionWaits
 from .participant import Kafka
 from .positions import GroupHistory, Position, PositionLost, fetch_state, find_position
 from .producer.offsets import GroupMembership
@@ -211,6 +212,9 @@ class Consumer:
         therefore deal with records that fail on every attempt. After an exception in a batch, these
         rules apply when its records are repeated singly.
 
+        A record waits until the rows of the transaction that sent it are visible, if that has the
+        same decision log. It also waits for the rows of its partition's earlier records.
+
         Args:
             handle: Coroutine function that takes a `ConsumerRecord`. It runs inside the
                 transaction, so its work on participants commits together with the offset.
@@ -275,7 +279,8 @@ class Consumer:
     ) -> None:
         """Record all partitions that are now assigned to this member. Called on a rebalance."""
         self._membership = GroupMembership.from_argument(consumer)
-        self._cursors = [_Cursor(partition, self._membership) for partition in partitions]
+        new_waits = partial(PartitionWaits, self._coordinator._require_engine, self._kafka.name)
+        self._cursors = [_Cursor(each, self._membership, new_waits(each)) for each in partitions]
         for cursor in self._cursors:
             consumer.pause(cursor.partition)
             consumer.seek(cursor.partition, 0)  # or aiokafka raises if no offset is committed
@@ -322,6 +327,8 @@ class Consumer:
             if cursor.position is None:
                 async with self._topic_locks[topic]:
                     await self._resume(consumer, cursor)
+            elif record := cursor.waiting_record:
+                await cursor.waits.wait(record.offset, POLL_TIMEOUT)
             elif cursor.pending:
                 await self._handle_pending(handle, cursor, cursor.position)
             else:
@@ -355,6 +362,7 @@ class Consumer:
                 return
             await self._commit(cursor, position)
         await history.add(partition.partition, position.initial_partitions)
+        await cursor.waits.add_group_commits(self._group)
         if self._owns(cursor):
             cursor.position = position
             cursor.pending.clear()
@@ -393,7 +401,10 @@ class Consumer:
         now = asyncio.get_running_loop().time()
         if end > position.offset and (records or now >= cursor.idle_commit_at):
             # After the fetch, to show that the records are from the log that was validated.
-            state = await fetch_state(await self._kafka._connect_cluster(), partition)
+            cluster = await self._kafka._connect_cluster()
+            state, _ = await _run_together(
+                fetch_state(cluster, partition), cursor.waits.add_senders(records)
+            )
             if (state.topic_id, state.epoch) != (position.topic_id, position.epoch):
                 return
             offsets = [*(record.offset for record in records[1:]), end]
@@ -406,12 +417,12 @@ class Consumer:
     async def _handle_pending(
         self, handle: RecordHandler, cursor: _Cursor, position: Position
     ) -> None:
-        """Handle the fetched records in order, until one fails or the partition is revoked."""
+        """Handle the fetched records in order, until one fails or waits, or a rebalance."""
         async with self._topic_locks[cursor.partition.topic]:
             # Other topics get as much time as the failed handler has kept them waiting.
             await self._handler_lock.wait_until_idle(cursor.handler_seconds)
             cursor.handler_seconds = 0.0
-            while cursor.pending and self._owns(cursor):
+            while cursor.pending and not cursor.waiting_record and self._owns(cursor):
                 failed_batch = self._failed_batches.get(cursor.partition, range(0))
                 offset, records = cursor.peek_batch(self._records_per_transaction, failed_batch)
                 position = position._replace(offset=offset)
@@ -457,6 +468,8 @@ class Consumer:
             if work is not None:
                 await work(transaction)
             await self._kafka.send_offsets({cursor.partition: position.encode()}, cursor.membership)
+        if not transaction._has_ended:  # the deadline passed during the second phase
+            cursor.waits.add_commit(transaction.id_in_logs)
         cursor.failures = 0
         cursor.first_started = 0.0
         cursor.handler_seconds = 0.0
@@ -546,6 +559,7 @@ class _Cursor:
 
     partition: TopicPartition
     membership: GroupMembership | None
+    waits: PartitionWaits
     position: Position | None = None
     """The committed position, or None if it must be looked up."""
     pending: deque[tuple[int, ConsumerRecord | None]] = dataclasses.field(default_factory=deque)
@@ -557,12 +571,20 @@ class _Cursor:
     handler_seconds: float = 0.0
     """The time that an uncommitted attempt spent in the handler."""
 
+    @property
+    def waiting_record(self) -> ConsumerRecord | None:
+        """The next record, if it must wait for a commit's rows."""
+        record = self.pending[0][1] if self.pending else None
+        return record if record and record.offset >= self.waits.first_offset else None
+
     def peek_batch(self, limit: int, failed_batch: range) -> tuple[int, list[ConsumerRecord]]:
         """Return the offset that the next transaction commits, and its records, if any."""
         _, first = self.pending[0]
         if first is None or first.offset in failed_batch:
             limit = 1
-        entries = list(islice(self.pending, limit))
+        end = self.waits.first_offset
+        ready = takewhile(lambda entry: entry[1] is None or entry[1].offset < end, self.pending)
+        entries = list(islice(ready, limit))
         offset, _ = entries[-1]
         return offset, [record for _, record in entries if record is not None]
 
@@ -646,7 +668,7 @@ async def _stay_in_group(consumer: AIOKafkaConsumer) -> NoReturn:
             await consumer.getmany(_NO_PARTITION, timeout_ms=int(POLL_TIMEOUT * 1000))
 
 
-async def _run_together(*coroutines: Awaitable[object]) -> None:
+async def _run_together(*coroutines: Awaitable[object]) -> list[Any]:
     """Run coroutines as a `TaskGroup` does, but raise the first exception unchanged."""
     tasks = [asyncio.ensure_future(coroutine) for coroutine in coroutines]
     running = set(tasks)
@@ -655,6 +677,7 @@ async def _run_together(*coroutines: Awaitable[object]) -> None:
             done, running = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
+        return [task.result() for task in tasks]
     finally:
         for task in running:
             task.cancel()

@@ -57,7 +57,7 @@ STILL_SENDING = (
 )
 
 TRANSACTION_HEADER = "syncpoint-transaction"
-"""Header with the transaction id, added for tracing to each record not sent in a batch."""
+"""Header with the transaction id, added to each record not sent in a batch."""
 
 
 class BranchProducer:
