@@ -2,7 +2,7 @@
 
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
-	sleeping-sagas waiting-orders order-latency consumer-rate queue-speed torture-sagas torture-workers \
+	sleeping-sagas waiting-orders order-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
 	torture-schedules torture-lras soak tck powercuts leaks docs-serve
 
 help-all:
@@ -96,6 +96,9 @@ waiting-orders: setup  ## ORDERS=10000 LOG=etcd ARRIVALS=2: compare the log's lo
 
 order-latency: setup  ## RELEASE=0.6.0: compare the time of an order that calls two services with that release's
 	@$(BIN)/python -m benchmarks.order_latency $(if $(RELEASE),--release $(RELEASE))
+
+consumer-lag: setup  ## RELEASE=0.7.0: compare the lag from a commit to its consumer's handler with that release's
+	@$(BIN)/python -m benchmarks.consumer_lag $(if $(RELEASE),--release $(RELEASE))
 
 consumer-rate: setup  ## MODE=last_resource RELEASE=0.6.0: compare a batching consumer's rate with that release's, and with hand-written aiokafka
 	@$(BIN)/python -m benchmarks.consumer_rate $(if $(MODE),--mode $(MODE)) $(if $(RELEASE),--release $(RELEASE))
