@@ -204,6 +204,11 @@ class TransactionStateMachine:
         return self._enlisted.values()
 
     @property
+    def committed_ids(self) -> frozenset[BranchId]:
+        """The branches that a decision to commit names, which excludes those that only read."""
+        return self._committed_ids
+
+    @property
     def private(self) -> bool:
         """True while the id is unknown outside this process."""
         return self._private

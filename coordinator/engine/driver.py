@@ -8,9 +8,10 @@ An action normally runs in a task. Tasks are most of a commit's CPU cost, so the
 the usual actions takes the *fast path* where it can: the request is sent directly, and its response
 arrives in a callback.
 
-Prepares run in parallel, and so do commits. `Prepare`, `CommitOnePhase` and `CommitWithDecision`
-are not repeated. Other failed actions are retried indefinitely with backoff and jitter, except in
-recovery, which tries once per sweep. Nothing here makes protocol decisions.
+Prepares run in parallel, and so do commits, except as `commit_order` says. `Prepare`,
+`CommitOnePhase` and `CommitWithDecision` are not repeated. Other failed actions are retried
+indefinitely with backoff and jitter, except in recovery, which tries once per sweep. Nothing here
+makes protocol decisions.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -109,6 +111,7 @@ from ..runtime.scheduling import add_listener, get_deadline_timer, now_ms
 from ..runtime.temporary_errors import classify, classify_sqlstate
 from ..sanitize import get_error_message
 from ..tracing import TransactionSpans
+from .commit_order import MAX_DEFER_SECONDS, CommitOrder
 from .names import RegisteredName
 from .statistics.stats import CoordinatorStats
 from .transaction_logging import LOG_TARGET, DebugTransactionLogger, TransactionLogger
@@ -153,6 +156,8 @@ class DriverContext(Protocol):
     logging_resources: Mapping[str, LoggingLastResource]
     """The participants in the decision log's database, by name. Their commits can record decisions.
     """
+    committing_last: frozenset[str]
+    """The names of the participants whose branches commit after the others."""
     initial_backoff: float
     max_backoff: float
 
@@ -182,6 +187,9 @@ class TransactionDriver:
     known_decision: Recorded | None = None  # set if the record was already read from the log
     route_branches: Callable[[Sequence[Branch]], Awaitable[None]] | None = None
     """In recovery, fills `remote_branches` for a decision's branches before it is followed."""
+    remote_committing_last: frozenset[BranchId] = frozenset()
+    """The called services' branches that commit after the others."""
+    _commit_order: CommitOrder | None = None  # set while a commit is deferred
 
     def __init__(
         self,
@@ -279,11 +287,15 @@ class TransactionDriver:
             stats.phases[previous].add(now - self._phase_started_at)
             self._phase = phase
             self._phase_started_at = now
+            if self.context.committing_last or self.remote_committing_last:
+                actions = self._defer_commits(actions)
         for action in actions:
             if isinstance(action, Forget):
                 self.context.record_completion(CompletionRecord(self.core.id, action.branch))
             else:
                 self._start(action)
+        if self._commit_order is not None and isinstance(event, Finished):
+            self._stop_awaiting(event.branch)
         has_failed = self.abandoned_reasons or self._fatal_error is not None
         if phase in _FINAL_PHASES or self._decided_waiters or has_failed:
             self._notify_waiters()
@@ -332,6 +344,7 @@ class TransactionDriver:
     def abandon(self) -> None:
         """Stop immediately, and leave the remaining work to recovery."""
         self._abandoned = True
+        self._take_deferred()
         for task in self._tasks:
             task.cancel()
 
@@ -404,6 +417,47 @@ class TransactionDriver:
         }
         return {name: value for name, value in fields.items() if value}
 
+    # The order of commits.
+
+    def commits_last(self, branch: Branch) -> bool:
+        """Return whether a branch's commit waits for those of the databases."""
+        if branch.id in self.remote_branches:
+            return branch.id in self.remote_committing_last
+        return branch.participant in self.context.committing_last
+
+    def _defer_commits(self, actions: list[Action]) -> list[Action]:
+        """Return the actions of a new phase that start now."""
+        if len(actions) < 2 or self._phase is not Phase.COMMITTING:
+            return actions
+        order = CommitOrder(actions, self.core.committed_ids, self.commits_last)
+        if not order.must_wait:
+            return actions
+        self._commit_order = order
+        start = partial(copy_context().run, self._start_deferred)
+        self.timer.set(order, self.loop.time() + MAX_DEFER_SECONDS, start)
+        return order.immediate
+
+    def _stop_awaiting(self, branch: BranchId) -> None:
+        if self._commit_order is not None:
+            self._commit_order.stop_awaiting(branch)
+            if not self._commit_order.must_wait:
+                self._start_deferred()
+
+    def _start_deferred(self) -> None:
+        try:
+            for action in self._take_deferred():
+                self._start(action)
+        except BaseException as error:  # it must not reach the timer, which is shared
+            self._fail(error)
+            self._notify_waiters()
+
+    def _take_deferred(self) -> list[Commit]:
+        order, self._commit_order = self._commit_order, None
+        if order is None:
+            return []
+        self.timer.clear(order)
+        return order.deferred
+
     # Starting actions.
 
     def _start(self, action: Action) -> None:
@@ -469,6 +523,8 @@ class TransactionDriver:
             event = await perform(self, action)
         except RetryAbandoned as error:
             self.abandoned_reasons.append(str(error))
+            if isinstance(action, Commit):
+                self._stop_awaiting(action.branch.id)
             return
         failpoint.reach(f"{label}:after", self)
         if event is not None:

@@ -126,6 +126,7 @@ class TransactionEngine:
         """Entries stay after a rejoin, for a thread that has just found the participant closed."""
         self.fast_path: Mapping[str, FastPathParticipant] = {}
         self.logging_resources: Mapping[str, LoggingLastResource] = {}
+        self.committing_last: frozenset[str] = frozenset()
         self.prepare_support = PrepareSupport()
         self.payloads = payloads or Payloads()
         self.deadlocks = DeadlockDetector(members, self.payloads, settings.deadlock_timeout)
@@ -199,6 +200,8 @@ class TransactionEngine:
         self.participants = {**self.participants, participant.name: participant}
         if isinstance(participant, FastPathParticipant):
             self.fast_path = {**self.fast_path, participant.name: participant}
+        if getattr(participant, "_commits_last", False):
+            self.committing_last |= {participant.name}
         location = self.log.home
         if (
             location

@@ -50,11 +50,13 @@ class CalleeVotes(msgspec.Struct, frozen=True):
         refusal: If set, why the transaction must abort. Nothing is prepared then.
         retryable: True if running the transaction again may succeed. Without a refusal, the call
             has failed before it began any work, and the caller may still commit.
+        committing_last: The branches that the caller commits after the others.
     """
 
     branches: tuple[Branch, ...] = ()
     refusal: str = ""
     retryable: bool = False
+    committing_last: tuple[BranchId, ...] = ()
 
 
 class _CalleeContext:
@@ -67,6 +69,7 @@ class _CalleeContext:
         self._engine = engine
         self.fast_path = engine.fast_path
         self.logging_resources: Mapping[str, LoggingLastResource] = {}
+        self.committing_last = engine.committing_last
         self.initial_backoff = engine.initial_backoff
         self.max_backoff = engine.max_backoff
         self.report = engine.log.report
@@ -284,7 +287,8 @@ class CalleeTransaction(GlobalTransaction):
         await asyncio.gather(*commits, return_exceptions=True)
         if named:
             self._engine.track_remote(core.id, driver.deadline)
-        return CalleeVotes(named)
+        last = tuple(branch.id for branch in named if driver.commits_last(branch))
+        return CalleeVotes(named, committing_last=last)
 
     if not TYPE_CHECKING:  # internal members that released programs may use
         has_ended = _has_ended
@@ -293,7 +297,10 @@ class CalleeTransaction(GlobalTransaction):
 
 
 def enlist_votes(
-    transaction: GlobalTransaction, branches: Iterable[Branch], service: BranchCompleter
+    transaction: GlobalTransaction,
+    branches: Iterable[Branch],
+    service: BranchCompleter,
+    committing_last: Iterable[BranchId] = (),
 ) -> None:
     """Add branches that a called service has prepared to the caller's transaction.
 
@@ -309,6 +316,7 @@ def enlist_votes(
             f"transaction {driver.core.id} was {driver.core.phase} when the response arrived: the "
             "called service rolls its work back. Wait for every call before the function returns"
         )
+    driver.remote_committing_last |= frozenset(committing_last)
     for branch in branches:
         vote = Vote(VoteKind.PREPARED, branch.token)
         # The cast is safe, because a branch that has voted is never asked to prepare.

@@ -372,5 +372,12 @@ def _votes_message(
         cycle = cycle if len(msgspec.json.encode(cycle)) <= MAX_CYCLE_BYTES else ()
     refusal = votes.refusal[:MAX_REASON_LENGTH]
     return VotesMessage(
-        call, branches, refusal, votes.retryable, outside, cycle, unclaimed[:MAX_UNCLAIMED_BRANCHES]
+        call,
+        branches,
+        refusal,
+        votes.retryable,
+        outside,
+        cycle,
+        unclaimed[:MAX_UNCLAIMED_BRANCHES],
+        votes.committing_last,
     )

@@ -106,6 +106,8 @@ class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """The deadlock that the refusal has ended, if any. Empty if it is too long for a header."""
     unclaimed: tuple[BranchId, ...] = ()
     """If the transaction blocked itself: see `CalleeTransaction.find_unclaimed_branches`."""
+    last: tuple[BranchId, ...] = ()
+    """The branches to commit after the others. Releases up to 0.7.0 ignore this field."""
 
 
 class SecondPhaseRequest(msgspec.Struct, frozen=True, omit_defaults=True):

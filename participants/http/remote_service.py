@@ -212,7 +212,7 @@ class RemoteService:
         transaction._hooks.callee_outage_status = status if votes.retryable else None
         branches = [wire_branch.branch for wire_branch in votes.branches]
         if branches:
-            enlist_votes(transaction, branches, self)
+            enlist_votes(transaction, branches, self, votes.last)
 
     def _record_unknown_outcome(
         self, transaction: GlobalTransaction, call: CallMessage, problem: str

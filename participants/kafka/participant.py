@@ -118,6 +118,8 @@ class Kafka:
         self._name = check_name(name)
         self.mode = KafkaMode.parse(name, mode)
         """How the participant commits; see the argument `mode`."""
+        self._commits_last = self.mode is KafkaMode.PREPARED
+        """See `coordinator.engine.commit_order`."""
         self._connection_config = KafkaConnectionConfig.from_options(
             name, bootstrap_servers, request_timeout=request_timeout, **security
         )

@@ -76,6 +76,7 @@ class CircuitBreakerContext:
             if name not in unlisted
         }
         self.logging_resources: Mapping[str, LoggingLastResource] = {}
+        self.committing_last = context.committing_last
         self.log = context.log
         self.cluster = context.cluster
         self.stats = context.stats
