@@ -558,5 +558,6 @@ def identity_conflict_error(name: str, known: str, actual: str) -> Configuration
         f"{known}: point it at that resource until `syncpoint recover` has finished them, or give "
         "the new one another name. If it belongs to another service, give each coordinator its own "
         "`service`. If this log is a copy from a backup, run `syncpoint log restored --manifest "
-        "FILE` instead"
+        "FILE` instead. If that resource is lost, use a configuration without this participant to "
+        "run `syncpoint list`, then `resolve ID --branch B lost` and `forget ID` for each commit"
     )

@@ -13,6 +13,7 @@ import msgspec
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import decode_description, label_transaction, shorten_message
 from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.engine.visibility import find_uncommitted
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.log.base import DecisionRecord, OperatorDecision
 from syncpoint.coordinator.members.base import Heartbeat, InFlightTransaction
@@ -319,7 +320,10 @@ class ParticipantReports(msgspec.Struct, frozen=True):
 
 
 class TransactionDetail(msgspec.Struct, frozen=True):
-    """Full details of a transaction. `decision` is the decision in the log, or "nothing"."""
+    """Full details of a transaction. `decision` is the decision in the log, or "nothing".
+
+    `awaited` has the branches that the work which follows its commit waits for.
+    """
 
     view: TransactionView
     decision: str
@@ -328,6 +332,12 @@ class TransactionDetail(msgspec.Struct, frozen=True):
     answers: ParticipantReports
     operator_decisions: list[OperatorDecision]
     next: NextTransactionAction
+    awaited: Sequence[BranchView] = ()
+
+    @property
+    def successors_wait_for(self) -> list[str]:
+        """The participants of the awaited branches."""
+        return sorted({branch.participant for branch in self.awaited})
 
 
 def parse_id(text: str) -> TransactionId:
@@ -387,7 +397,20 @@ async def describe_transaction(
         forgotten=forgotten,
         has_other_resources=has_other_resources,
     )
-    return TransactionLookup(snapshot, _build_detail(view, snapshot, reports, next_action))
+    awaited = await _find_awaited(engine, view, snapshot)
+    return TransactionLookup(snapshot, _build_detail(view, snapshot, reports, next_action, awaited))
+
+
+async def _find_awaited(
+    engine: TransactionEngine, view: TransactionView, snapshot: ClusterSnapshot
+) -> list[BranchView]:
+    record = snapshot.records.get(view.transaction)
+    if record is None or record.unresolved:
+        return []
+    reported = {incident.gid for incident in snapshot.incidents.get(view.transaction, ())}
+    uncommitted = await find_uncommitted(engine.locator, record)
+    ids = {branch.id for branch in uncommitted if str(branch.xid) not in reported}
+    return [branch for branch in view.branches if branch.branch in ids]
 
 
 def explain_missing(status: Status | None, unreachable: Collection[str] = ()) -> str:
@@ -443,6 +466,7 @@ def _build_detail(
     snapshot: ClusterSnapshot,
     reports: ParticipantReports,
     next_action: NextTransactionAction,
+    awaited: Sequence[BranchView],
 ) -> TransactionDetail:
     record = snapshot.records.get(view.transaction)
     acknowledged = snapshot.acknowledged(view.transaction)
@@ -474,6 +498,7 @@ def _build_detail(
         reports,
         snapshot.decisions.get(view.transaction, []),
         next_action,
+        awaited,
     )
 
 

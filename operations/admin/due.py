@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Iterable
+from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.statistics.stats import DueKind, DueWork, LabelLimiter
@@ -28,6 +31,7 @@ MAX_OCCURRENCES = 100
 MAX_OUTBOX_ROWS = 10_000
 """Counting stops at these numbers, so that its cost does not grow with a backlog."""
 READ_TIMEOUT = 10.0
+WAIT_LOOKUP_TIMEOUT = 5.0
 
 _NOUNS = {
     "queued": "queued saga",
@@ -45,10 +49,11 @@ def describe_due(work: DueWork) -> str:
     if work.count is None or work.oldest_seconds is None:
         return f"The {noun}s{source} cannot be counted: {work.problem}"
     age = format_age(work.oldest_seconds)
+    cause = f"; the first row waits for {work.waits_for}" if work.waits_for else ""
     if work.count == 1:
-        return f"1 {noun}{source} has been due for {age}"
+        return f"1 {noun}{source} has been due for {age}{cause}"
     count = f"At least {work.count:,}" if work.capped else f"{work.count:,}"
-    return f"{count} {noun}s{source} are due, the oldest for {age}"
+    return f"{count} {noun}s{source} are due, the oldest for {age}{cause}"
 
 
 def measure_sagas(
@@ -102,11 +107,10 @@ def measure_schedule(
 
 async def measure_schedules_and_outboxes(coordinator: Coordinator) -> list[DueWork]:
     """Read every schedule and outbox. An unreadable one has a `problem` and no count."""
-    overdue_after = coordinator.settings.overdue_after
     reads = [_read_or_explain("schedule", "", partial(_read_schedules, coordinator))]
     for participant in coordinator.participants:
         if (outbox := getattr(participant, "outbox", None)) is not None:
-            read = partial(_read_outbox, outbox, overdue_after)
+            read = partial(_read_outbox, coordinator, outbox)
             reads.append(_read_or_explain("outbox", participant.name, read))
     return [work for found in await asyncio.gather(*reads) for work in found]
 
@@ -142,10 +146,18 @@ async def _read_schedules(coordinator: Coordinator) -> list[DueWork]:
     return found
 
 
-async def _read_outbox(outbox: Outbox, overdue_after: float) -> list[DueWork]:
+async def _read_outbox(coordinator: Coordinator, outbox: Outbox) -> list[DueWork]:
+    from syncpoint.participants.kafka.relay_waits import find_first_wait  # needs aiokafka
+
     try:
         rows, seconds = await outbox._count_first_rows(MAX_OUTBOX_ROWS)
     except ConfigurationError as error:  # a daemon does not need access to the table
         return [DueWork("outbox", outbox.name, problem=one_line(error), monitored=False)]
     is_capped = rows == MAX_OUTBOX_ROWS
-    return [DueWork("outbox", outbox.name, rows, seconds, seconds > overdue_after, is_capped)]
+    is_overdue = seconds > coordinator.settings.overdue_after
+    work = DueWork("outbox", outbox.name, rows, seconds, is_overdue, is_capped)
+    with suppress(TransactionError, TimeoutError):  # the count does not depend on the log
+        async with asyncio.timeout(WAIT_LOOKUP_TIMEOUT):
+            if rows and (wait := await find_first_wait(coordinator._require_engine().log, outbox)):
+                work = replace(work, waits_for=wait.description, awaited_transaction=wait.id or "")
+    return [work]

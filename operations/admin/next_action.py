@@ -26,6 +26,10 @@ from .transaction_views import (
 
 MISSED_HEARTBEATS = 3
 """A live member has finished a transaction if this many of its heartbeats do not list it."""
+LOST = "lost"
+"""The verb of `syncpoint resolve` for a branch whose database will not return."""
+DECLARED_LOST = "declared lost by"
+"""The start of the evidence in such a branch's stored incident."""
 
 
 class NextActor(StrEnum):
@@ -144,6 +148,13 @@ def incident_choices(
     return [IncidentChoice(verb, xid.branch) for verb in verdicts]
 
 
+def has_returned(incident: Incident, snapshot: ClusterSnapshot) -> bool:
+    """Return whether a branch that was declared lost is prepared. Recovery leaves it alone."""
+    return incident.evidence.startswith(DECLARED_LOST) and any(
+        str(branch.xid) == incident.gid for branch in snapshot.scanned
+    )
+
+
 def forget_command(transaction: TransactionId) -> str:
     return f"syncpoint forget {transaction} --reason TEXT"
 
@@ -164,7 +175,12 @@ def _next_for_incidents(view: TransactionView, snapshot: ClusterSnapshot) -> Nex
     choices: list[IncidentChoice] = []
     for incident in incidents:
         gone = incident.gid not in held and snapshot.was_scanned(incident)
-        where = f"branch {incident.gid.rpartition(':')[2]} of {incident.participant}"
+        branch_id = incident.gid.rpartition(":")[2]
+        where = f"branch {branch_id} of {incident.participant}"
+        if has_returned(incident, snapshot):
+            parts.append(f"{where} was declared lost, but is still prepared: commit it")
+            choices.append(IncidentChoice("commit", branch_id))
+            continue
         if is_repaired(incident):
             parts.append(f"{where} lost its end marker, which recovery wrote: acknowledge it")
         elif incident.kind is not None:

@@ -1,10 +1,9 @@
-"""Operator decisions: resolve transactions and quarantined branches, and acknowledge incidents.
+"""Operator decisions: resolve transactions, quarantined branches and lost branches.
 
-Used by `syncpoint resolve`, `syncpoint forget` and the dashboard. A whole transaction can only be
-proposed for abort, and an existing decision always wins. A *quarantined* branch is one that
-recovery has left prepared, because its decision may have been purged. It is resolved by an operator
-decision, which is recorded irrevocably before the branch is touched. A dry run performs the same
-checks and changes nothing.
+Used by `syncpoint resolve` and the dashboard. A whole transaction can only be proposed for abort,
+and an existing decision always wins. A *quarantined* branch is one that recovery has left prepared,
+because its decision may have been purged. It is resolved by an operator decision, which is recorded
+irrevocably before the branch is touched. A dry run performs the same checks and changes nothing.
 """
 
 from __future__ import annotations
@@ -19,7 +18,11 @@ import msgspec
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import AbortCause, AbortReason
 from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.engine.recovery.rules import RecoveryCase, get_sole_last_resource
+from syncpoint.coordinator.engine.recovery.rules import (
+    RecoveryCase,
+    get_sole_last_resource,
+    list_pending,
+)
 from syncpoint.coordinator.engine.recovery.sweeps import read_record, scan_participants
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -36,13 +39,6 @@ from syncpoint.coordinator.log.base import (
     Recorded,
     UndecodableRecord,
 )
-from syncpoint.coordinator.log.incidents import (
-    acknowledge_promotion,
-    incident_kind,
-    is_restore,
-    is_server_incident,
-    pending_promotions,
-)
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -50,20 +46,19 @@ from syncpoint.coordinator.model import (
     BranchOutcome,
     BranchOutcomeKind,
     Phase,
-    Status,
     TransactionId,
     Verdict,
     Xid,
 )
 from syncpoint.coordinator.participant import OptionalLastResource, Participant
 from syncpoint.coordinator.passwords import mask_passwords
-from syncpoint.coordinator.runtime.log_setup import emit, log_transaction
+from syncpoint.coordinator.runtime.log_setup import log_transaction
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import format_age
 
 from .collect import strip_unreachable_prefix, take_snapshot
 from .detail import parse_id
-from .next_action import forget_command, incident_commands
+from .next_action import DECLARED_LOST, LOST, forget_command
 from .transaction_views import ClusterSnapshot
 
 logger = logging.getLogger("syncpoint.commands")
@@ -202,13 +197,20 @@ def parse_order(
     """Validate an operator's input and build an order, or raise `ConfigurationError`."""
     transaction_id = parse_id(transaction)
     reason = parse_reason(reason)
+    if branch is None and verb == LOST:
+        raise ConfigurationError(
+            f"resolve {LOST}: add --branch B, as shown by `syncpoint show {transaction_id}`"
+        )
     if branch is None and verb != "abort":
         raise ConfigurationError(
             f"resolve {verb}: a transaction can only be proposed for abort, since a commit needs "
             "the votes of all its branches; to end one quarantined branch, add --branch B"
         )
-    if branch is not None and verb not in _BRANCH_VERDICTS:
-        raise ConfigurationError(f"resolve --branch {branch} {verb}: write commit or rollback")
+    if branch is not None and verb not in (*_BRANCH_VERDICTS, LOST):
+        raise ConfigurationError(
+            f"resolve --branch {branch} {verb}: write commit or rollback, or {LOST} if its "
+            "database will not return"
+        )
     if branch is not None and not _BRANCH_ID.fullmatch(branch):
         raise ConfigurationError(
             f"--branch {branch}: write its sixteen hexadecimal digits, as shown by `syncpoint "
@@ -232,6 +234,8 @@ async def resolve(
     """
     if order.branch is None:
         return await _abort(coordinator, order, snapshot)
+    if order.verb == LOST:
+        return await _declare_lost(coordinator, order)
     return await _resolve_branch(coordinator, order)
 
 
@@ -450,7 +454,7 @@ async def _find_quarantined(log: Log, order: ResolveOrder) -> Incident:
         xid = Xid.parse(incident.gid)
         if xid is None or (xid.transaction, xid.branch) != (order.transaction, order.branch):
             continue
-        if incident.kind is None:
+        if incident.kind is None or incident.evidence.startswith(DECLARED_LOST):
             return incident
         raise ResolveRejected(
             f"{label} has ended already, a {incident.kind}: repair the databases manually, then "
@@ -526,95 +530,48 @@ async def _complete_branch(
         ) from error
 
 
-# Incidents that an operator has dealt with, such as heuristic outcomes.
+# One branch of a commit, in a database that will not return.
 
 
-class AcknowledgeResult(msgspec.Struct):
-    """Result of acknowledging a transaction's incidents.
+async def _declare_lost(coordinator: Coordinator, order: ResolveOrder) -> Resolution:
+    """Report a branch's outcome as unknown, which releases the work that waits for its rows.
 
-    Attributes:
-        known: False if there is no such transaction; `status` then says why.
-        forgotten: The acknowledged incidents.
-        left: For each other incident's gid, why it cannot be acknowledged.
+    The commit stays unfinished in the log until an operator acknowledges the incident.
     """
-
-    known: bool = True
-    status: Status | None = None
-    forgotten: list[Incident] = msgspec.field(default_factory=list)
-    left: dict[str, str] = msgspec.field(default_factory=dict)
-
-
-async def acknowledge(
-    coordinator: Coordinator,
-    transaction: TransactionId,
-    reason: str,
-    by: str,
-    *,
-    dry_run: bool = False,
-    snapshot: ClusterSnapshot | None = None,
-) -> AcknowledgeResult:
-    """Acknowledge every incident of a transaction whose branch is no longer prepared.
-
-    A prepared branch must be resolved instead. The coordinator must be open. With `dry_run`,
-    nothing is changed. Many calls may share one recent `snapshot`.
-
-    Raises:
-        LogUnavailable: The log did not respond.
-    """
-    snapshot = snapshot or await take_snapshot(coordinator, only=transaction)
-    if snapshot.view(transaction) is None:
-        return AcknowledgeResult(known=False, status=await coordinator.status(transaction))
-    result = AcknowledgeResult()
     log = coordinator._require_engine().log
-    for incident in snapshot.incidents.get(transaction, ()):
-        if problem := _blocking_reason(incident, snapshot):
-            result.left[incident.gid] = problem
-            continue
-        if not dry_run:
-            # Recorded before the incident is deleted, so that its author can be traced.
-            await record_decision(log, incident.gid, None, reason, by)
-            await log.acknowledge(incident.gid)
-        result.forgotten.append(incident)
-    return result
-
-
-async def acknowledge_server_incident(log: Log, gid: str, reason: str, by: str) -> Incident | None:
-    """Acknowledge a restore or a promotion. Returns None if there is no such incident.
-
-    The reason is logged, not stored: earlier releases expect a stored one to name a transaction.
-    """
-    incidents = [*await log.incidents(), *pending_promotions(await log.read_metadata())]
-    incident = next((incident for incident in incidents if incident.gid == gid), None)
-    if incident is None:
-        return None
-    if is_restore(incident):
-        await log.acknowledge(gid)
+    snapshot = await take_snapshot(coordinator, only=order.transaction)
+    branch = _find_pending(await _read_record(log, order.transaction), order)
+    name = branch.participant
+    label = f"branch {branch.id} of {name}"
+    repair = f"redo its writes if they are missing, then run `{forget_command(order.transaction)}`"
+    if any(each.gid == str(branch.xid) for each in snapshot.incidents.get(order.transaction, ())):
+        return Resolution(f"{label} already has an incident: {repair}", [branch])
+    if not snapshot.is_configured(name, branch.id):
+        problem = "is not configured here, so it was not checked"
+    elif name in snapshot.unreachable:
+        problem = "cannot be reached"
     else:
-        await acknowledge_promotion(log, incident)
-    message = "{incident} acknowledged by {by}: {reason}"
-    emit(logger, logging.WARNING, "acknowledged", message, incident=gid, by=by, reason=reason)
-    return incident
-
-
-def _blocking_reason(incident: Incident, snapshot: ClusterSnapshot) -> str:
-    """Return why an incident cannot be acknowledged yet, or an empty string if it can."""
-    xid = Xid.parse(incident.gid)
-    if incident.kind is not None or xid is None:
-        return ""
-    if not snapshot.was_scanned(incident):
-        problem = snapshot.unreachable.get(incident.participant, "it is not configured here")
-        return (
-            f"{format_incident(incident)} may still be prepared: {incident.participant}: {problem}"
+        raise ResolveRejected(
+            f"{name} can be reached, so branch {branch.id} cannot be declared lost: `syncpoint "
+            "recover` commits it, or reports that it is missing"
         )
-    if all(str(branch.xid) != incident.gid for branch in snapshot.held.get(xid.transaction, ())):
-        return ""
-    commands = " or ".join(f"`{command}`" for command in incident_commands(incident))
-    return f"{format_incident(incident)} is still prepared: resolve it with {commands}"
+    effect = "The work that follows this commit then runs without that branch's rows"
+    if order.dry_run:
+        return Resolution(f"{label} would be declared lost; {name} {problem}. {effect}", [branch])
+    # Not an operator decision: a branch has only one, which its acknowledgement needs.
+    evidence = f"{DECLARED_LOST} {order.by}: {order.reason}"
+    kind = BranchOutcomeKind.HEURISTIC_HAZARD
+    await log.report(Incident(str(branch.xid), name, kind, evidence, now_ms()))
+    summary = f"{label} is declared lost, and no work waits for it any more: {repair}"
+    return Resolution(summary, [branch], outcome=BranchOutcome(kind, evidence))
 
 
-def format_incident(incident: Incident) -> str:
-    """Describe an incident: the branch or server, and what happened to it."""
-    if is_server_incident(incident.gid):
-        return f"{incident.participant}, {incident_kind(incident)}"
-    branch = incident.gid.rpartition(":")[2]
-    return f"branch {branch} of {incident.participant}, {incident.kind or 'quarantined'}"
+def _find_pending(record: DecisionRecord | None, order: ResolveOrder) -> Branch:
+    if record is not None and not record.unresolved:
+        for branch in list_pending(record):
+            if branch.id == order.branch:
+                return branch
+    raise ResolveRejected(
+        f"branch {order.branch} is not an unfinished branch of a recorded commit, so it cannot be "
+        f"declared lost: `syncpoint show {order.transaction}` shows what happens next"
+    )

@@ -59,7 +59,7 @@ COMMANDS = {
     ),
     "resolve": _Entry(
         "syncpoint._operations.cli.recovery:app",
-        "Abort an undecided transaction, or commit or roll back one quarantined branch.",
+        "Abort an undecided transaction, or resolve one quarantined or lost branch.",
     ),
     "forget": _Entry(
         "syncpoint._operations.cli.recovery:app",

@@ -38,17 +38,19 @@ from syncpoint.coordinator.log.incidents import (
 )
 from syncpoint.coordinator.model import Status, TransactionId, Xid
 
+from ..admin.acknowledge import (
+    AcknowledgeResult,
+    acknowledge,
+    acknowledge_server_incident,
+    format_incident,
+)
 from ..admin.collect import strip_unreachable_prefix
 from ..admin.detail import parse_id
 from ..admin.next_action import incident_commands
 from ..admin.resolve import (
-    AcknowledgeResult,
     Resolution,
     ResolveOrder,
     ResolveRejected,
-    acknowledge,
-    acknowledge_server_incident,
-    format_incident,
     parse_order,
     parse_reason,
     resolve,
@@ -536,23 +538,26 @@ def _acknowledgement_to_json(
 def resolve_transaction(
     transaction: TransactionArgument,
     verdict: Annotated[
-        str, typer.Argument(metavar="abort|commit|rollback", help="The outcome to record.")
+        str, typer.Argument(metavar="abort|commit|rollback|lost", help="The outcome to record.")
     ],
     reason: Reason,
     branch: Annotated[
         str | None,
-        typer.Option("--branch", metavar="B", help="The id of the quarantined branch to resolve."),
+        typer.Option("--branch", metavar="B", help="The id of the branch to resolve."),
     ] = None,
     dry_run: DryRunOption = False,
     *,
     options: CommonOptions,
 ) -> int:
-    """Abort an undecided transaction, or commit or roll back one quarantined branch.
+    """Abort an undecided transaction, or resolve one quarantined or lost branch.
 
     `resolve ID abort` proposes an abort; if the log records it, the branches are rolled back now.
     `resolve ID --branch B commit` (or `rollback`) records your decision and resolves the branch.
     The decision is final, so compare the databases first. A decision in the log cannot be
     overridden.
+
+    `resolve ID --branch B lost` is for a commit whose database will not return. It reports the
+    branch as a heuristic hazard, and the work that follows the commit runs without its rows.
 
     There is no `resolve ID commit`, because only the owner had the votes of all branches. An abort
     is rejected while a last resource has yet to respond, and if the log has purged transactions of

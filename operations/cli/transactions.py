@@ -43,9 +43,11 @@ from ..admin.detail import (
     parse_id,
 )
 from ..admin.find import SearchMatch, SearchResult, describe_unreachable, find, parse_search
+from ..admin.next_action import LOST, IncidentChoice
 from ..admin.resolve import format_decision
 from ..admin.sagas import SagaGroup, classify_stuck, explain_stuck, list_locks_by_run, survey_sagas
 from ..admin.transaction_views import (
+    BranchViewState,
     ClusterSnapshot,
     StateFilter,
     TransactionView,
@@ -439,12 +441,25 @@ def _print_transaction(detail: TransactionDetail, console: Console) -> None:
     lines += [f"{'waits for':13} unknown in {n}: {x}" for n, x in waiting.blockers_unknown.items()]
     lines += [f"{'blocks':13} {item.transaction}" for item in waiting.waiters if item.transaction]
     lines += [f"{'command':13} {command}" for command in detail.next.commands]
+    lines += _describe_successors(detail)
     lines += [f"{'operator':13} {format_decision(decision)}" for decision in decisions]
     for line in lines:
         console.print(line, soft_wrap=True)
     _print_branches(detail.branches, console, with_services=spans_services)
     _print_details(detail, console)
     _print_blocked_sessions(detail, console)
+
+
+def _describe_successors(detail: TransactionDetail) -> list[str]:
+    if not detail.awaited:
+        return []
+    databases = ", ".join(detail.successors_wait_for)
+    lines = [f"{'delays':13} any work that follows this commit waits for {databases}"]
+    for branch in detail.awaited:
+        if branch.state in (BranchViewState.UNREACHABLE, BranchViewState.NOT_CONFIGURED):
+            declare = IncidentChoice(LOST, branch.branch).command(detail.view.transaction)
+            lines.append(f"{'':13} only if {branch.participant} will not return: {declare}")
+    return lines
 
 
 def _format_description(description: TransactionDescription) -> dict[str, str]:
@@ -536,6 +551,7 @@ def _to_json(detail: TransactionDetail, snapshot: ClusterSnapshot) -> dict[str, 
         "waits_for": msgspec.to_builtins(detail.answers.waiting.blockers),
         "waits_for_unknown": detail.answers.waiting.blockers_unknown,
         "cycle": msgspec.to_builtins(detail.answers.cycle),
+        "successors_wait_for": detail.successors_wait_for,
         "details_unknown": detail.answers.branch_states.unknown,
         "words": msgspec.to_builtins(detail.operator_decisions),
         "next": detail.next.text,

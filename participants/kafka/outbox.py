@@ -415,7 +415,12 @@ class Outbox:
         return found
 
     async def _count_first_rows(self, limit: int) -> tuple[int, float]:
-        """Return the number of unpublished rows up to `limit`, and the age of the oldest.
+        """Return the number of unpublished rows up to `limit`, and the age of the oldest."""
+        (row,) = await self._fetch_for_monitoring(COUNT_FIRST, self.name, limit)
+        return row["count"], float(row["seconds"])
+
+    async def _fetch_for_monitoring(self, query: str, *values: object) -> list[dict[str, Any]]:
+        """Run a query that has `{}` for each value, and return its rows as JSON objects.
 
         Unlike `backlog`, this also works while a coordinator has the database open.
         """
@@ -430,8 +435,7 @@ class Outbox:
                 f"`syncpoint outbox status {self.name}`"
             )
         with self.translate_errors():
-            (row,) = await schema.fetch(SQL(COUNT_FIRST).format(self.name, limit).as_string(None))
-        return row["count"], float(row["seconds"])
+            return await schema.fetch(SQL(query).format(*values).as_string(None))
 
     async def check(self, overdue_after: float = BACKLOG_WARNING_SECONDS) -> Sequence[Finding]:
         """Return the outbox findings for `syncpoint check`, opening the database if needed."""

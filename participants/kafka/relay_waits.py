@@ -32,7 +32,7 @@ from syncpoint.coordinator.runtime.log_setup import emit
 
 from .outbox import SELECT_BY_ID, Outbox, OutboxRow, fetch_rows, parse_rows
 from .outbox_insert import encode_transaction
-from .outbox_table import SEQUENCE
+from .outbox_table import SEQUENCE, TABLE
 
 logger = logging.getLogger("syncpoint.relay")
 
@@ -48,6 +48,13 @@ SELECT transaction::text::bigint, gid FROM pg_catalog.pg_prepared_xacts
        SELECT unnest(array_agg(transactionid)) FROM pg_catalog.pg_locks WHERE pid IS NULL
         GROUP BY virtualtransaction HAVING bool_or(relation = (SELECT {SEQUENCE}))))
 """
+
+# A table without the column `prepared_before` gets the outer query's NULL.
+_FIRST_ROW = f"""
+SELECT entry.* FROM (SELECT NULL::bigint[] AS prepared_before) AS defaults, LATERAL (
+    SELECT (extract(epoch FROM created_at) * 1000000)::bigint AS created_us, prepared_before
+      FROM {TABLE} WHERE participant = {{}} ORDER BY id LIMIT 1
+) AS entry"""
 
 
 class RowWaits:
@@ -101,7 +108,7 @@ class RowWaits:
     ) -> dict[int, AwaitedTransaction]:
         """Return a transaction, by row id, for each of the rows that must wait."""
         engine = self._coordinator._require_engine()
-        records = await _find_unfinished(engine.log, rows)
+        records = await _find_unfinished(engine.log, {row.created_us for row in rows})
         invisible = await engine.visibility.wait([each.transaction for each in records], seconds)
         commits = _match_rows(rows, {id: engine.visibility.describe(id) for id in invisible})
         return commits | await _find_prepared_writers(self._outbox, connection, rows)
@@ -160,12 +167,25 @@ async def find_invisible_commits(
     log: Log, rows: Collection[OutboxRow]
 ) -> dict[int, AwaitedTransaction]:
     """Return the transaction, by row id, of each row that waits for its own commit."""
-    return _match_rows(rows, await describe_invisible(log, await _find_unfinished(log, rows)))
+    records = await _find_unfinished(log, {row.created_us for row in rows})
+    return _match_rows(rows, await describe_invisible(log, records))
 
 
-async def _find_unfinished(log: Log, rows: Collection[OutboxRow]) -> list[DecisionRecord]:
-    """Return the unfinished records of the transactions that wrote the rows."""
-    times = {row.created_us for row in rows}
+async def find_first_wait(log: Log, outbox: Outbox) -> AwaitedTransaction | None:
+    """Return the transaction that the first row waits for. The database may already be open."""
+    for row in await outbox._fetch_for_monitoring(_FIRST_ROW, outbox.name):
+        if xids := row["prepared_before"]:
+            query = _PREPARED_WRITERS % {"xids": "{}"}
+            if writers := await outbox._fetch_for_monitoring(query, xids):
+                return _describe_writer(writers[0]["gid"], outbox.database.name)
+        records = await _find_unfinished(log, {row["created_us"]})
+        if commits := await describe_invisible(log, records):
+            return AwaitedTransaction(*commits.popitem())
+    return None
+
+
+async def _find_unfinished(log: Log, times: set[int]) -> list[DecisionRecord]:
+    """Return the unfinished records of the transactions whose rows have these `created_us`."""
     if not times:
         return []
     records = await scan_unfinished(log, min(times) // 1000, max(times) // 1000)

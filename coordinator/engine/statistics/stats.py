@@ -174,7 +174,8 @@ class DueWork(msgspec.Struct, frozen=True):
     `capped` if counting stopped at `count`. If the source cannot be read, `problem` says why, and
     `count` and `oldest_seconds` are null. An empty `name` means all sources of the kind.
     `monitored` is false if the configuration does not allow reading it, which raises no alert.
-    `service` is set for the schedule of a named service.
+    `service` is set for the schedule of a named service. `waits_for` describes the transaction that
+    an outbox's first row waits for, and `awaited_transaction` is its id if Syncpoint began it.
     """
 
     kind: DueKind
@@ -186,6 +187,8 @@ class DueWork(msgspec.Struct, frozen=True):
     problem: str = ""
     monitored: bool = True
     service: str = ""
+    waits_for: str = ""
+    awaited_transaction: str = ""
 
 
 class StepStats:

@@ -451,7 +451,7 @@ ACTION_ENDPOINTS = (
     _bulk_transaction_endpoint("forget", "Acknowledge all matching transactions", Role.RESOLVER),
     _transaction_endpoint("retry", "Retry a transaction", ActionRequest, Role.OPERATOR),
     _transaction_endpoint(
-        "resolve", "Abort, or resolve a quarantined branch", ResolveRequest, Role.RESOLVER
+        "resolve", "Abort, or resolve a quarantined or lost branch", ResolveRequest, Role.RESOLVER
     ),
     _transaction_endpoint(
         "forget", "Acknowledge a heuristic outcome", ActionRequest, Role.RESOLVER

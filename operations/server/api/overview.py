@@ -319,6 +319,8 @@ def _due_work_alerts(due: Iterable[DueWork], services: ServiceSurvey) -> Iterato
         oldest = max(group, key=lambda work: work.oldest_seconds or 0)
         text = describe_due(oldest)
         page = get_due_page(oldest.kind)
+        if oldest.awaited_transaction:
+            page = f"/transactions/{oldest.awaited_transaction}"
         more = f" (and {len(group) - 1:,} more under Due work)" if len(group) > 1 else ""
         if name == "sagas overdue":
             details = list(explain_overdue(services))

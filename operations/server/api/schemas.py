@@ -114,7 +114,8 @@ class TransactionResponse(TransactionBase, frozen=True, kw_only=True):
     the log and `holds` its current state at the resource. `blocked` lists the sessions that wait
     for the transaction, and `blocked_unknown` the participants that could not report them.
     `waits_for` and `waits_for_unknown` are the same for its own waits. `cycle` is the deadlock that
-    aborted it. `tries` counts this daemon's failed attempts to complete it.
+    aborted it. `tries` counts this daemon's failed attempts to complete it. `successors_wait_for`
+    names the databases that must commit before the work that follows this commit can start.
     """
 
     decision: str
@@ -130,6 +131,7 @@ class TransactionResponse(TransactionBase, frozen=True, kw_only=True):
     waits_for: Sequence[WaitDetail] = ()
     waits_for_unknown: Mapping[str, str] = {}
     cycle: Sequence[WaitDetail] = ()
+    successors_wait_for: Sequence[str] = ()
 
 
 class AlertDetail(msgspec.Struct, frozen=True):

@@ -24,19 +24,20 @@ from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, Tra
 from syncpoint.coordinator.model import Phase, TransactionId, id_floor, id_time_ms
 from syncpoint.coordinator.runtime.scheduling import now_ms
 
+from ...admin.acknowledge import acknowledge, format_incident
 from ...admin.bulk import BulkItemResult, BulkTarget, compute_digest, format_filter, report_changed
 from ...admin.collect import take_snapshot
 from ...admin.detail import TransactionDetail, describe_transaction, explain_missing, parse_id
+from ...admin.next_action import LOST
 from ...admin.resolve import (
     InvalidReason,
     ResolveRejected,
-    acknowledge,
-    format_incident,
     parse_order,
     parse_reason,
     resolve,
 )
 from ...admin.transaction_views import (
+    BranchViewState,
     ClusterSnapshot,
     ObservedPhase,
     StateFilter,
@@ -224,6 +225,7 @@ def _build_response(
         waits_for=waiting.blockers,
         waits_for_unknown=waiting.blockers_unknown,
         cycle=detail.answers.cycle,
+        successors_wait_for=detail.successors_wait_for,
         words=detail.operator_decisions,
         next=detail.next,
         options=list(_available_actions(detail)),
@@ -272,6 +274,16 @@ def _available_actions(detail: TransactionDetail) -> Iterator[AvailableAction]:
             "proposes abort to the log and rolls back, although its owner is still running it"
         )
         yield AvailableAction("resolve", "Abort", explanation, {"verb": "abort"})
+    for branch in detail.awaited:
+        if branch.state == BranchViewState.UNREACHABLE:
+            explanation = (
+                f"only if {branch.participant} will not return: the work that follows this commit "
+                "then runs without its rows"
+            )
+            params = {"verb": LOST, "branch": branch.branch}
+            yield AvailableAction(
+                "resolve", f"Declare lost in {branch.participant}", explanation, params
+            )
 
 
 class ActionRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -305,6 +317,7 @@ class ResolveRequest(ActionRequest, frozen=True, kw_only=True):
     """Request to resolve a transaction or a branch.
 
     `verb` is `abort` for a whole transaction, or `commit` or `rollback` for one quarantined branch.
+    It is `lost` for a branch of a commit whose database will not return.
     """
 
     verb: str

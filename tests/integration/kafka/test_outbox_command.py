@@ -20,6 +20,7 @@ from syncpoint.coordinator.cli import main
 from syncpoint.kafka import Kafka, Relay
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.postgres import PostgreSQL
+from tests.support.coordinator.demo_databases import create_log
 from tests.support.marks import long
 from tests.support.participants.kafka.outbox import (
     TABLE,
@@ -115,6 +116,27 @@ async def test_outbox_status_names_awaited_commit(database, second_database, tmp
     waiting, unrelated = json.loads(capsys.readouterr().out)["topics"]
     assert waiting["waits_for"].startswith(f"transaction {id} to commit in accounts")
     assert "waits_for" not in unrelated
+
+
+async def test_due_work_names_awaited_commit(database, second_database, tmp_path, capsys):
+    config = write_config(tmp_path, create_outbox_table(database))
+    log = f"sqlite:///{tmp_path}/log.db"
+    async with slow_second_phase(database, second_database, UNREACHABLE_BROKER, log, "a") as id:
+        await asyncio.to_thread(main, ["due", "--config", str(config)])
+    assert f"row waits for transaction {id} to commit in accounts" in capsys.readouterr().out
+    await asyncio.to_thread(main, ["due", "--config", str(config)])
+    output = capsys.readouterr().out
+    assert "1 outbox row" in output and "waits for" not in output
+
+
+def test_due_work_names_earlier_writer(database, tmp_path, capsys):
+    config = write_config(tmp_path, create_outbox_table(database, ordered=True))
+    create_log(config)
+    insert = f"INSERT INTO {TABLE} (participant, topic, ordered) VALUES ('events', 'a', true)"
+    query(database, f"BEGIN; {insert}; PREPARE TRANSACTION 'slow'")
+    query(database, insert)
+    main(["due", "--config", str(config)])
+    assert "waits for the earlier transaction 'slow' to end in ledger" in capsys.readouterr().out
 
 
 def test_outbox_status_names_earlier_writer_without_log(database, tmp_path, capsys):
