@@ -51,7 +51,7 @@ from .participant import Kafka
 from .relay_batches import (
     BatchPublisher,
 )
-from .relay_waits import RowWaits
+from .relay_waits import TopicWaits
 from .topic_health import TopicHealth, TopicInspector
 
 logger = logging.getLogger("syncpoint.relay")
@@ -141,7 +141,7 @@ class Relay:
         self._max_rows = rows_max
         self._progress = progress
         self._blocked: dict[str, BlockedTopic] = {}
-        self._waits = RowWaits(coordinator, events._outbox)
+        self._waits = TopicWaits(coordinator, events._outbox)
         self._inspector = TopicInspector()
         self._retry_cutoff = -math.inf
         """Rows due by this time are retried. Only a successful round advances it, so that failing

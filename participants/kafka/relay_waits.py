@@ -57,7 +57,7 @@ SELECT entry.* FROM (SELECT NULL::bigint[] AS prepared_before) AS defaults, LATE
 ) AS entry"""
 
 
-class RowWaits:
+class TopicWaits:
     """The topics that a relay skips, because their next row waits for a transaction."""
 
     def __init__(self, coordinator: Coordinator, outbox: Outbox) -> None:
