@@ -293,6 +293,11 @@ class GlobalTransaction:
         self._shortened_by = shortened_by
         self._take_reserved_slot = take_slot
 
+    def _release_slot(self) -> None:
+        """Admit another transaction, while this one only waits for its second phase."""
+        if self._slot is not None and self._owns_slot:
+            self._slot.release()
+
     def _carry(self, entry: CarriedEntry) -> None:
         """Commit if and only if this entry is written too. The transaction must have a claim."""
         self._driver.entry = entry

@@ -27,6 +27,7 @@ from .saga_summary import (
     SagaSummary,
     describe_held_events,
     explain_missing_steps,
+    find_commit_wait,
     find_last_failure,
     list_held_events,
     name_operation,
@@ -129,6 +130,8 @@ class BlockerSearch:
     def _describe_activity(self, status: SagaStatus, line: Timeline) -> str:
         if line.parked:
             return "is parked"
+        if (waiting := find_commit_wait(line)) is not None:
+            return f"waits for {waiting[1].awaited_limit}"
         if line.retrying:
             error = line.retrying[0].kind.error
             return f"is failing with {error}" if error else "is failing"

@@ -9,7 +9,7 @@ import msgspec
 
 from syncpoint.coordinator.time_format import format_moment, format_span
 from syncpoint.saga.core.marks import PAST_PIVOT_NEXT_STEP
-from syncpoint.saga.core.model import LOCK_STEP, SagaState
+from syncpoint.saga.core.model import LOCK_STEP, SagaState, is_commit_wait
 from syncpoint.saga.core.protocol import RAISED_PAST_PIVOT
 from syncpoint.saga.core.status import UNOWNED_AFTER_MS
 from syncpoint.saga.core.timeline import (
@@ -141,6 +141,14 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
 
     def _explain_work(self) -> SagaSummary:
         line = self.line
+        if (waiting := find_commit_wait(line)) is not None:
+            step, work = waiting
+            return SagaSummary(
+                f"{_capitalize(name_operation(step, work))} waits for {work.awaited_limit}.",
+                "It continues when that commit ends. If this lasts, run `syncpoint show` with the "
+                "transaction's id.",
+                "warning",
+            )
         running = [pair for pair in iter_operations(line) if pair[1].ended_ms is None]
         failing = [pair for pair in running if pair[1].failures]
         if running and not failing and all(work.awaited_limit for _, work in running):
@@ -273,6 +281,12 @@ def iter_operations(timeline: Timeline) -> Iterator[tuple[StepLine, Work]]:
         yield step, step
         if step.compensation is not None:
             yield step, step.compensation
+
+
+def find_commit_wait(timeline: Timeline) -> tuple[StepLine, Work] | None:
+    """Return the first operation that waits for the rows of a commit."""
+    running = (pair for pair in iter_operations(timeline) if pair[1].ended_ms is None)
+    return next((pair for pair in running if is_commit_wait(pair[1].awaited_limit)), None)
 
 
 def find_last_failure(timeline: Timeline) -> tuple[StepLine, Work] | None:

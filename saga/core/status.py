@@ -12,7 +12,7 @@ from enum import StrEnum
 import msgspec
 
 from .failing import FailingOperation
-from .model import OperationKind, SagaState
+from .model import OperationKind, SagaState, is_commit_wait
 from .timeline import DeliveryState, Timeline
 
 UNOWNED_AFTER_MS = 60_000
@@ -132,7 +132,7 @@ class SagaStatus(msgspec.Struct, frozen=True, kw_only=True):
             activity=activity,
             is_queued=timeline.queued_ms is not None,
             is_unloaded=timeline.unloaded,
-            awaits_limit=any((step.compensation or step).awaited_limit for step in timeline.steps),
+            awaits_limit=_awaits_limit(timeline),
             owner=timeline.owner,
             parked=timeline.parked,
             parked_ms=timeline.parked_ms if timeline.parked else None,
@@ -179,3 +179,8 @@ def _wakeup_ms(timeline: Timeline) -> int | None:
         said.at_ms for said in timeline.said if said.what == "cancel" and said.at_ms >= changed_ms
     )
     return min(filter(None, (*times, timeline.until_ms)), default=None)
+
+
+def _awaits_limit(timeline: Timeline) -> bool:
+    limits = ((step.compensation or step).awaited_limit for step in timeline.steps)
+    return any(limit and not is_commit_wait(limit) for limit in limits)

@@ -57,6 +57,7 @@ from .model import (
     StepOutcome,
     StepResult,
     StepStarted,
+    is_commit_wait,
 )
 from .state import SagaJournalState, StepState
 
@@ -289,7 +290,9 @@ class Timeline(msgspec.Struct):
             for label, work in ((step.name, step), (f"undo {step.name}", step.compensation)):
                 if work is not None and work.ended_ms is None:
                     failures = len(work.failures)
-                    if work.awaited_limit:
+                    if is_commit_wait(work.awaited_limit):
+                        label += f" waits for {work.awaited_limit}"
+                    elif work.awaited_limit:
                         label += f" waits for limit {work.awaited_limit}"
                     activities.append(f"{label}, failed {failures} times" if failures else label)
         activities += [f"waits for child saga {saga}" for saga in self.awaited_children]

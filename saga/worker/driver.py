@@ -229,6 +229,7 @@ class SagaDriver:
         return not self._tasks <= awaiting_rows or any(
             task not in self._host.executor.backoffs
             and task not in awaiting_rows
+            and task not in self._host.row_waits.committing
             and call.started.name != LOCK_STEP
             and (step not in self.admissions or self.admissions[step].queue is None)
             and self._host.child_waits.get_awaited(self.run, step) is None

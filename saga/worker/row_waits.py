@@ -34,10 +34,12 @@ class RowWaits:
 
     Attributes:
         tasks: The calls and fences in a long wait. They need no capacity, and delay no shutdown.
+        committing: The calls in a slow commit, which need no capacity either; see `CommitWatch`.
     """
 
     def __init__(self, host: SagaEngine) -> None:
         self.tasks: set[asyncio.Future[None] | None] = set()
+        self.committing: set[asyncio.Future[None] | None] = set()
         self._visibility = host.engine.visibility
 
     async def wait(self, driver: SagaDriver, transaction: TransactionId) -> None:
@@ -61,9 +63,13 @@ class RowWaits:
         """Wait for the rows of a step or compensation, and record the wait if it lasts."""
         step = action.started.step
         description = ""
+        task = asyncio.current_task()
+        assert task is not None
 
         def note() -> None:
             nonlocal description
+            if task.cancelling():  # the operation may have ended
+                return
             description = self._visibility.describe(transaction)
             driver.post(RowsAwaited(step, action.operation, description))
 

@@ -11,7 +11,7 @@ from math import log2
 import msgspec
 
 from syncpoint.coordinator.time_format import format_clock, format_span
-from syncpoint.saga.core.model import LOCK_STEP
+from syncpoint.saga.core.model import LOCK_STEP, is_commit_wait
 from syncpoint.saga.core.timeline import (
     EventLine,
     Said,
@@ -146,7 +146,10 @@ def _iter_rows(timeline: Timeline) -> Iterator[Row]:
             label = f"compensate {names[step.step]}"
             yield Row("undo", label, work.began_ms, work.ended_ms, work, step.step, step)
     for index, wait in enumerate(timeline.waits):
-        label = f"{_WAIT_LABELS[wait.kind][wait.ended_ms is not None]} {wait.name}".strip()
+        verbs = _WAIT_LABELS[wait.kind]
+        if wait.kind == WaitKind.LIMIT and is_commit_wait(wait.name):
+            verbs = "waits for", "waited for"
+        label = f"{verbs[wait.ended_ms is not None]} {wait.name}".strip()
         kind = "takeover" if wait.kind == WaitKind.TAKEOVER else "wait"
         yield Row(kind, label, wait.began_ms, wait.ended_ms, wait, str(index))
 

@@ -241,7 +241,7 @@ class StepThread:
 
     def _begin_wait(self) -> None:
         self._waits += 1
-        self._free_slot()
+        self.free_slot()
 
     async def _end_wait(self) -> None:
         self._waits -= 1
@@ -255,13 +255,14 @@ class StepThread:
     def _needs_slot(self) -> bool:
         return not (self in self._pool.holders or self._waits or self._has_ended)
 
-    def _free_slot(self) -> None:
+    def free_slot(self) -> None:
+        """Let another step have a thread, although this one may not have ended."""
         if self in self._pool.holders:
             self._pool.release_slot(self)
 
     def _on_exit(self) -> None:
         self._has_ended = True
-        self._free_slot()
+        self.free_slot()
         if self.on_exit is not None:
             self.on_exit()
 

@@ -25,6 +25,8 @@ from itertools import dropwhile, filterfalse, islice
 from math import inf, log2
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import SagaRun
@@ -186,12 +188,15 @@ class WorkQueue:
         """Queue a saga that a transaction has enqueued. A delegated decision stores no due time."""
 
         async def set_due_time() -> None:
+            stored = start
             with suppress(LogUnavailable):  # a scan passes it on
                 found = await self._host.journal.find_saga(start.saga)
+                if found is not None and found.start.run == start.run:
+                    stored = replace(start, body=found.start.body)  # it may name the commit
                 due_ms = self._advance_if_due(SagaRun(start), start.due_ms)
                 if found is not None and not (found.entries or 0 < found.due_ms <= due_ms):
                     await self._host.journal.set_due_time(start.run, 0, due_ms)
-            self.on_enqueued(start)
+            self.on_enqueued(stored)
 
         self._engine.run_until_closed(set_due_time())
 

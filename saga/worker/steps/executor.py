@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -37,7 +37,7 @@ from syncpoint.coordinator.barrier import (
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.log.journal import step_claim
-from syncpoint.coordinator.model import RunId, TransactionId
+from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.runtime.log_setup import format_user_locations, retry_level
 from syncpoint.coordinator.runtime.outages import mark_participant_outage, used_participants
 from syncpoint.coordinator.runtime.retry import exponential_delay, is_resource_exhaustion
@@ -77,6 +77,7 @@ from ..concurrency.admission import Admission
 from ..concurrency.limits import StepLimiter, derive_key
 from ..concurrency.thread_pool import StepThread
 from ..ownership import BLOCKING_FIX, MAX_STALLED_CALLS, list_claimants
+from .commit_watch import CommitWatch, RowWait
 from .failure_rules import FailedAttempt, classify_failure, has_attempt_limit
 from .held_entry import HeldEntry
 from .older_readers import OldReaderGuardWriter
@@ -97,9 +98,6 @@ DEADLINE_MARGIN = 2.0
 """Seconds by which a step's transaction outlasts the step, whose own timeout must expire first."""
 MAX_SHORTAGE_RETRIES = 10
 """After this many failures, which take minutes, a resource shortage is an ordinary failure."""
-
-RowWait = Callable[[TransactionId], Awaitable[None]]
-"""Returns once the rows of a committed attempt are visible."""
 
 
 class StepUnavailable(Exception):
@@ -165,24 +163,29 @@ class StepExecutor:
             raise StepUnavailable(str(error)) from error
         backoff = self._get_backoff(run, call, step)
         needs_thread = not _get_function(call, step)._is_async
+        watch = None
         try:
-            await admission.acquire(backoff, limit, key, needs_thread=needs_thread)
-            if not step.name.startswith((CHILD_STEP_PREFIX, LOCK_STEP)):
-                self.running.add(admission)
-            context = self._create_attempt_context(run, admission, step)
-            context.guard_writer = guard_writer
-            context.held_entry = held_entry
-            completion = await self._attempt(run, admission, step, context, refusal)
+            try:
+                await admission.acquire(backoff, limit, key, needs_thread=needs_thread)
+                if not step.name.startswith((CHILD_STEP_PREFIX, LOCK_STEP)):
+                    self.running.add(admission)
+                context = self._create_attempt_context(run, admission, step)
+                context.guard_writer = guard_writer
+                context.held_entry = held_entry
+                if call.attempt is not None:
+                    watch = CommitWatch(self._host, context, wait_for_rows)
+                completion = await self._attempt(run, admission, step, context, refusal)
+            finally:
+                self.running.discard(admission)
+                admission.release()
+            # After the release and outside the timeout. A failed attempt waits in its fence.
+            match completion:
+                case CallCompleted(outcome=StepResult()) if watch and await watch.wait():
+                    return replace(completion, clock_ms=self.clock.now_ms())
+            return completion
         finally:
-            self.running.discard(admission)
-            admission.release()
-        # After the release and outside the timeout. A failed attempt waits in its fence instead.
-        unfinished = context.timeout.find_unfinished_commit()
-        match completion:
-            case CallCompleted(outcome=StepResult()) if unfinished is not None:
-                await wait_for_rows(unfinished.id_in_logs)
-                return replace(completion, clock_ms=self.clock.now_ms())
-        return completion
+            if watch is not None:
+                watch.close()
 
     def _get_backoff(
         self, run: RunId, call: CallStep, step: StepFunction[..., Any, Any]

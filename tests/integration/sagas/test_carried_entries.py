@@ -21,10 +21,12 @@ from syncpoint.coordinator.stores.postgresql.sql import StoreSQL
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core import interventions
 from syncpoint.saga.core.model import OperationKind, StepStarted
+from syncpoint.saga.journal.codec import decode_start
 from syncpoint.saga.journal.store import intervene, read_entries
 from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.saga.worker.steps import held_entry, step_context
 from syncpoint.saga.worker.steps.transactional import TransactionalOperation
+from syncpoint.testing import Memory
 from tests.support.marks import long
 from tests.support.round_trips import RoundTripCounter, count_calls
 from tests.support.servers.postgres import query
@@ -348,3 +350,37 @@ async def test_previous_owner_cannot_commit_after_a_purge(database, second_datab
                     await (await ledger.connection()).execute(DEPOSIT)
                 transaction._carry(CarriedEntry(run, 1, b"b"))
     assert shop.effects == []
+
+
+async def test_step_whose_commit_carried_its_entry_records_its_wait_for_rows(database):
+    may_commit = asyncio.Event()
+
+    class HeldMemory(Memory):
+        async def commit(self, branch):
+            await may_commit.wait()
+            return await super().commit(branch)
+
+    async def is_waiting():
+        return "to commit in stock" in str(await handle.doing())
+
+    stock = HeldMemory("stock")
+    shop = ThreeStepService(database, others=[stock])
+    shop.during[2] = lambda: stock.put("row", "new")
+    async with shop.coordinator:
+        handle = await shop.order.start()
+        await until(is_waiting)
+        assert shop.effects == [1, 2]
+        may_commit.set()
+        await handle.result()
+    assert shop.calls == Counter([1, 2, 3])
+
+
+async def test_start_does_not_name_a_commit_that_prepares_nothing(database):
+    shop = ThreeStepService(database)
+    async with shop.coordinator:
+        async with shop.coordinator.transaction():
+            await (await shop.accounts.connection()).execute(NOTE, (0,))
+            handle = await shop.order.enqueue()
+        await handle.result()
+        start = (await shop.coordinator.engine().log.find_saga(handle.id)).start
+    assert decode_start(start.body, run=start.run).after is None

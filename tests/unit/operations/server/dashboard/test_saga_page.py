@@ -13,6 +13,7 @@ from syncpoint._operations.lra.manager import parse_run_id
 from syncpoint._operations.server.access.tokens import Role
 from syncpoint._operations.server.dashboard.saga_chart import MAX_ROWS, TimeAxis
 from syncpoint.coordinator.cli import main
+from syncpoint.coordinator.engine.visibility import describe_commit
 from syncpoint.coordinator.runtime.scheduling import now_ms
 from syncpoint.coordinator.time_format import DAY_MS, format_moment, format_span
 from syncpoint.saga.core.model import (
@@ -193,6 +194,27 @@ async def test_next_retry_follows_takeover_and_operator(viewer, event, expected_
     assert saga["line"]["steps"][0]["next_retry_ms"] == began + expected_ms
     assert saga["summary"]["next"].startswith("No process is running it")
     assert ("By ann: it is fixed" in text(await viewer.page("s"))) is isinstance(event, SagaResumed)
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+def test_wait_for_commit_is_on_page_and_in_show(tmp_path, capsys, failures):
+    commit = describe_commit("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11", ["ledger"])
+
+    async def fetch():
+        async with Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop") as coordinator:
+            viewer, owner = Viewer(tmp_path, coordinator), OwnerChanged(coordinator.engine().member)
+            events = [owner, CHARGE, *[failed()] * failures, LimitAwaited(CHARGE.step, commit)]
+            await write_journal(viewer.log, "s", now_ms() - 1_000, [(0, events)])
+            return text(await viewer.page("s"))
+
+    outputs = [asyncio.run(fetch())]
+    config = tmp_path / "syncpoint.toml"
+    config.write_text('cluster = "shop"\nlog = "sqlite:///log.db"\n')
+    assert main(["sagas", "show", "s", "--config", str(config)]) == 0
+    outputs.append(" ".join(capsys.readouterr().out.split()))
+    for output in outputs:
+        assert f"Step charge waits for {commit}." in output
+        assert "limit transaction" not in output
 
 
 @pytest.mark.parametrize("failures", [0, 1])

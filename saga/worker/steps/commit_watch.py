@@ -1,0 +1,87 @@
+"""Free the worker's resources while a transactional step only waits for its second phase.
+
+The step stays in its transaction block until its timeout, so that its hooks see its rows as those
+of any other transaction do. It keeps the permit of its own `limit` for as long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextvars import Context
+from typing import TYPE_CHECKING, Any
+
+from syncpoint.coordinator.model import TransactionId
+from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from .step_context import StepContext
+
+if TYPE_CHECKING:
+    from ..engine import SagaEngine
+
+CHECK_INTERVAL = 1.0
+"""A second phase that two consecutive checks find in progress is slow."""
+
+RowWait = Callable[[TransactionId], Coroutine[Any, Any, None]]
+"""Returns once the rows of a committed attempt are visible, and records a long wait."""
+
+
+class CommitWatch:
+    """Watches one attempt. Create it in the task of the call, and close it when the call ends."""
+
+    def __init__(self, host: SagaEngine, context: StepContext, wait_for_rows: RowWait) -> None:
+        self._host = host
+        self._context = context
+        self._wait_for_rows = wait_for_rows
+        self._loop = host.engine.loop
+        self._timer = get_deadline_timer(self._loop)
+        self._call = asyncio.current_task()
+        self._was_committing = False
+        self._waiting: asyncio.Task[None] | None = None
+        self._schedule_check()
+
+    async def wait(self) -> bool:
+        """Wait for the rows of a successful attempt. Return False if there was no need to."""
+        self._timer.clear(self)
+        if self._waiting is None:
+            if (transaction := self._context.timeout.find_unfinished_commit()) is None:
+                return False
+            await self._wait_for_rows(transaction.id_in_logs)
+        else:
+            self._host.row_waits.tasks.add(self._call)
+            self._update_idle()
+            await self._waiting
+        return True
+
+    def close(self) -> None:
+        """Stop watching and waiting."""
+        self._timer.clear(self)
+        if self._waiting is not None:
+            self._waiting.cancel()
+            self._host.row_waits.committing.discard(self._call)
+            self._host.row_waits.tasks.discard(self._call)
+
+    def _schedule_check(self) -> None:
+        self._timer.set(self, self._loop.time() + CHECK_INTERVAL, self._check)
+
+    def _check(self) -> None:
+        transaction = self._context.timeout.find_unfinished_commit()
+        if transaction is not None and self._was_committing:
+            self._begin_wait(transaction)
+        else:
+            self._was_committing = transaction is not None
+            self._schedule_check()
+
+    def _begin_wait(self, transaction: GlobalTransaction) -> None:
+        waiting = self._wait_for_rows(transaction.id_in_logs)
+        self._waiting = self._loop.create_task(waiting, context=Context())
+        transaction._release_slot()
+        if self._context.worker is not None:
+            self._context.worker.free_slot()
+        self._host.row_waits.committing.add(self._call)
+        self._update_idle()
+
+    def _update_idle(self) -> None:
+        if (driver := self._host.drivers.get(self._context.run)) is not None:
+            driver.update_idle()
