@@ -73,6 +73,7 @@ MAIN = (
     "integration/postgres/transaction/test_snapshot_totals.py",
     "integration/postgres/twophase/test_postgres_votes.py",
     "integration/tasks/test_table.py::test_sample",
+    "integration/visibility/test_successors.py::test_successors_see_their_rows*stuck",
     # Kafka
     "integration/kafka/test_consumer.py",
     "integration/kafka/test_modes.py",
