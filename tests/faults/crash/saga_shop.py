@@ -2,7 +2,7 @@
 
 It has a step of every mode. Each execution inserts a row with its idempotency key. The saga
 compensates if the payment is declined. In the torture, some orders also have three child sagas,
-each with the steps of an order.
+each with the steps of an order, and others have a receipt.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import random
 import signal
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -39,6 +39,12 @@ EFFECTS = "CREATE TABLE effect (saga text, what text, key text)"
 NOTE = "INSERT INTO effect VALUES (%s, %s, %s)"
 CONTESTED = "CREATE TABLE contested (transaction text)"
 """Has a row for each committed transaction at whose commit an abort was aimed."""
+HANDOFFS = "CREATE TABLE handoff (saga text, what text)"
+"""Has a row for each committed step that started a saga or sent an event."""
+FIND_ROW = """
+SELECT 1 FROM effect WHERE saga = %(saga)s AND what = %(step)s
+UNION ALL SELECT 1 FROM handoff WHERE saga = %(saga)s AND what = %(step)s
+"""
 
 ONCE = {"pack", "unpack", "invoice", "credit", "pay"}
 """The steps that run at most once. All others may repeat, always with the same key."""
@@ -46,6 +52,10 @@ COMPLETED = {"reserve", "pack", "invoice", "pay", "ship"}
 COMPENSATED = {"reserve", "release", "pack", "unpack", "invoice", "credit"}
 
 CHILDREN = ("awaited", "attached", "detached")
+RECEIPT_PREFIX = "receipt-"
+
+PREDECESSORS = {"pay": "invoice", "ship": "pay", "credit": "invoice", "release": "credit"}
+"""The transactional step or compensation that each of these follows."""
 
 
 class Declined(Exception):
@@ -166,6 +176,11 @@ class ShopWithChildren(Shop):
     If its payment is declined, the attached child is compensated and the detached one completes.
     """
 
+    async def _insert_handoff(self, saga: str, step: str) -> None:
+        for participant in (self.accounts, self.ledger):
+            connection = await participant.connection()
+            await connection.execute("INSERT INTO handoff VALUES (%s, %s)", (saga, step))
+
     def _define(self) -> None:
         super()._define()
         sagas = self.sagas
@@ -187,6 +202,7 @@ class ShopWithChildren(Shop):
 
         @sagas.step(transactional=True)
         async def start_attached(saga: str, child: str) -> None:
+            await self._insert_handoff(child, "start_attached")
             await part.with_id(child).start(child, saga)
 
         @start_attached.compensation
@@ -239,6 +255,82 @@ class ContestedShop(ShopWithChildren):
                 connection = await participant.connection()
                 await connection.execute("INSERT INTO contested VALUES (%s)", (transaction,))
             await pace(self.aborter.aim(transaction))
+
+
+class ReadingShop(ContestedShop):
+    """Makes each successor of a commit report the databases in which it sees that commit's rows.
+
+    Adds an order that enqueues a receipt in one transaction, and sends it an event in another.
+    """
+
+    def __init__(self, plan: Plan, wire: ControlChannel) -> None:
+        super().__init__(plan, wire)
+        self._wire = wire
+        self._readers: dict[str, psycopg.AsyncConnection] = {}
+
+    @asynccontextmanager
+    async def open_readers(self) -> AsyncIterator[None]:
+        """Connect in advance, because a late commit could finish while a successor connects."""
+        async with AsyncExitStack() as stack:
+            for name, url in self._urls.items():
+                connection = await psycopg.AsyncConnection.connect(url, autocommit=True)
+                self._readers[name] = await stack.enter_async_context(connection)
+            yield
+
+    async def _read_rows(self, saga: str, step: str, predecessor: str) -> None:
+        databases = []
+        for name, connection in self._readers.items():
+            cursor = await connection.execute(FIND_ROW, {"saga": saga, "step": predecessor})
+            if cursor.rowcount:
+                databases.append(name)
+        self._wire.send_line("read", saga, step, predecessor, *databases)
+
+    async def _read_predecessor(self, saga: str, step: str) -> None:
+        if step in PREDECESSORS:
+            await self._read_rows(saga, step, PREDECESSORS[step])
+        elif step == "reserve" and saga.endswith(".attached"):
+            await self._read_rows(saga, step, "start_attached")
+
+    async def _plainly(self, saga: str, step: str) -> None:
+        await self._read_predecessor(saga, step)
+        await super()._plainly(saga, step)
+
+    async def _in_both(self, saga: str, step: str) -> None:
+        await self._read_predecessor(saga, step)
+        await super()._in_both(saga, step)
+
+    def _define(self) -> None:
+        super()._define()
+        sagas = self.sagas
+
+        @sagas.step(harmless=True)
+        async def read_rows(order: str, predecessor: str) -> None:
+            await self._read_rows(order, "receipt", predecessor)
+
+        @sagas.saga
+        async def receipt(order: str) -> None:
+            await read_rows(order, "enqueue_receipt")
+            await sagas.event("confirmed")
+            await read_rows(order, "confirm_receipt")
+
+        @sagas.step(transactional=True, harmless=True)
+        async def enqueue_receipt(saga: str) -> None:
+            await self._insert_handoff(saga, "enqueue_receipt")
+            await receipt.detached().with_id(RECEIPT_PREFIX + saga).enqueue(saga)
+
+        @sagas.step(transactional=True, harmless=True)
+        async def confirm_receipt(saga: str) -> None:
+            await self._insert_handoff(saga, "confirm_receipt")
+            await sagas.send(RECEIPT_PREFIX + saga, "confirmed")
+
+        @sagas.saga
+        async def order_with_receipt(saga: str, declined: bool) -> None:
+            await enqueue_receipt(saga)
+            await self._prepare(saga)
+            await confirm_receipt(saga)
+            await self._finish(saga, declined)
+
+        self.order_with_receipt: Any = order_with_receipt
 
 
 class BoundaryCounter:
@@ -296,7 +388,7 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
     Placing them again after a crash attaches to the existing sagas. Until the test sends a line,
     the process also recovers other sagas, at the default interval.
     """
-    shop = ContestedShop(plan, wire)
+    shop = ReadingShop(plan, wire)
     orders = iter(plan.many)
 
     async def wait_for_state(handle: Handle[Any]) -> SagaState:
@@ -309,12 +401,16 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
     async def customer() -> None:
         for name in orders:
             saga = shop.parent_order if list_children(name) else shop.order
+            if has_receipt(name):
+                saga = shop.order_with_receipt
             state = await wait_for_state(await saga.with_id(name).start(name, is_declined(name)))
             for child in list_children(name):
                 wire.send_line("told", child, await wait_for_state(shop.sagas.handle(child)))
+            if has_receipt(name):
+                await shop.sagas.handle(RECEIPT_PREFIX + name).result()
             wire.send_line("told", name, state)  # last, because the order is then not placed again
 
-    async with shop.coordinator:
+    async with shop.open_readers(), shop.coordinator:
         wire.send_line("open", shop.coordinator.engine().member)
         async with asyncio.TaskGroup() as customers:
             for _ in range(plan.occurrence):
@@ -337,6 +433,11 @@ def list_children(order: str) -> list[str]:
     """Return the saga ids of an order's children. Every fifth order has some."""
     has_children = int(order.rpartition("-")[2]) % 5 == 0
     return [f"{order}.{child}" for child in CHILDREN if has_children]
+
+
+def has_receipt(order: str) -> bool:
+    """Return whether an order has a receipt. Every fifth does, and none of those has children."""
+    return int(order.rpartition("-")[2]) % 5 == 1
 
 
 class Effects(msgspec.Struct, frozen=True):

@@ -144,6 +144,9 @@ async def test_saga_torture_completes_all_sagas(crash_harness: CrashHarness) -> 
     assert check(orders) == []
     assert sorted(order.name for order in orders) == sorted(load.list_sagas())
     assert kills
+    predecessors = {read.predecessor for order in orders for read in order.reads}
+    handoffs = {"start_attached", "enqueue_receipt", "confirm_receipt"}
+    assert predecessors == {"invoice", "pay", "credit", *handoffs}
 
 
 @pytest.mark.long

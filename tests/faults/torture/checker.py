@@ -26,12 +26,13 @@ from tests.faults.torture.model import (
     Invoked,
     Marker,
     OutcomeLine,
+    ReadLine,
     Recorded,
     SnapshotLine,
     StatusLine,
     WaitLine,
 )
-from tests.faults.torture.topic import check_records
+from tests.faults.torture.topic import check_reads, check_records
 
 INVARIANTS = {
     "I1": "agreement: of an operation all rows are there or none",
@@ -46,6 +47,7 @@ INVARIANTS = {
     "I11": "a status never goes backwards, but to forgotten",
     "once": "nothing is applied twice, and nothing that nobody asked for",
     "I12": "whole snapshots: every total that a snapshot shows is exact",
+    "I13": "visibility: work that starts because of a commit sees all of its rows",
     "money": "every balance is what its marker rows add up to, and the total never changes",
     "evidence": "a run with readers proves nothing unless a snapshot succeeded before the calm",
     "keys": "an idempotency key commits once, and repeats are told of that one",
@@ -80,7 +82,7 @@ def check(evidence: Evidence) -> list[Violation]:
     checks = (
         run.histories, run.rows, run.reported_outcomes, run.keys, run.statuses, run.records,
         run.decisions, run.deadlocks, run.snapshots,
-        run.left_behind, run.money, run.topic, run.processes, run.end,
+        run.left_behind, run.money, run.topic, run.reads, run.processes, run.end,
     )  # fmt: skip
     return [violation for item in checks for violation in item()]
 
@@ -89,6 +91,12 @@ def find_snapshots(evidence: Evidence) -> list[SnapshotLine]:
     """Return the attempts of all readers, including those that failed."""
     lines = (line for history in evidence.histories for line in history.lines)
     return [line for line in lines if isinstance(line, SnapshotLine)]
+
+
+def find_reads(evidence: Evidence) -> list[ReadLine]:
+    """Return the reads of all consumers."""
+    lines = (line for history in evidence.histories for line in history.lines)
+    return [line for line in lines if isinstance(line, ReadLine)]
 
 
 class Cycle(msgspec.Struct, frozen=True):
@@ -412,6 +420,11 @@ class _Run:
 
     def topic(self) -> Iterator[Violation]:
         for name, detail in check_records(self.found, self.invoked, self.markers):
+            yield Violation(name, detail)
+
+    def reads(self) -> Iterator[Violation]:
+        reads = find_reads(self.evidence)
+        for name, detail in check_reads(reads, self.found.sent, self.markers):
             yield Violation(name, detail)
 
     def processes(self) -> Iterator[Violation]:

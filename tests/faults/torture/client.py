@@ -290,10 +290,10 @@ class Service:
     async def _run_consumer(self) -> None:
         if self.topic is None or not self.plan.consumes or self.stop.is_set():
             return
-        database = self.participants[DATABASES[0]]
-        assert isinstance(database, PostgreSQL)
         try:
-            await consume_in_batches(self.plan, self.coordinator, self.topic.events, database)
+            await consume_in_batches(
+                self.plan, self.coordinator, self.topic.events, self.participants, self.history
+            )
         finally:
             self.stop.set()
 

@@ -22,6 +22,7 @@ from tests.faults.torture.model import (
     Line,
     Marker,
     OutcomeLine,
+    ReadLine,
     Recorded,
     RecordedBranch,
     Sent,
@@ -115,6 +116,11 @@ def with_consumed(evidence: Evidence, *offsets: int, group_offset: int = 3) -> E
     """Add a consumer's rows and its offset. The sample's records have the offsets 0 and 2."""
     rows = tuple(Consumed(0, offset, 900) for offset in offsets)
     return with_final_state(evidence, consumed=rows, group_offsets={0: group_offset})
+
+
+def with_read(evidence: Evidence, op: str, **fields: Any) -> Evidence:
+    history = History("consumer", (ReadLine(n=0, at=1.0, mono=1.0, op=op, **fields),))
+    return change(evidence, histories=(*evidence.histories, history))
 
 
 def without(op: str, *numbers: int) -> Callable[[Marker], Iterator[Marker]]:
@@ -425,6 +431,16 @@ def a_record_is_consumed_twice(evidence: Evidence) -> Evidence:
 @damage("order")
 def records_are_consumed_out_of_order(evidence: Evidence) -> Evidence:
     return with_consumed(evidence, 2, 0)
+
+
+@damage("I13")
+def a_record_overtakes_its_rows(evidence: Evidence) -> Evidence:
+    return with_read(evidence, "wide", rows=(1, 0))
+
+
+@damage("I13")
+def a_record_overtakes_the_row_of_the_previous_record(evidence: Evidence) -> Evidence:
+    return with_read(evidence, "silent", rows=(1, 1), last_consumed=-1)
 
 
 @damage("I6")

@@ -33,6 +33,8 @@ CREATE TABLE marker (place bigserial PRIMARY KEY, op text NOT NULL, change int N
 CREATE TABLE refused (note text UNIQUE DEFERRABLE INITIALLY DEFERRED);
 CREATE TABLE planted (note text);
 CREATE TABLE consumed (place bigserial, partition int NOT NULL, "offset" bigint NOT NULL);
+CREATE INDEX ON marker (op);
+CREATE INDEX ON consumed (partition, "offset");
 """
 # Published rows are deleted, so a trigger keeps the evidence that a branch committed.
 OUTBOX_AUDIT = """
@@ -56,7 +58,7 @@ MYSQL_TABLES = (
     "CREATE TABLE account (id int PRIMARY KEY, balance bigint NOT NULL CHECK (balance >= 0))",
     "CREATE TABLE marker (place bigint AUTO_INCREMENT PRIMARY KEY, op text NOT NULL, "
     "`change` int NOT NULL, account int NOT NULL, amount int NOT NULL, transaction text, "
-    "`key` text)",
+    "`key` text, INDEX (op(32)))",
     "CREATE TABLE refused (note varchar(16) UNIQUE)",
     "CREATE TABLE planted (note text)",
 )

@@ -91,7 +91,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def consumes(self) -> bool:
         """Whether the clients also consume the topic, in batches, which 0.6.0 lacks."""
-        return self.kafka and not self.outbox and not self.release
+        return self.kafka and not self.outbox and self.release != "0.6.0"
 
     @property
     def processes(self) -> int:
@@ -218,6 +218,19 @@ class SnapshotLine(msgspec.Struct, frozen=True, tag="snapshot", kw_only=True):
     is_surprise: bool = False
 
 
+class ReadLine(msgspec.Struct, frozen=True, tag="read", kw_only=True):
+    """The rows that a consumer saw when it received the record of `op`, even if it then aborted."""
+
+    n: int
+    at: float
+    mono: float
+    op: str
+    rows: tuple[int, ...]
+    """The number of the operation's marker rows in each of `DATABASES`."""
+    last_consumed: int | None = None
+    """The partition's highest offset with a row, or -1. None if the consumer inserts no rows."""
+
+
 class Ended(msgspec.Struct, frozen=True, tag="end", kw_only=True):
     """The process closed its coordinator and wrote this as the last line."""
 
@@ -226,7 +239,7 @@ class Ended(msgspec.Struct, frozen=True, tag="end", kw_only=True):
     mono: float
 
 
-Line = Invoked | OutcomeLine | WaitLine | StatusLine | SnapshotLine | Ended
+Line = Invoked | OutcomeLine | WaitLine | StatusLine | SnapshotLine | ReadLine | Ended
 
 
 class History(msgspec.Struct, frozen=True):

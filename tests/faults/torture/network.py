@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+from collections.abc import Callable
 from enum import Enum
 from urllib.parse import urlsplit, urlunsplit
 
@@ -36,6 +37,8 @@ class Network:
         self.loses_answers = False
         self.refuses_connections = False
         self.connect_delay = 0.0
+        self.choose_delay: Callable[[bytes], float | None] | None = None
+        """Returns the seconds for which to hold a request, or None to reset its connection."""
         self._listener: asyncio.Server | None = None
 
     async def open(self) -> None:
@@ -87,6 +90,7 @@ class Link:
         """Whether data was dropped, in which case neither end learns that the other has closed."""
         self._is_awaited = False
         self._early: list[bytes] = []
+        self._held: list[bytes] = []
         self._drops_answer = False
         self._opening: asyncio.Task[None] | None = None
 
@@ -138,10 +142,23 @@ class Link:
                 rule.fired.set()
                 self._obey(rule, data)
                 return
-        self._to_server(data)
+        delay = self.network.choose_delay(data) if self.network.choose_delay else 0.0
+        if delay is None:
+            self.cut()
+        elif delay and not self._held:
+            self._held.append(data)
+            asyncio.get_running_loop().call_later(delay, self._release_held)
+        else:
+            self._to_server(data)
+
+    def _release_held(self) -> None:
+        held, self._held = self._held, []
+        self._to_server(b"".join(held))
 
     def _to_server(self, data: bytes) -> None:
-        if self.server.is_open:
+        if self._held:
+            self._held.append(data)
+        elif self.server.is_open:
             self.server.write(data)
         else:
             self._early.append(data)

@@ -9,6 +9,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 
 import msgspec
@@ -19,6 +20,7 @@ from tests.faults.torture.checker import (
     MAX_SCAN_GAP_SECONDS,
     Violation,
     check,
+    find_reads,
     find_snapshots,
     find_timed_out_cycles,
 )
@@ -39,6 +41,8 @@ from tests.faults.torture.model import (
     StatusLine,
 )
 from tests.faults.torture.nemesis import Nemesis, applicable_faults
+from tests.faults.torture.outbox_consumer import consume_outbox
+from tests.faults.torture.second_phases import SecondPhaseFaults
 from tests.support.servers.kafka import read_visible
 from tests.support.waiting import PATIENCE
 
@@ -53,6 +57,9 @@ RECOVERY_TIMEOUT = 30
 PREPARE_WAIT_TIMEOUT = 4.0
 SLOW_PREPARE_WAIT_TIMEOUT = 20.0
 """The further wait if nothing is prepared yet. Both together are below `MAX_SCAN_GAP_SECONDS`."""
+SECOND_PHASE_SHARE = 0.03
+SECOND_PHASE_SECONDS = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0, 4.0, 4.0, 8.0)
+"""The longest exceeds the time for which Kafka's commit waits for the databases."""
 
 Reporter = Callable[[str], None]
 
@@ -73,7 +80,11 @@ async def torture(
     """
     stop = stop or asyncio.Event()
     wanted = Counter(min_outcomes, totals=MIN_TOTALS if options.reader else 0)
-    async with TortureEnvironment(options, directory) as stage:
+    second_phases = SecondPhaseFaults(options.seed, SECOND_PHASE_SHARE, SECOND_PHASE_SECONDS)
+    async with (
+        TortureEnvironment(options, directory) as stage,
+        consume_outbox(stage) if options.outbox else nullcontext(),
+    ):
         observer = Observer(stage)
         await observer.start()
         try:
@@ -83,9 +94,12 @@ async def torture(
             try:
                 await _wait_for_commits(stage, tail, each=1)
                 batches_before = await _count_batches(stage)
-                await nemesis.run(options.seconds, stop, lambda: Counter(tail.look()) >= wanted)
+                with second_phases.injected(stage.networks if options.kafka else ()):
+                    await nemesis.run(options.seconds, stop, lambda: Counter(tail.look()) >= wanted)
             finally:
                 progress.cancel()
+            if options.kafka:
+                report_line(second_phases.describe())
             is_group_starved = False
             if options.consumes and options.seconds >= BATCH_PROGRESS_SECONDS and not stop.is_set():
                 batches = await _count_batches(stage) - batches_before
@@ -273,6 +287,7 @@ class TortureReport(msgspec.Struct, frozen=True):
     sent: int
     consumed: int
     batches: int
+    reads: int
     longest_gap: float
     close_seconds: float
     hidden_branches: int
@@ -303,7 +318,8 @@ class TortureReport(msgspec.Struct, frozen=True):
             f"{self.records} decisions and {self.statuses} statuses seen; longest pause between "
             f"two looks at the log {self.longest_gap:.1f} s{long}; the slowest client process "
             f"took {self.close_seconds:.1f} s to end; {self.sent} records in a topic, "
-            f"{self.consumed} consumed, with {self.batches} batches of several"
+            f"{self.consumed} consumed, with {self.batches} batches of several; "
+            f"consumers read the rows of {self.reads}"
         ) + (mysql if self.markers_at_end or self.hidden_branches else "")
 
 
@@ -328,6 +344,7 @@ def check_run(directory: Path) -> TortureReport:
         sent=len(evidence.found.sent),
         consumed=len(evidence.found.consumed),
         batches=sum(count > 1 for count in rows_by_writer.values()),
+        reads=len({line.op for line in find_reads(evidence)}),
         longest_gap=evidence.found.longest_gap,
         close_seconds=evidence.found.close_seconds,
         hidden_branches=evidence.found.hidden_branches,

@@ -22,6 +22,14 @@ class Kill(msgspec.Struct, frozen=True):
     at_ms: float
 
 
+class Read(msgspec.Struct, frozen=True):
+    """The databases in which one execution of a step saw the rows of the commit before it."""
+
+    step: str
+    predecessor: str
+    databases: tuple[str, ...]
+
+
 class Order(msgspec.Struct, frozen=True):
     """One saga at the end of a run.
 
@@ -37,6 +45,7 @@ class Order(msgspec.Struct, frozen=True):
     effects: Effects
     takeovers_ms: tuple[float, ...] = ()
     took_ms: float = 0.0
+    reads: tuple[Read, ...] = ()
 
 
 class AimedAbort(msgspec.Struct, frozen=True):
@@ -76,6 +85,12 @@ def check(orders: Iterable[Order]) -> list[str]:
             )
         errors = order.effects.wrong(completed=not order.is_declined)
         violations += [f"{order.name}: {error}" for error in errors]
+        violations += [
+            f"I13: {order.name}: {read.step} missed the row of {read.predecessor} in {database}"
+            for read in order.reads
+            for database in PARTICIPANTS
+            if database not in read.databases
+        ]
     return violations
 
 

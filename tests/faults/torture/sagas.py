@@ -6,7 +6,8 @@ Several processes place orders on two PostgreSQL servers and one log. Each order
 plain, barrier and transactional steps, and every third is declined and compensated. Every fifth
 also has an awaited, an attached and a detached child. Processes are regularly killed with SIGKILL
 and replaced. Some transactional steps get an `abort()` aimed at their commit, and the flushes of a
-PostgreSQL log are slow for half of the time.
+PostgreSQL log are slow for half of the time. Some second phases are slow or fail, and the successor
+of each commit must still see its rows (I13).
 
 The exit code is 1 unless every saga ends in the expected state, as reported to its callers, with
 the effects that `tests.faults.crash.saga_shop` checks, and the data agrees with every `abort()`.
@@ -24,8 +25,8 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import msgspec
@@ -34,12 +35,15 @@ from syncpoint._operations.cli.loader import open_journals
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.journal.codec import DELIVERY_FUNCTION
 from tests.faults.crash.fork_server import ForkedProcess, ForkServer
 from tests.faults.crash.harness import CrashHarness, two_servers
 from tests.faults.crash.process import Plan
 from tests.faults.crash.saga_shop import (
     CONTESTED,
     EFFECTS,
+    HANDOFFS,
+    RECEIPT_PREFIX,
     Effects,
     Shop,
     is_declined,
@@ -49,11 +53,13 @@ from tests.faults.crash.saga_shop import (
 from tests.faults.timing import pace
 from tests.faults.torture.commit_races import describe_aimed_aborts, slow_flushes
 from tests.faults.torture.fleet import start_log
+from tests.faults.torture.network import Network
 from tests.faults.torture.saga_evidence import (
     MAX_TAKEOVER_SECONDS,
     AimedAbort,
     Kill,
     Order,
+    Read,
     check,
     check_aborts,
     check_takeovers,
@@ -62,11 +68,14 @@ from tests.faults.torture.saga_evidence import (
     list_takeover_seconds,
     measure_takeovers,
 )
+from tests.faults.torture.second_phases import SecondPhaseFaults
 from tests.faults.torture.takeover import percentile
 from tests.support.servers.postgres import query
 
 PAGE = 500
 FLUSH_PHASE_SECONDS = 3.0
+SECOND_PHASE_SHARE = 0.1
+SECOND_PHASE_SECONDS = (0.2, 0.5, 1.0)
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -95,12 +104,16 @@ class Load(msgspec.Struct, frozen=True):
 class WorkerPool:
     """The worker processes and the outcomes that they reported."""
 
-    def __init__(self, harness: CrashHarness, log: str, load: Load) -> None:
+    def __init__(
+        self, harness: CrashHarness, urls: Mapping[str, str], log: str, load: Load
+    ) -> None:
         self.reported: dict[str, list[SagaState]] = {}
         self.kills: list[Kill] = []
         self.abort_statuses: dict[str, str] = {}
         """The status that `abort()` returned, by transaction."""
+        self.reads: dict[str, list[Read]] = {}
         self._harness = harness
+        self._urls = urls
         self._log = log
         self._load = load
         self._random = random.Random(load.seed)
@@ -133,12 +146,12 @@ class WorkerPool:
                     many=tuple(name for name in orders if name not in self.reported),
                     occurrence=self._load.at_once,
                     aimed_aborts=self._load.aimed_aborts,
-                    **self._harness.direct,
+                    **self._urls,
                 )
             )
             if await self._read_output(slot, process):
                 break
-            self._collect_aborts(process)
+            self._collect_evidence(process)
         async with self._progress:
             self._idle += 1
             self._progress.notify_all()
@@ -146,10 +159,13 @@ class WorkerPool:
         process.go_on()
         code = await process.ended()  # it may have been killed when it was just idle
         assert code == 0 or process in self._killed, self._harness.nursery.errors()
-        self._collect_aborts(process)
+        self._collect_evidence(process)
 
-    def _collect_aborts(self, process: ForkedProcess) -> None:
+    def _collect_evidence(self, process: ForkedProcess) -> None:
         self.abort_statuses.update(line.split() for line in process.tagged_lines("abort"))
+        for line in process.tagged_lines("read"):
+            saga, step, predecessor, *databases = line.split()
+            self.reads.setdefault(saga, []).append(Read(step, predecessor, tuple(databases)))
 
     async def _read_output(self, slot: int, process: ForkedProcess) -> bool:
         """Read a process's output. Return True if it became idle, and False if it was killed."""
@@ -198,16 +214,35 @@ async def run(
 ) -> tuple[list[Order], list[Kill], list[AimedAbort]]:
     """Run the workload, and return the final orders, the kills and the aimed aborts."""
     for url in harness.direct.values():
-        query(url, "DROP TABLE IF EXISTS effect, contested")
+        query(url, "DROP TABLE IF EXISTS effect, contested, handoff")
         query(url, EFFECTS)
         query(url, CONTESTED)
+        query(url, HANDOFFS)
+        query(url, "CREATE INDEX ON effect (saga)")
+        query(url, "CREATE INDEX ON handoff (saga)")
     shop = Shop(log, **harness.direct)
     async with shop.coordinator:
         await shop.accounts.barriers.create()
-    workers = WorkerPool(harness, log, load)
-    await workers.run()
+    async with _disrupt_second_phases(harness, load.seed) as urls:
+        workers = WorkerPool(harness, urls, log, load)
+        await workers.run()
     orders = await _orders(harness, shop.coordinator, workers)
     return orders, workers.kills, _read_aborts(harness, workers)
+
+
+@asynccontextmanager
+async def _disrupt_second_phases(harness: CrashHarness, seed: int) -> AsyncIterator[dict[str, str]]:
+    """Yield a URL for each database, on which some second phases are slow or fail."""
+    faults = SecondPhaseFaults(seed, SECOND_PHASE_SHARE, SECOND_PHASE_SECONDS)
+    urls = {}
+    with ExitStack() as stack:
+        for (name, url), server in zip(harness.direct.items(), harness.servers, strict=True):
+            network = Network(server.port)
+            await network.open()
+            stack.callback(network.close)
+            stack.enter_context(faults.injected([network]))
+            urls[name] = network.url(url)
+        yield urls
 
 
 def _read_aborts(harness: CrashHarness, workers: WorkerPool) -> list[AimedAbort]:
@@ -234,6 +269,8 @@ async def _orders(
             page = await sagas.journal.sagas(after, PAGE, unended_only=False)
             for run in page.runs:
                 name = run.start.saga
+                if name.startswith(RECEIPT_PREFIX) or run.start.definition == DELIVERY_FUNCTION:
+                    continue  # the order's caller has awaited the receipt's result
                 entries = await sagas.entries(run)
                 end, slot = final_state(entries), int(name.split("-")[1])
                 began_ms = id_time_ms(TransactionId(run.start.run))
@@ -246,6 +283,7 @@ async def _orders(
                         effects.pop(name, Effects.none()),
                         measure_takeovers(slot, began_ms, entries, workers.kills),
                         end[1] - began_ms if end else 0.0,
+                        tuple(workers.reads.get(name, ())),
                     )
                 )
             after = page.after
@@ -270,6 +308,7 @@ def summary(orders: Sequence[Order], kills: Sequence[Kill], seconds: float) -> s
         f"{len(kills)} kills interrupted {len(interrupted):,} sagas",
         f"{len(children):,} sagas were children, of which "
         f"{sum(bool(child.takeovers_ms) for child in children):,} were interrupted",
+        f"{sum(len(order.reads) for order in orders):,} steps read their predecessor's rows",
     ]
     if interrupted:
         takeovers = list_takeover_seconds(orders)

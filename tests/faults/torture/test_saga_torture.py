@@ -23,6 +23,7 @@ from tests.faults.torture.saga_evidence import (
     AimedAbort,
     Kill,
     Order,
+    Read,
     check,
     check_aborts,
     check_takeovers,
@@ -44,7 +45,8 @@ def order(*, is_declined: bool = False) -> Order:
         {step: {f"key of {step}"} for step in steps},
     )
     state = SagaState.COMPENSATED if is_declined else SagaState.COMPLETED
-    return Order("order-0-1", is_declined, (state,), state, effects)
+    reads = (Read("pay", "invoice", ("accounts", "ledger")),)
+    return Order("order-0-1", is_declined, (state,), state, effects, reads=reads)
 
 
 def effects(change: Callable[[Effects], object]) -> Callable[[Order], Order]:
@@ -82,6 +84,13 @@ def test_saga_checker_accepts_correct_order(is_declined: bool) -> None:
 @pytest.mark.parametrize("name", DAMAGE)
 def test_saga_checker_detects_damage(name: str, is_declined: bool) -> None:
     assert check([DAMAGE[name](order(is_declined=is_declined))])
+
+
+def test_saga_checker_detects_missed_row_although_retry_saw_it() -> None:
+    reads = (Read("pay", "invoice", ("accounts",)), *order().reads)
+    assert check([replace(order(), reads=reads)]) == [
+        "I13: order-0-1: pay missed the row of invoice in ledger"
+    ]
 
 
 def test_abort_checker_accepts_statuses_that_match_data() -> None:

@@ -75,6 +75,7 @@ def test_torture_with_kafka_finds_no_violation() -> None:
     directory, report, message = run_torture(WITH_A_TOPIC, kinds, committed=10)
     assert report.sent >= 10, message
     assert report.consumed >= 10 and report.batches >= 1, message
+    assert report.reads >= report.consumed, message
     assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
     shutil.rmtree(directory)
 
@@ -86,6 +87,7 @@ def test_torture_with_outbox_finds_no_violation(store: str) -> None:
     kinds = ("kill broker", "kill clients together", "pause client", "kill server")
     directory, report, message = run_torture(options, kinds, committed=30)
     assert report.sent >= 10, message
+    assert report.reads == report.sent, message
     shutil.rmtree(directory)
 
 

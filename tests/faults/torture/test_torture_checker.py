@@ -20,6 +20,7 @@ from tests.faults.torture.damage import (
     with_cycle,
     with_final_state,
     with_outbox,
+    with_read,
     with_snapshot,
     without,
 )
@@ -42,6 +43,10 @@ class TestChecker:
     def test_correct_consumer_evidence_passes(self) -> None:
         assert check(with_consumed(SampleRun().evidence(), 0, 2)) == []
         assert check(with_consumed(SampleRun().evidence(), 0, group_offset=2)) == []
+
+    @pytest.mark.parametrize(("op", "last"), [("wide", -1), ("silent", 0), ("silent", None)])
+    def test_complete_read_passes(self, op: str, last: int | None) -> None:
+        assert check(with_read(SampleRun().evidence(), op, rows=(1, 1), last_consumed=last)) == []
 
     def test_refused_snapshot_passes_beside_exact_one(self) -> None:
         evidence = with_snapshot(SampleRun().evidence(), total=TOTAL)

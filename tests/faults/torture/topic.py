@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
-from tests.faults.torture.model import FinalState, Invoked, Marker, Sent
+from tests.faults.torture.model import DATABASES, FinalState, Invoked, Marker, ReadLine, Sent
 
 Wrong = tuple[str, str]
 """The name of an invariant, and what breaks it."""
@@ -31,6 +31,24 @@ def check_records(
         yield "I7", found.waiting
     yield from _check_order(found)
     yield from _check_consumed(found)
+
+
+def check_reads(
+    reads: Sequence[ReadLine], sent: Sequence[Sent], markers: Mapping[str, Sequence[Marker]]
+) -> Iterator[Wrong]:
+    """Check that consumers saw the rows of each record's commit, and of the previous record."""
+    previous: dict[str, int] = {}
+    latest: dict[int, int] = {}
+    for record in sorted(sent, key=lambda record: record.offset):
+        previous[record.op] = latest.get(record.partition, -1)
+        latest[record.partition] = record.offset
+    for read in reads:
+        committed = Counter(row.database for row in markers.get(read.op, ()))
+        for database, count in zip(DATABASES, read.rows, strict=True):
+            if count < committed[database]:
+                yield "I13", f"the consumer of {read.op} missed its rows in {database}"
+        if read.last_consumed is not None and read.last_consumed < previous.get(read.op, -1):
+            yield "I13", f"the consumer of {read.op} missed the row of the previous record"
 
 
 def _check_consumed(found: FinalState) -> Iterator[Wrong]:
