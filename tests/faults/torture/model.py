@@ -346,7 +346,7 @@ class FinalState(msgspec.Struct, frozen=True, kw_only=True):
     calm_commits: int = 1
     """Commits after the faults ended and before the clients were stopped."""
     calm_until: float | None = None
-    """When the run began to stop its clients, for which it also blocks the log."""
+    """When the final faults began: failed second phases with Kafka, and then a blocked log."""
     close_seconds: float = 0.0
     sent: tuple[Sent, ...] = ()
     consumed: tuple[Consumed, ...] = ()

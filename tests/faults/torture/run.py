@@ -42,7 +42,7 @@ from tests.faults.torture.model import (
 )
 from tests.faults.torture.nemesis import Nemesis, applicable_faults
 from tests.faults.torture.outbox_consumer import consume_outbox
-from tests.faults.torture.second_phases import SecondPhaseFaults
+from tests.faults.torture.second_phases import SecondPhaseFaults, fail_second_phases
 from tests.support.servers.kafka import read_visible
 from tests.support.waiting import PATIENCE
 
@@ -58,8 +58,10 @@ PREPARE_WAIT_TIMEOUT = 4.0
 SLOW_PREPARE_WAIT_TIMEOUT = 20.0
 """The further wait if nothing is prepared yet. Both together are below `MAX_SCAN_GAP_SECONDS`."""
 SECOND_PHASE_SHARE = 0.03
-SECOND_PHASE_SECONDS = (0.5, 0.5, 1.0, 1.0, 2.0, 2.0, 4.0, 4.0, 8.0)
-"""The longest exceeds the time for which Kafka's commit waits for the databases."""
+SECOND_PHASE_SECONDS = (0.5, 1.0, 2.0)
+MIN_COMMIT_OUTAGE_SECONDS = 7.0
+"""Longer than Kafka's commit waits for the databases, so that the consumer's own wait is tested."""
+MAX_COMMIT_OUTAGE_SECONDS = 30.0
 
 Reporter = Callable[[str], None]
 
@@ -129,12 +131,16 @@ async def _finish_run(
     (stage.folder / FAULTS_ENDED_FILE).touch()
     report_line("the faults are over: the clients go on for a while")
     calm = await _wait_for_commits(stage, tail, each=CALM_COMMITS_EACH)
+    backlog_since = time.monotonic()
     is_outbox_stalled = stage.options.outbox and not await _wait_for_relays(stage)
     is_group_stalled = stage.options.consumes and not await _wait_for_consumers(stage, report_line)
+    calm_until = time.monotonic()
+    if stage.options.kafka:
+        await _run_commit_outage(stage, report_line, lag=calm_until - backlog_since)
+        await _wait_for_commits(stage, tail, each=CALM_COMMITS_EACH)
     report_line(
         f"{calm} commits in calm; half of the processes are stopped, then the others killed"
     )
-    calm_until = time.monotonic()
     close_seconds = await _end_clients(stage)
     code, last = await _recover(stage)
     if hidden := await _restart_for_hidden_branches(stage):
@@ -161,6 +167,17 @@ async def _finish_run(
         is_group_starved=is_group_starved,
         relay_exit=relay_exit,
     )
+
+
+async def _run_commit_outage(stage: TortureEnvironment, report_line: Reporter, lag: float) -> None:
+    """Fail all second phases in the second database, for longer than the consumers lag.
+
+    Among other faults, most late commits end before a consumer reaches their record.
+    """
+    seconds = min(MIN_COMMIT_OUTAGE_SECONDS + lag, MAX_COMMIT_OUTAGE_SECONDS)
+    report_line(f"all second phases in {stage.databases[1].name} fail for {seconds:.0f} s")
+    with fail_second_phases(stage.networks[1]):
+        await pace(seconds)
 
 
 async def _wait_for_relays(stage: TortureEnvironment) -> bool:

@@ -14,6 +14,21 @@ from tests.faults.torture.network import Network
 _COMMIT = re.compile(rb"(?:COMMIT PREPARED|XA COMMIT) [^\0;]+")
 
 
+def _find_commit(request: bytes) -> bytes | None:
+    match = _COMMIT.search(request)
+    return None if match is None or b"ONE PHASE" in match[0] else match[0]
+
+
+@contextmanager
+def fail_second_phases(network: Network) -> Iterator[None]:
+    """Fail every attempt to commit a prepared branch. The database stays readable."""
+    network.choose_delay = lambda request: None if _find_commit(request) else 0.0
+    try:
+        yield
+    finally:
+        network.choose_delay = None
+
+
 class SecondPhaseFaults:
     """Delays or fails every attempt to commit some branches, whichever process makes it.
 
@@ -47,10 +62,9 @@ class SecondPhaseFaults:
         return f"{counts['slow']} second phases were slow, and {counts['failed']} failed at first"
 
     def _choose_delay(self, request: bytes) -> float | None:
-        match = _COMMIT.search(request)
-        if match is None or b"ONE PHASE" in match[0]:
+        statement, now = _find_commit(request), time.monotonic()
+        if statement is None:
             return 0.0
-        statement, now = match[0], time.monotonic()
         if statement not in self._faults:
             if self._draw.random() >= self._share:
                 return 0.0
