@@ -28,9 +28,9 @@ from tests.integration.visibility.application import (
     UNRELATED,
     Addresses,
 )
-from tests.integration.visibility.gate import CommitGate
 from tests.integration.visibility.member import Options, patient_heartbeats, running_member
 from tests.integration.visibility.rows import build_participant, insert, is_postgresql, read_notes
+from tests.support.commit_gate import CommitGate
 from tests.support.participants.http.services import serving
 from tests.support.participants.kafka.outbox import create_outbox_table
 from tests.support.servers.kafka import new_topic

@@ -9,8 +9,8 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.engine import engine, visibility
-from tests.integration.visibility.gate import CommitGate
 from tests.integration.visibility.rows import build_participant, insert, read_notes
+from tests.support.commit_gate import CommitGate
 from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.usefixtures("no_periodic_sweeps")

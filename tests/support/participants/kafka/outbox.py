@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import Any
-from urllib.parse import urlsplit
 
 import psycopg
 
@@ -16,7 +15,7 @@ from syncpoint.kafka import Kafka, Relay
 from syncpoint.participants.kafka.outbox_table import CREATE, ORDERED_DEFINITION
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
-from tests.support.proxy import Proxy
+from tests.support.commit_gate import CommitGate
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
@@ -99,7 +98,7 @@ async def slow_second_phase(
 
     Yields the transaction's id.
     """
-    async with Proxy(urlsplit(other).port) as proxy:
+    async with CommitGate(other) as proxy:
         shop = Shop(database, servers, log=log, other=proxy.url(other))
         ids = []
 
@@ -112,7 +111,6 @@ async def slow_second_phase(
 
         async with shop.coordinator:
             before = rows(database)
-            proxy.hold(b"COMMIT PREPARED")
             placing = asyncio.create_task(place())
             await until(lambda: proxy.held.is_set() and rows(database) != before)
             try:
