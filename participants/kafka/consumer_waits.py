@@ -2,7 +2,7 @@
 
 A record waits for the transaction that sent it, and for those that handled its predecessors. Both
 are in the decision log before Kafka commits. Their Kafka tokens list the partitions that they wrote
-to, and the groups whose offsets they committed.
+to, and those whose offsets they committed.
 
 A record's header only saves a scan of the log, if the token of the transaction that it names
 confirms it. The header may be malformed, forwarded, from another log or, in a batch, missing.
@@ -52,13 +52,11 @@ class PartitionWaits:
         self._first_offsets[transaction] = 0
 
     async def add_group_commits(self, group: str) -> None:
-        """Add a group's unfinished commits. Call this after reading the stable offset.
-
-        A token does not name the partitions of its offsets, so any of them may be a predecessor.
-        """
+        """Add a group's unfinished commits in this partition, once its offset is stable."""
         for commit in await self._scan_unfinished():
             for branch, token in _decode_tokens(commit):
-                if group in token.groups and await self._may_be_in_cluster(branch):
+                is_predecessor = token.may_commit_offset(group, self._partition)
+                if is_predecessor and await self._may_be_in_cluster(branch):
                     self.add_commit(commit.transaction)
 
     async def add_senders(self, records: Sequence[ConsumerRecord]) -> None:

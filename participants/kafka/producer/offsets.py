@@ -33,11 +33,17 @@ class OffsetCommitter:
     def __init__(self, state: ProducerState) -> None:
         self._state = state
         self._added_groups: set[str] = set()
+        self._partitions: set[tuple[str, int]] = set()
 
     @property
     def groups(self) -> tuple[str, ...]:
         """The groups whose offsets are part of the transaction."""
         return tuple(sorted(self._added_groups))
+
+    @property
+    def partitions(self) -> tuple[tuple[str, int], ...]:
+        """The topics and partitions of those offsets."""
+        return tuple(sorted(self._partitions))
 
     async def commit(
         self, offsets: Mapping[TopicPartition, tuple[int, str]], group: GroupMembership
@@ -62,6 +68,10 @@ class OffsetCommitter:
             self._added_groups.add(group.name)
         topics: dict[str, list[tuple[int, int, str]]] = {}
         for topic_partition, (offset, metadata) in offsets.items():
+            # MessagePack's encoder rejects subclasses of `str` and `int`.
+            self._partitions.add(
+                (str.__str__(topic_partition.topic), int(topic_partition.partition))
+            )
             topics.setdefault(topic_partition.topic, []).append(
                 (topic_partition.partition, offset, metadata)
             )

@@ -229,6 +229,7 @@ class BranchProducer:
             self._sender.written,
             self._offsets.groups,
             name if name != self._name else "",
+            self._offsets.partitions,
         )
 
     async def abandon(self) -> None:

@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
 from syncpoint.coordinator.model import (
@@ -537,6 +537,12 @@ class KafkaBranchToken(msgspec.Struct, frozen=True, array_like=True):
     """The consumer groups whose offsets it commits."""
     transactional_id: str = ""
     """The pooled id, or empty if the Xid is the transactional id."""
+    consumed: tuple[tuple[str, int], ...] = ()
+    """The topics and partitions of its offsets. Earlier releases omit and ignore this field."""
+
+    def may_commit_offset(self, group: str, partition: tuple[str, int]) -> bool:
+        """Return False if the branch is known to leave a group's offset in a partition alone."""
+        return group in self.groups and (not self.consumed or partition in self.consumed)
 
     @property
     def is_vote(self) -> bool:
@@ -548,7 +554,8 @@ class KafkaBranchToken(msgspec.Struct, frozen=True, array_like=True):
         return ProducerIdAndEpoch(self.producer_id, self.epoch)
 
     def encode(self) -> bytes:
-        encoded = msgspec.msgpack.encode(self)
+        # All releases recognize the token of a read-only branch by its bytes.
+        encoded = msgspec.msgpack.encode(self if self.consumed else astuple(self)[:-1])
         return _POOLED_ID_PREFIX + encoded if self.transactional_id else encoded
 
     @classmethod

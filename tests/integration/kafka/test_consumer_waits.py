@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import httpx
 import psycopg
 import pytest
-from aiokafka import AIOKafkaProducer
+from aiokafka import AIOKafkaProducer, TopicPartition
 
 from syncpoint import Coordinator
 from syncpoint.adapter import require_transaction
@@ -197,6 +197,28 @@ async def test_record_waits_for_its_predecessor_also_in_next_owner(shop, topic, 
         shop.gate.set()
         await until(lambda: "pay" in shop.seen)
     assert shop.seen == {"create": 0, "pay": 1}
+
+
+async def test_next_owner_waits_only_in_partition_of_unfinished_commit(broker, shop, waits):
+    topic = new_topic(broker, 2)
+    other_topic = new_topic(broker)
+    worker = await shop.start()
+    events = worker.events
+    async with worker.transaction():
+        await events.send(topic, b"create", partition=0)
+        await events.send(topic, b"pay", partition=0)
+        await events.send(topic, b"other partition", partition=1)
+        await events.send(other_topic, b"other topic", partition=0)
+    consumer = Consumer(worker.coordinator, events, [topic, other_topic], topic, **QUICK)
+    offsets = {TopicPartition(topic, 0): 1}
+    async with (
+        shop.keep_prepared(worker, lambda: events.send_offsets(offsets, topic)),
+        running(consumer, shop.count_rows),
+    ):
+        await until(lambda: 0 in waits or (waits and len(shop.seen) >= 2))
+        shop.gate.set()
+        await until(lambda: len(shop.seen) == 3)
+    assert shop.seen == {"other partition": 0, "other topic": 0, "pay": 1}
 
 
 async def test_header_that_does_not_name_sender_is_ignored(broker, shop, topic):

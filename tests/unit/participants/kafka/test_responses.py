@@ -21,6 +21,7 @@ from syncpoint.participants.kafka.client.responses import (
     transaction_status,
 )
 from syncpoint.participants.kafka.diagnostics.hanging import infer_verdict
+from syncpoint.participants.kafka.resource_manager import READ_ONLY_TOKEN
 from syncpoint.participants.kafka.twophase.completion import (
     KafkaBranchToken,
     WrittenRange,
@@ -174,6 +175,25 @@ class EarlierToken(msgspec.Struct, frozen=True, array_like=True):
     producer_id: int
     epoch: int
     written: tuple[WrittenRange, ...] = ()
+
+
+class TokenWithoutPartitions(EarlierToken, frozen=True):
+    groups: tuple[str, ...] = ()
+    transactional_id: str = ""
+
+
+def test_token_with_partitions_of_offsets_is_compatible_both_ways() -> None:
+    earlier = TokenWithoutPartitions(17, 3, (), ("billing",))
+    today = KafkaBranchToken(17, 3, (), ("billing",), consumed=(("orders", 0),))
+    assert msgspec.msgpack.decode(today.encode(), type=TokenWithoutPartitions) == earlier
+    decoded = KafkaBranchToken.decode(msgspec.msgpack.encode(earlier))
+    assert decoded is not None
+    assert decoded.may_commit_offset("billing", ("orders", 1))
+    assert not decoded.may_commit_offset("shipping", ("orders", 1))
+
+
+def test_read_only_token_keeps_its_released_bytes() -> None:
+    assert READ_ONLY_TOKEN == b"\x95\xff\xff\x90\x90\xa0"
 
 
 def test_tokens_are_compatible_with_earlier_release() -> None:
