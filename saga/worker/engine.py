@@ -58,6 +58,7 @@ from .discovery.scheduler import Scheduler
 from .discovery.takeovers import ParkedTimers, SagaTakeovers
 from .discovery.watch_list import Block, Handover, WatchList
 from .driver import PARKED_REASON, SagaDriver
+from .event_delivery import HeldDeliveries
 from .locks import release_ended_saga_locks
 from .polling import EVENT_POLL_INTERVAL, next_poll_delay, run_in_batches
 from .row_waits import RowWaits
@@ -107,6 +108,7 @@ class SagaEngine:
         self.scheduler = Scheduler(self, registry, coordinator._payloads)
         self.child_waits = ChildWaits(self)
         self.row_waits = RowWaits(self)
+        self.held_deliveries = HeldDeliveries(self)
         self.fitness = WorkerFitness(self)
         self.queue = WorkQueue(self, registry)
         self.capacity = SagaCapacity(self.engine.settings.saga_concurrency, self.queue.on_room)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from contextvars import Context
 from typing import TYPE_CHECKING
@@ -22,13 +22,14 @@ import msgspec
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
+    CoordinatorClosed,
     LogUnavailable,
     NoSuchSaga,
     PayloadCodecError,
     TransactionError,
 )
 from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, Journal, SagaRun
-from syncpoint.coordinator.model import Outcome, RunId, SagaStart
+from syncpoint.coordinator.model import Outcome, RunId, SagaStart, TransactionId
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 from syncpoint.coordinator.transaction.context import active_transaction, note_write
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     from .runtime import SagaRuntime
 
 DELIVERY_WAIT = 5.0
-"""Seconds for which a committed transaction waits for its delivery, before leaving it to scans."""
+"""Seconds for which a committed transaction waits for its delivery."""
 MAX_DELIVERY_BYTES = MAX_ENTRY_BYTES - 4096
 """Leaves room for the framing of the entry in which a saga receives the events."""
 
@@ -82,6 +83,7 @@ async def send(
         await _send_on_commit(engine, transaction, saga_id, service, sent)
         return
     run = await store.resolve_saga_id(engine.journal, saga_id, service)
+    await engine.held_deliveries.deliver_before([run.start.run])
     timeout = engine.engine.settings.timeout
     await store.send_event(engine.journal, run.start.saga, sent, timeout, engine.clock.now_ms)
     await engine.on_appended(run.start.saga, run.start.run, may_be_unloaded=bool(run.due_ms))
@@ -162,15 +164,11 @@ def _deliver_after_commit(engine: SagaEngine, transaction: GlobalTransaction, ru
     is_blocking = transaction.blocking
 
     async def deliver_soon() -> None:
-        with suppress(TimeoutError, TransactionError, ValueError):  # scans retry, and report it
-            async with asyncio.timeout(DELIVERY_WAIT):
-                while True:
-                    engine.raise_if_stopped()
-                    # A delegated commit starts the run only when its outcome is recorded.
-                    with suppress(LogUnavailable):
-                        if await deliver(engine, run, is_visible=transaction._has_ended):
-                            return
-                    await asyncio.sleep(store.RETRY_INTERVAL)
+        _, recipients = _outboxes[transaction]
+        is_late = not transaction._has_ended
+        await engine.held_deliveries.deliver_before(recipients)
+        if not await _try_delivery(engine, run, lambda: transaction._has_ended) and is_late:
+            engine.held_deliveries.add(transaction.id_in_logs, run, recipients)
 
     def wait(outcome: Outcome) -> Awaitable[None] | None:
         if outcome is not Outcome.COMMITTED:
@@ -181,10 +179,68 @@ def _deliver_after_commit(engine: SagaEngine, transaction: GlobalTransaction, ru
             return asyncio.shield(asyncio.wrap_future(done))
         if running_loop() is not loop:
             with suppress(TimeoutError):  # the loop has stopped
-                done.result(2 * DELIVERY_WAIT)
+                done.result(3 * DELIVERY_WAIT)
         return None
 
     transaction.after_end(wait)
+
+
+class HeldDeliveries:
+    """This process's deliveries whose senders have stopped waiting for a slow second phase.
+
+    Each is made when its rows are visible. From then on, this process's later events follow it.
+    """
+
+    def __init__(self, host: SagaEngine) -> None:
+        self._host = host
+        self._held: dict[TransactionId, tuple[RunId, set[RunId]]] = {}
+        """The run and the recipients of each delivery, oldest first."""
+        self._visible: set[TransactionId] = set()
+        self._lock = asyncio.Lock()
+
+    def add(self, transaction: TransactionId, run: RunId, recipients: Collection[RunId]) -> None:
+        """Make a delivery in the background, once its transaction's rows are visible."""
+        engine = self._host.engine
+
+        async def deliver_later() -> None:
+            with suppress(CoordinatorClosed):
+                await engine.visibility.wait([transaction])
+                self._visible.add(transaction)
+                await self._deliver_visible()
+
+        self._held[transaction] = run, set(recipients)
+        engine.run_until_closed(deliver_later())
+
+    async def deliver_before(self, recipients: Collection[RunId]) -> None:
+        """Make the deliveries that are due, before these sagas get later events."""
+        due = (self._held[transaction] for transaction in self._visible)
+        if any(sagas.intersection(recipients) for _, sagas in due):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(DELIVERY_WAIT):
+                    await self._deliver_visible()
+
+    async def _deliver_visible(self) -> None:
+        async with self._lock:
+            while self._visible:
+                transaction = next(each for each in self._held if each in self._visible)
+                run, _ = self._held[transaction]
+                await _try_delivery(self._host, run, lambda: True)
+                del self._held[transaction]
+                self._visible.remove(transaction)
+
+
+async def _try_delivery(engine: SagaEngine, run: RunId, is_visible: Callable[[], bool]) -> bool:
+    """Attempt a delivery for up to `DELIVERY_WAIT`, and return whether it was made."""
+    with suppress(TimeoutError, TransactionError, ValueError):  # scans retry, and report it
+        async with asyncio.timeout(DELIVERY_WAIT):
+            while True:
+                engine.raise_if_stopped()
+                # A delegated commit starts the run only when its outcome is recorded.
+                with suppress(LogUnavailable):
+                    if await deliver(engine, run, is_visible=is_visible()):
+                        return True
+                await asyncio.sleep(store.RETRY_INTERVAL)
+    return False
 
 
 async def deliver(engine: SagaEngine, run: RunId, *, is_visible: bool = False) -> bool:

@@ -15,6 +15,8 @@ from syncpoint import Coordinator, SagaCompensated, Sagas, Settings
 from syncpoint.saga.core.model import AttemptFailed, OwnerChanged
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import read_entries
+from syncpoint.saga.worker import event_delivery
+from syncpoint.saga.worker.discovery import scanner
 from syncpoint.testing import Memory, MemoryStore
 from tests.support.marks import long
 from tests.support.virtual_time import virtual_clock
@@ -203,6 +205,42 @@ async def test_event_waits_for_the_commit_that_sends_it(shop: Shop) -> None:
     await shop.end_outage()
     await handle.result()
     assert shop.seen == ["new"]
+
+
+@pytest.mark.parametrize("later", [None, "direct", "transactional"])
+async def test_held_event_follows_its_rows_promptly_and_precedes_later_ones(
+    shop: Shop, later: str | None
+) -> None:
+    expected = ["held", later] if later else ["held"]
+
+    @shop.sagas.saga
+    async def collector() -> list[str]:
+        return [await shop.sagas.event("item", str) for _ in expected]
+
+    handle = await collector.start()
+    async with shop.coordinator.transaction():
+        await shop.stock.put("row", "new")
+        await handle.send("item", "held")
+    deliver = event_delivery.deliver
+    delays = [0.5]
+
+    async def delay_first(*arguments, **options) -> bool:
+        await asyncio.sleep(delays.pop() if delays else 0)
+        return await deliver(*arguments, **options)
+
+    with (
+        patch.object(event_delivery, "deliver", delay_first),
+        patch.object(scanner, "deliver", return_value=False),  # a scan may come at any time
+    ):
+        await shop.end_outage(0)
+        await until(lambda: shop.stock.committed)
+        async with asyncio.timeout(1):
+            if later == "direct":
+                await handle.send("item", later, key="later")
+            elif later:
+                async with shop.coordinator.transaction():
+                    await handle.send("item", later)
+            assert await handle.result() == expected
 
 
 @pytest.mark.parametrize("kind", ["async", long("thread")])
