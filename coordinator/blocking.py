@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import inspect
+import multiprocessing
 import os
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import AbstractContextManager
@@ -41,6 +42,8 @@ from .transaction.scope import BlockingTransactionScope
 from .transaction.transaction import GlobalTransaction
 
 if TYPE_CHECKING:
+    from multiprocessing.util import Finalize
+
     from .coordinator import Coordinator
 
 _T = TypeVar("_T")
@@ -61,6 +64,7 @@ class BlockingCoordinator:
         self._lock = CooperativeLock()
         self._loop_thread: LoopThread | None = None
         self._pid = 0
+        self._finalizer: Finalize[None] | None = None
         self._closed = False
         self._is_opening_on_first_use = False
         """Makes `Coordinator.open`, which a subclass may override, skip servers that are down."""
@@ -126,6 +130,8 @@ class BlockingCoordinator:
             if loop_thread is None:
                 return
             atexit.unregister(self.close)
+            if self._finalizer is not None:
+                self._finalizer.cancel()
             try:
                 loop_thread.run(self._coordinator.close())
             finally:
@@ -215,6 +221,20 @@ class BlockingCoordinator:
             raise
         self._loop_thread, self._pid = loop_thread, os.getpid()
         atexit.register(self.close)
+        if multiprocessing.parent_process() is not None:
+            from multiprocessing.util import Finalize  # importing it registers an exit handler
+
+            self._finalizer = Finalize(None, self._flush_before_exit, exitpriority=0)
+
+    def _flush_before_exit(self) -> None:
+        """Write the completion records in a child of `multiprocessing`, which may skip `atexit`.
+
+        Successors wait for them. The coordinator stays open, because the child's other threads
+        have not been joined yet.
+        """
+        with self._lock:
+            if self._loop_thread is not None and self._coordinator.loop is self._loop_thread.loop:
+                self._loop_thread.run(self._require_engine().flush_before_exit())
 
     # Implementation of `LoopHost`, for synchronous transactions.
 

@@ -69,7 +69,7 @@ from ..protocol import TransactionStateMachine
 from ..runtime import failpoint
 from ..runtime.log_setup import emit, log_transaction, retry_level
 from ..runtime.payloads import Payloads
-from ..runtime.retry import RetryMode
+from ..runtime.retry import Backoff, RetryMode
 from ..runtime.scheduling import log_task_failure, now_ms, run_background_job, stop_tasks
 from . import transaction_logging
 from .aborts import AbortRecorder
@@ -171,6 +171,7 @@ class TransactionEngine:
         self.horizon = id_floor(identity.created_ms)
         self.clock = CheckedClock(now_ms)
         self._completions: list[CompletionRecord] = []
+        self._running_flushes = 0
         self._has_completions = asyncio.Event()
         # A reopened coordinator has already published its counts under another member id.
         is_unused = self.stats.heartbeat_counters() == CoordinatorStats().heartbeat_counters()
@@ -633,13 +634,25 @@ class TransactionEngine:
         if not completions:
             return
         failpoint.reach("forget:before", self)
+        self._running_flushes += 1
         try:
             await self.log.finish(completions)
         except (*LOG_ACCESS_ERRORS, asyncio.CancelledError):
             self._completions = completions + self._completions
             self._has_completions.set()
             raise
+        finally:
+            self._running_flushes -= 1
         failpoint.reach("forget:after", self)
+
+    async def flush_before_exit(self) -> None:
+        """Try to write all completion records, in a process that ends without closing."""
+        with suppress(TimeoutError, *LOG_ACCESS_ERRORS):  # recovery writes them instead
+            async with asyncio.timeout(CLOSE_SECONDS):
+                backoff = Backoff(0.002, 0.05)
+                while self._running_flushes:
+                    await asyncio.sleep(backoff.advance())
+                await self.flush_completions()
 
 
 def generate_member_id() -> MemberId:

@@ -258,8 +258,9 @@ class VisibilityMonitor:
                 logging.WARNING,
                 commit.transaction,
                 "rows-awaited",
-                "has not committed in {participants} yet, so the work that follows it waits. If "
-                "this lasts, run `syncpoint show` with its id",
+                "its commit is not known to have ended in {participants}, so the work that follows "
+                "it waits. If its process has stopped, start that service, or run `syncpoint "
+                "recover` with its configuration. Otherwise run `syncpoint show` with this id",
                 participants=", ".join(commit.participants),
             )
 

@@ -88,6 +88,9 @@ async def test_wait_ends_when_rows_are_visible_and_is_logged_once(cluster, recor
     transaction = await cluster.commit(cluster.ledger)
     waiter = await cluster.start_waiting(transaction)
     assert records.one("rows-awaited", transaction).participants == "ledger"
+    message = records.one("rows-awaited", transaction).getMessage()
+    assert "is not known to have ended in ledger" in message
+    assert "`syncpoint recover`" in message
     assert cluster.engine.visibility.describe(transaction).endswith("to commit in ledger")
     cluster.ledger.may_commit.set()
     assert await waiter == set()
