@@ -135,18 +135,21 @@ class Shop:
         async def unrelated() -> None:
             await book()
 
-        @self.client.remote("orders", name="reader")
-        async def remote_reader() -> None: ...
-
-        @self.client.remote("orders", name="writer")
-        async def remote_writer(then: str) -> str: ...
-
         self.reader = reader
         self.parent = parent
         self.listener = listener
         self.writer = writer
         self.refund = refund
         self.unrelated = unrelated
+        self._declare_remote_sagas()
+
+    def _declare_remote_sagas(self) -> None:
+        @self.client.remote("orders", name="reader")
+        async def remote_reader() -> None: ...
+
+        @self.client.remote("orders", name="writer")
+        async def remote_writer(then: str) -> str: ...
+
         self.remote_reader = remote_reader
         self.remote_writer = remote_writer
 
