@@ -83,6 +83,7 @@ class RowWaits:
 def noting(note: Callable[[], None], after_seconds: float, interval: float) -> Iterator[None]:
     """Call `note` if the block lasts for `after_seconds`, and then at every `interval`."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def repeat() -> None:
         nonlocal timer
