@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
+from syncpoint.participants.orm import unenlisted
 from syncpoint.participants.orm.handover import histories
 from syncpoint.participants.orm.interface import MAX_CHARACTERS
 from syncpoint.postgres import PostgreSQL
@@ -107,7 +108,8 @@ def test_tenant_is_kept_when_pgbouncer_changes_the_backend(database, driver):
         pooler.close()
 
 
-def test_statement_history_is_bounded_and_keeps_no_values(database):
+def test_statement_history_is_bounded_and_keeps_no_values(database, monkeypatch):
+    monkeypatch.setattr(unenlisted, "_watched", ())  # earlier tests may leave participants unclosed
     engine = create_engine(sqlalchemy_url(database, "psycopg"))
     coordinator, accounts = create_coordinator(engine)
     coordinator.blocking.open()
