@@ -68,6 +68,9 @@ logger = logging.getLogger("syncpoint.consumer")
 
 POLL_TIMEOUT = 0.5
 MAX_POLL_RECORDS = 100
+SLOW_HANDLER_SECONDS = 0.02
+PAUSE_SECONDS = 0.001
+"""The pause after a slow handler in a batch."""
 METADATA_MAX_AGE_MS = 5000
 IDLE_COMMIT_INTERVAL = 1.0
 """Seconds between commits that only move an offset past markers and aborted records."""
@@ -501,13 +504,22 @@ class Consumer:
         transaction: GlobalTransaction,
     ) -> None:
         """Dispatch the records in order, unless the transaction is certain or likely to abort."""
+        clock = asyncio.get_running_loop().time
+        seconds = 0.0
         for record in records:
+            # A handler need not yield, and a heartbeat takes several iterations of the event loop.
+            await asyncio.sleep(PAUSE_SECONDS if seconds > SLOW_HANDLER_SECONDS else 0)
             if transaction._abort_cause is not None:
                 raise transaction._abort_cause
             if not self._owns(cursor):  # the next owner may be waiting for this batch's locks
                 raise TransactionAborted("the partition was revoked", retryable=True)
+            started = clock()
             with tracing.trace_batched_record(self._group, record, transaction._driver):
                 await self._dispatch(handle, record)
+                scope = transaction._hooks.sqlalchemy_scope
+                if scope and record is not records[-1] and not transaction._is_doomed:
+                    await scope.run(scope.flush_sessions)
+            seconds = clock() - started
 
     async def _dispatch(self, handle: RecordHandler, record: ConsumerRecord) -> None:
         """Deserialize a record and run its handler, or the handler for deserialization errors."""

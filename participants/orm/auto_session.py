@@ -246,10 +246,14 @@ class AutoSessionGuard(SessionGuard):
         else:
             super()._prepare_commit()
 
+    @property
+    def _commits_on_return(self) -> bool:
+        is_in_block = self._has_suspended_block or sqlalchemy_compat.is_in_block(self.session)
+        return is_in_block or not self.requires_commit
+
     def _prepare_root(self) -> None:
         session = self.session
-        is_in_block = self._has_suspended_block or sqlalchemy_compat.is_in_block(session)
-        if self.requires_commit and not is_in_block:
+        if not self._commits_on_return:
             self._is_abandoned = True
             self._has_discarded = self.has_unflushed_changes
             discard_changes(session)  # the connections' guards abort if there are flushed ones

@@ -321,6 +321,11 @@ class Scope:
         """See `direct_writes.send_savepoints`."""
         return self.run(send_surrounding, self, database, for_record)
 
+    def flush_sessions(self) -> None:
+        """Send the sessions' changes that the commit would send. Call this through `run`."""
+        for guard in self.sessions:
+            guard.flush_pending()
+
     def find_unflushed_update(self) -> str | None:
         """Return the name of a model whose row a session has yet to update or delete, or None.
 

@@ -135,6 +135,20 @@ class SessionGuard(Guard):
             savepoint.commit()
         self.session.flush()
 
+    @property
+    def _commits_on_return(self) -> bool:
+        return True
+
+    def flush_pending(self) -> None:
+        """Send the changes that the commit would send, and leave the session usable."""
+        session = self.session
+        if not (session.in_transaction() and session.is_active and self._commits_on_return):
+            return
+        if session.new or session.dirty or session.deleted:
+            session.flush()
+            if not self._can_lazy_load:
+                load_columns(session, self._find_connection)
+
     def _before_commit(self) -> Any:
         return self._scope.run(self._prepare_commit)
 

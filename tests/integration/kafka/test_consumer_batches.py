@@ -12,6 +12,7 @@ import psycopg
 import pytest
 from aiokafka import ConsumerRecord
 from prometheus_client import CollectorRegistry
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint import Coordinator
 from syncpoint.adapter import require_transaction
@@ -37,6 +38,7 @@ from tests.support.participants.kafka.billing import (
     until_entered,
 )
 from tests.support.participants.kafka.sending import wait_for_markers
+from tests.support.participants.postgres.orm import Author, create_tables, names, sqlalchemy_url
 from tests.support.servers.kafka import new_topic, read_committed
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
@@ -252,6 +254,52 @@ async def test_batch_shares_session_state_and_callbacks(broker, topic, billing):
 
     await consume_all(billing, billing.consumer(topic, records_per_transaction=2), enter, 4)
     assert steps == ["starts", "inherits", "flushes", "flushes"] * 2
+
+
+@pytest.mark.parametrize(
+    ("auto_enlist", "expected"),
+    [(False, ["", "x", "xx", "xxx"]), (True, ["", "x", "xx", "xxx"]), ("strict", [""] * 4)],
+)
+async def test_batch_flushes_what_a_commit_would(broker, topic, database, auto_enlist, expected):
+    await publish(broker.bootstrap_servers, topic, notes(0, 3))
+    create_tables(database)
+    query(database, "INSERT INTO author (name) VALUES ('')")
+    engine = create_async_engine(sqlalchemy_url(database))
+    ledger = PostgreSQL("ledger", engine, auto_enlist=auto_enlist)
+    events = Kafka("events", broker.bootstrap_servers, mode="last_resource")
+    coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
+    authors = []
+    seen = []
+    outcomes = []
+
+    async def append(record: ConsumerRecord) -> None:
+        session = AsyncSession(engine) if auto_enlist else await ledger.session()
+        authors.append(await session.get(Author, 1))  # keeps it in the identity map
+        seen.append(str(authors[-1].name))
+        authors[-1].name = Author.name + "x"
+        require_transaction("append()").after_end(outcomes.append)
+
+    consumer = Consumer(
+        coordinator, events, topic, topic, timeout=PATIENCE, records_per_transaction=3
+    )
+    async with coordinator, running(consumer, append) as task:
+        await until(lambda: len(outcomes) >= 3 or task.done())
+    await engine.dispose()
+    assert outcomes == [Outcome.COMMITTED] * 3
+    assert seen + names(database) == expected
+
+
+async def test_batch_yields_between_handlers_that_do_not(broker, topic, billing):
+    await publish(broker.bootstrap_servers, topic, notes(0, 3))
+    steps = []
+
+    async def compute(record: ConsumerRecord) -> None:
+        steps.append("handler")
+        asyncio.get_running_loop().call_soon(steps.append, "heartbeat")
+
+    async with running(billing.consumer(topic, records_per_transaction=3), compute):
+        await until(lambda: len(steps) == 6)
+    assert steps == ["handler", "heartbeat"] * 3
 
 
 async def test_undeserializable_record_is_skipped_within_its_batch(broker, topic, billing):
