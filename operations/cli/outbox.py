@@ -118,6 +118,14 @@ def relay(
         bool, typer.Option("--once", help="Publish the pending records, then exit.")
     ] = False,
     listen: Listen = None,
+    round_interval: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            help="The average time between rounds that are not full. By default 0, or 1 where "
+            "each round takes a new transactional id, as on Kafka 3.",
+        ),
+    ] = None,
 ) -> int:
     """Publish the rows in the outbox of NAME, in order, until Ctrl-C or SIGTERM.
 
@@ -131,7 +139,7 @@ def relay(
     """
     coordinator = options.load_coordinator()
     events, _ = _find_outbox(coordinator, name)
-    return asyncio.run(_run_relay(coordinator, events, listen, once=once))
+    return asyncio.run(_run_relay(coordinator, events, listen, round_interval, once=once))
 
 
 def _find_outbox(coordinator: Coordinator, name: str) -> tuple[Kafka, Outbox]:
@@ -164,7 +172,12 @@ def _find_waits(
 
 
 async def _run_relay(
-    coordinator: Coordinator, events: Kafka, listen: str | None, *, once: bool
+    coordinator: Coordinator,
+    events: Kafka,
+    listen: str | None,
+    round_interval: float | None,
+    *,
+    once: bool,
 ) -> int:
     """Publish until a signal or, with `once`, until no row is pending; return the exit code."""
     from syncpoint.participants.kafka import Relay
@@ -179,7 +192,7 @@ async def _run_relay(
             published += rows
             bar.update(task, completed=published)
 
-        relay = Relay(coordinator, events, progress=progress)
+        relay = Relay(coordinator, events, progress=progress, round_interval=round_interval)
         with until_signal():  # a commit in progress finishes before the block exits
             async with open_service(coordinator, listen):
                 notify(f"relay of {events.name} is open", logging.INFO)

@@ -14,6 +14,8 @@ from syncpoint.coordinator.passwords import redacted_repr
 
 DEFAULT_PORT = 9092
 REQUEST_TIMEOUT = 5.0
+SINGLE_USE_ROUND_INTERVAL = 1.0
+"""A relay's default `round_interval` where each round takes a new transactional id."""
 
 PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER", "GSSAPI")

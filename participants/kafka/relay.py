@@ -35,6 +35,7 @@ from syncpoint.coordinator.runtime.scheduling import run_background_job
 from syncpoint.coordinator.transaction.context import required
 
 from .client.failures import is_record_error, topic_error
+from .config import SINGLE_USE_ROUND_INTERVAL
 from .outbox import (
     DELETE_BY_ID,
     LOCK,
@@ -69,6 +70,8 @@ MAX_INSPECTION_BACKOFF = 4.0
 """The limit for a row that is held without a write, which makes its retries cheap."""
 PARTITION_RETRY_SECONDS = 1.0
 """How long a round retries a failing partition before the relay continues without its topic."""
+MAX_BURST_ROUNDS = 3
+"""How many partial rounds may follow each other without a wait, after an idle time."""
 SINGLE_PASS_WAIT_SECONDS = 2.0
 """How long `once` lets a row wait for a transaction, which normally ends within milliseconds."""
 
@@ -107,6 +110,10 @@ class Relay:
         events: A Kafka participant of `coordinator`, in mode `outbox`.
         rows_max: Maximum number of records per transaction.
         progress: Called after each transaction with the number of records it published.
+        round_interval: The average seconds between the rounds of `run` that are not full. Rows
+            collect meanwhile, but a full round and the first rounds after an idle time do not wait.
+            The default is 0, or 1 where the brokers keep a new transactional id for each round, as
+            on Kafka 3.
 
     Raises:
         ConfigurationError: An argument is invalid, or the participant is in another mode.
@@ -119,6 +126,7 @@ class Relay:
         *,
         rows_max: int = MAX_ROWS,
         progress: Callable[[int], None] | None = None,
+        round_interval: float | None = None,
     ) -> None:
         if events._outbox is None:
             raise ConfigurationError(
@@ -131,6 +139,7 @@ class Relay:
             )
         if not isinstance(rows_max, int) or rows_max < 1:
             raise ConfigurationError(f"rows_max is {rows_max!r}: it must be an int of at least 1")
+        self._pace = RoundPace(round_interval)
         self._coordinator = coordinator
         self._kafka = events
         self._outbox = events._outbox
@@ -309,7 +318,7 @@ class Relay:
     async def _choose_rows(self, connection: Any, rows_max: int) -> list[OutboxRow]:
         """Return the rows of the next round. Raises `_RowRejected` if one cannot be written."""
         rows = await self._fetch_next(connection, rows_max)
-        if not rows:
+        if not rows or await self._lets_rows_collect(rows, rows_max):
             return []
         health = await self._inspect(rows)
         brokers = health[rows[0].topic].sole_replicas
@@ -318,6 +327,15 @@ class Relay:
             for row in rows
             if health[row.topic].sole_replicas == brokers
         ]
+
+    async def _lets_rows_collect(self, rows: Sequence[OutboxRow], rows_max: int) -> bool:
+        """Return True if these rows must wait for a later poll, to share a round with more."""
+        size = sum(len(row.record.key or b"") + len(row.record.value or b"") for row in rows)
+        if not self._is_polling or len(rows) >= rows_max or size >= MAX_BYTES:
+            return False
+        manager = await self._kafka._connected_manager()
+        reuses_ids = await manager.id_pool.is_available()
+        return not self._pace.try_start(asyncio.get_running_loop().time(), reuses_ids=reuses_ids)
 
     async def _fetch_next(self, connection: Any, rows_max: int) -> list[OutboxRow]:
         """Return the first unblocked rows, or else an earlier blocked row that is due, alone."""
@@ -477,6 +495,30 @@ class Relay:
         )
         level = retry_level(failures)
         emit(logger, level, "not-relayed", message, participant=self._kafka.name, reason=reason)
+
+
+class RoundPace:
+    """Limits the average rate of a relay's partial rounds, and allows a short burst."""
+
+    def __init__(self, interval: float | None) -> None:
+        is_number = isinstance(interval, int | float) and not isinstance(interval, bool)
+        if interval is not None and not (is_number and 0 <= interval < math.inf):
+            raise ConfigurationError(
+                f"round_interval is {interval!r}: it must be a number of seconds, 0 or more"
+            )
+        self._interval = interval
+        self._due_at = -math.inf
+        """When the next round would start, if the earlier ones had been evenly spaced."""
+
+    def try_start(self, now: float, *, reuses_ids: bool) -> bool:
+        """Count a round that starts now, or return False if it is too early for one."""
+        interval = self._interval
+        if interval is None:
+            interval = 0.0 if reuses_ids else SINGLE_USE_ROUND_INTERVAL
+        if interval and now < self._due_at - (MAX_BURST_ROUNDS - 1) * interval:
+            return False
+        self._due_at = max(self._due_at, now) + interval
+        return True
 
 
 class BlockedTopic(msgspec.Struct):

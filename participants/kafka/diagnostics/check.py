@@ -23,7 +23,7 @@ from ..client.failures import KafkaUnavailable
 from ..client.pool import BrokerConnectionPool
 from ..client.requests import TRANSACTION_VERSION
 from ..client.schemas import LIST_TRANSACTIONS_KEY
-from ..config import OTHER_MODES, KafkaConnectionConfig, KafkaMode
+from ..config import OTHER_MODES, SINGLE_USE_ROUND_INTERVAL, KafkaConnectionConfig, KafkaMode
 from ..resource_manager import DEFAULT_MAX_TIMEOUT_MS, LAST_RESOURCE_TIMEOUTS_MS, NO_TIMEOUT_MS
 from ..twophase.transactional_ids import MIN_TRANSACTION_VERSION
 from .cluster_info import (
@@ -392,12 +392,18 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
             int(value) for value in self.info.values("transactional.id.expiration.ms").values()
         ]
         kept_ms = max(expirations, default=DEFAULT_ID_EXPIRATION_MS)
-        gigabytes = 10 * kept_ms // 1000 * BYTES_PER_ID / 1e9
+        gigabytes = kept_ms // 1000 * BYTES_PER_ID / 1e9
+        cost = f"10 transactions a second take {10 * gigabytes:.2g} GB"
+        if self.mode is KafkaMode.OUTBOX:
+            cost = (
+                f"a busy relay takes {gigabytes / SINGLE_USE_ROUND_INTERVAL:.2g} GB with the "
+                "default round_interval, and more if its rounds are full"
+            )
         yield Finding(
             "transactional ids",
             Level.NOTE,
             f"{message}: every transaction takes a new one, which the brokers keep in memory for "
-            f"{format_duration(kept_ms)}; 10 transactions a second take {gigabytes:.2g} GB",
+            f"{format_duration(kept_ms)}; {cost}",
             "with Kafka 4.0 or newer on every broker: kafka-features.sh --bootstrap-server "
             f"{self.servers} upgrade --feature {TRANSACTION_VERSION}={MIN_TRANSACTION_VERSION}",
         )

@@ -112,6 +112,10 @@ class TransactionalIdPool:
             # A process that considered this one dead has taken over the id.
             self._owned_keys.discard(pooled.key)
 
+    async def is_available(self) -> bool:
+        """Return whether `acquire` would return an id. Raises like `acquire`."""
+        return self._notes is not None and await self._is_pooling_available()
+
     def record_next_producer(
         self, transactional_id: str, ended: ProducerIdAndEpoch, next_producer: ProducerIdAndEpoch
     ) -> None:

@@ -19,6 +19,7 @@ from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Level
 from syncpoint.kafka import Kafka
+from syncpoint.participants.kafka import relay
 from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client.cluster import KafkaCluster, ProducerIdAndEpoch
 from syncpoint.participants.kafka.client.requests import TRANSACTION_VERSION
@@ -29,6 +30,7 @@ from syncpoint.testing import Memory
 from tests.integration.kafka.transaction_states import connected, new_log, wait_until_settled
 from tests.support.participants.kafka import id_simulation
 from tests.support.participants.kafka.admin_messages import UPDATE_FEATURES
+from tests.support.participants.kafka.outbox import Shop, check_exactly_once, create_outbox_table
 from tests.support.participants.kafka.sending import SendingService, ids_in_states
 from tests.support.waiting import until
 
@@ -225,6 +227,27 @@ async def test_ids_are_not_reused_below_transaction_version_2(
     await set_transaction_version(downgraded, 2, UPGRADE)
     after = await sell(servers, topic, log, range(6, 18)) - before
     assert 1 <= len(after) <= 5 and all(is_pooled_id(name, get_log_id(after)) for name in after)
+
+
+async def test_relay_lets_rows_collect_only_while_ids_are_single_use(
+    broker, topic, downgraded, database, monkeypatch
+):
+    monkeypatch.setattr(relay, "SINGLE_USE_ROUND_INTERVAL", 3600)
+    shop = Shop(create_outbox_table(database), broker.bootstrap_servers)
+    worker = shop.relay(rows_max=4)
+    worker._is_polling = True  # each `once` is one poll of `run`
+    sent = [("key", number) for number in range(8)]
+    published = []
+    async with shop.coordinator:
+        for record in sent:
+            await shop.send(topic, [record])
+            published.append(await worker.once())
+        assert published == [1, 1, 1, 0, 0, 0, 4, 0]
+        prefix = Xid.prefix(shop.coordinator.engine().identity.id)
+        assert sum(name.startswith(prefix) for name in await ids_in_states(shop.servers)) == 4
+        await set_transaction_version(downgraded, 2, UPGRADE)
+        assert await until(worker.once) == 1
+    await check_exactly_once(shop.servers, topic, sent)
 
 
 def get_log_id(names: set[str]) -> LogId:

@@ -235,6 +235,11 @@ def test_cost_of_not_reusing_ids_is_reported() -> None:
     assert finding.fix.endswith(f"{SERVERS} upgrade --feature transaction.version=2")
 
 
+def test_single_use_ids_of_an_outbox_are_estimated_by_the_relays_pace() -> None:
+    findings = run_checks(msgspec.structs.replace(GOOD, transaction_version=0), KafkaMode.OUTBOX)
+    assert "a busy relay takes 0.6 GB" in findings["transactional ids"].message
+
+
 def test_offset_retention_is_checked() -> None:
     day = with_brokers(broker(1, offsets_retention_minutes="1440"))
     finding = run_checks(day)["offsets.retention.minutes"]

@@ -1,4 +1,4 @@
-"""The intervals at which a relay polls an empty outbox."""
+"""The intervals at which a relay polls an empty outbox, and starts partial rounds."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from itertools import pairwise
 
 import pytest
 
-from syncpoint import Coordinator
+from syncpoint import ConfigurationError, Coordinator
 from syncpoint.kafka import Kafka, Relay
+from syncpoint.participants.kafka.relay import RoundPace
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.virtual_time import virtual_clock
@@ -35,3 +36,19 @@ async def test_relay_polls_frequently_after_a_row_but_not_after_an_idle_minute(m
     intervals = {earlier: later - earlier for earlier, later in pairwise(polls)}
     assert max(gap for time, gap in intervals.items() if time < 45) == pytest.approx(0.1)
     assert min(gap for time, gap in intervals.items() if time > 60) == pytest.approx(0.5)
+
+
+@pytest.mark.parametrize(
+    ("interval", "reuses_ids", "rounds"),
+    [(None, False, 62), (None, True, 600), (0, False, 600), (5, True, 14)],
+)
+def test_pace_limits_rounds_of_a_busy_minute_but_not_sparse_ones(interval, reuses_ids, rounds):
+    pace = RoundPace(interval)
+    assert sum(pace.try_start(poll / 10, reuses_ids=reuses_ids) for poll in range(600)) == rounds
+    assert all(pace.try_start(now, reuses_ids=reuses_ids) for now in (80, 80.1, 90, 100))
+
+
+@pytest.mark.parametrize("interval", [-1, "1", True, float("nan"), float("inf")])
+def test_pace_rejects_invalid_interval(interval):
+    with pytest.raises(ConfigurationError, match=r"round_interval is .* number of seconds"):
+        RoundPace(interval)
