@@ -25,13 +25,13 @@ import pytest
 from syncpoint.coordinator.embedded.etcd import OLD, EmbeddedEtcd
 from syncpoint.coordinator.embedded.mysql import MYSQL, EmbeddedMySQL
 from syncpoint.coordinator.errors import one_line
-from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.embedded.java import find_java
 from syncpoint.participants.postgres.embedded import find_binaries
 from tests.support import chromium
 from tests.support.servers import mysql, pgbouncer, postgres
 from tests.support.servers.consul import EmbeddedConsul
 from tests.support.servers.etcdctl import find_etcdctl
+from tests.support.servers.kafka_versions import VersionedBrokers
 from tests.support.servers.promtool import find_promtool
 from tests.support.servers.reverse_proxies import Caddy, Nginx
 from tests.support.servers.zookeeper import find_jars
@@ -60,6 +60,11 @@ def _postgresql(major: int) -> Program:
     return Program(pattern, partial(find_binaries, major))
 
 
+def _kafka(version: str) -> Program:
+    pattern = rf"^parameter .*kafka.* {re.escape(version)}$"
+    return Program(pattern, VersionedBrokers(version=version).prepare)
+
+
 def _server(name: str, cluster: str) -> str:
     """Return the pattern of a server that a fixture, a parameter or a constructor selects."""
     return rf"^fixture \w*({name})|^parameter .* ({name})$|\b{cluster}\("
@@ -81,8 +86,10 @@ PROGRAMS: Mapping[str, Program] = {
     "Kafka": Program(
         r"^fixture \w+_brokers|^parameter .* kafka$|^module .*(/kafka/|_kafka\.py|test_demo)"
         r"|^module tests/(faults/.*(torture|shop)|released/test_manual|.*test_tutorial)",
-        Brokers().prepare,
+        VersionedBrokers().prepare,
     ),
+    "Kafka 3.9": _kafka("3.9"),
+    "Kafka 3.6": _kafka("3.6"),
     "etcd": Program(
         r"^fixture etcd|^parameter .* etcd$|^module .*(etcd|demo_cluster)", EmbeddedEtcd().prepare
     ),

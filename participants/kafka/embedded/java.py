@@ -62,10 +62,10 @@ class Jar(msgspec.Struct, frozen=True):
         return f"{self.group}:{self.name}:{self.version}"
 
 
-def required_jars() -> tuple[Jar, ...]:
-    """Return the entries of `jars.txt`, in order."""
+def required_jars(manifest: Path = _MANIFEST) -> tuple[Jar, ...]:
+    """Return the entries of `jars.txt`, or of another file in its format, in order."""
     jars = []
-    for line in _MANIFEST.read_text("utf-8").splitlines():
+    for line in manifest.read_text("utf-8").splitlines():
         checksum, coordinates = line.split()
         group, name, version = coordinates.split(":")
         jars.append(Jar(group, name, version, checksum))
@@ -86,18 +86,23 @@ def class_path() -> str:
                 f"`libs` directory of an unpacked Apache Kafka {VERSION}"
             )
         return os.pathsep.join(map(str, paths))
+    return _cached_class_path(VERSION, required_jars())
+
+
+def _cached_class_path(version: str, jars: Sequence[Jar]) -> str:
     cache = cache_directory()
-    target = cache / f"kafka-{VERSION}"
+    target = cache / f"kafka-{version}"
     with exclusive_file_lock(cache / f"{target.name}.lock"):
         if not target.exists():
-            _download_all(target, required_jars())
-    return os.pathsep.join(str(target / jar.file_name) for jar in required_jars())
+            _download_all(target, version, jars)
+    return os.pathsep.join(str(target / jar.file_name) for jar in jars)
 
 
-def _download_all(target: Path, jars: Sequence[Jar]) -> None:
+def _download_all(target: Path, version: str, jars: Sequence[Jar]) -> None:
     """Download and verify all jars in a staging directory, then rename it to `target`."""
     print_progress(
-        f"downloading Apache Kafka {VERSION} from Maven Central, 43 MB in {len(jars)} jars, once"
+        f"downloading Apache Kafka {version} from Maven Central, "
+        f"about 45 MB in {len(jars)} jars, once"
     )
     staging = Path(tempfile.mkdtemp(dir=target.parent))
     try:
@@ -171,14 +176,15 @@ class JavaRuntime(msgspec.Struct, frozen=True):
     version: str
 
 
-def java_command(run_once: RunOnce) -> Command:
+def java_command(run_once: RunOnce, jars: str | None = None) -> Command:
     """Return the `java` command up to, but not including, the main class.
 
     The first call downloads the jars and calls `run_once`, which is slow. Raises
-    `ConfigurationError`, with the fix, if Java or Kafka cannot be obtained.
+    `ConfigurationError`, with the fix, if Java or Kafka cannot be obtained. `jars` is a class path
+    to use instead of `class_path()`.
     """
     java = find_java()
-    command = (java.program, *_FLAGS, "-cp", class_path())
+    command = (java.program, *_FLAGS, "-cp", jars or class_path())
     digest = hashlib.sha256(f"{java.version}\n{command}".encode()).hexdigest()
     record = "ArchiveClassesAtExit"
     use = "SharedArchiveFile"

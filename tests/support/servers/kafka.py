@@ -14,6 +14,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
 
 from syncpoint.participants.kafka.embedded import Brokers
+from tests.support.servers.kafka_versions import VersionedBrokers
 from tests.support.waiting import until
 
 # By default, the broker checks for timed-out transactions only every 10 s.
@@ -26,7 +27,7 @@ NewBrokers = Callable[..., Brokers]
 @pytest.fixture(scope="session")
 def kafka_brokers() -> Iterator[Brokers]:
     """One running broker for the whole process."""
-    with Brokers(settings=QUICK) as brokers:
+    with VersionedBrokers(settings=QUICK) as brokers:
         yield brokers
 
 
@@ -45,9 +46,9 @@ def topic(broker: Brokers) -> str:
 
 @pytest.fixture
 def new_brokers() -> Iterator[NewBrokers]:
-    """A factory of brokers for one test. It takes the arguments of `Brokers`."""
+    """A factory of brokers for one test. It takes the arguments of `VersionedBrokers`."""
     with ExitStack() as stack:
-        yield lambda *arguments, **options: stack.enter_context(Brokers(*arguments, **options))
+        yield lambda *args, **options: stack.enter_context(VersionedBrokers(*args, **options))
 
 
 def new_topic(brokers: Brokers, partitions: int = 1, **settings: object) -> str:

@@ -15,6 +15,7 @@ from aiokafka import AIOKafkaProducer, ConsumerRecord
 from syncpoint import Coordinator
 from syncpoint.kafka import Consumer, Kafka
 from syncpoint.postgres import PostgreSQL
+from tests.support.servers.kafka_versions import MODE
 from tests.support.waiting import PATIENCE, until
 
 # Detect members that leave silently without much delay.
@@ -27,7 +28,7 @@ class Billing:
     def __init__(self, servers: str, database: str, log: str = "memory:") -> None:
         self.group = f"billing-{secrets.token_hex(4)}"
         self.ledger = PostgreSQL("ledger", database)
-        self.events = Kafka("events", servers)
+        self.events = Kafka("events", servers, mode=MODE)
         self.coordinator = Coordinator(log, cluster="shop", participants=[self.ledger, self.events])
         self._database = database
 

@@ -21,6 +21,7 @@ from syncpoint.participants.kafka.client.pool import BrokerConnection
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.kafka import new_topic, read_committed, read_visible
+from tests.support.servers.kafka_versions import MODE
 from tests.support.servers.postgres import gids, query
 from tests.support.waiting import PATIENCE, until
 
@@ -42,7 +43,7 @@ class SendingService:
         self.databases = [
             PostgreSQL(f"db{number}", url, pool_size=4) for number, url in enumerate(urls)
         ]
-        self.events = Kafka("events", servers, **{"request_timeout": PATIENCE, **how})
+        self.events = Kafka("events", servers, **{"mode": MODE, "request_timeout": PATIENCE, **how})
         self.coordinator = Coordinator(
             log, cluster="store", participants=[*self.databases, self.events], settings=QUICK
         )
