@@ -244,7 +244,8 @@ async def test_relay_lets_rows_collect_only_while_ids_are_single_use(
             published.append(await worker.once())
         assert published == [1, 1, 1, 0, 0, 0, 4, 0]
         prefix = Xid.prefix(shop.coordinator.engine().identity.id)
-        assert sum(name.startswith(prefix) for name in await ids_in_states(shop.servers)) == 4
+        ids = [name for name in await ids_in_states(shop.servers) if name.startswith(prefix)]
+        assert len(ids) == 5, "four rounds, and the probe of the brokers' settings"
         await set_transaction_version(downgraded, 2, UPGRADE)
         assert await until(worker.once) == 1
     await check_exactly_once(shop.servers, topic, sent)
