@@ -36,6 +36,7 @@ from syncpoint.coordinator.transaction.context import required
 
 from .client.failures import is_record_error, topic_error
 from .config import SINGLE_USE_ROUND_INTERVAL
+from .client.pool import RequestRetryBudget
 from .outbox import (
     DELETE_BY_ID,
     LOCK,
@@ -240,7 +241,7 @@ class Relay:
         rows_max = self._max_rows
         while True:
             try:
-                rows = await self._publish_batch(rows_max)
+                rows = await self._publish_with_retry(rows_max)
             except asyncio.CancelledError:
                 await self._batches.abandon()
                 raise
@@ -260,6 +261,16 @@ class Relay:
             published += len(rows)
             rows_max = min(2 * rows_max, self._max_rows)
             self._note_published(rows)
+
+    async def _publish_with_retry(self, rows_max: int) -> Sequence[OutboxRow]:
+        """Repeat a round that an unanswered request aborts, for as long as one round may take."""
+        retry = RequestRetryBudget(self._coordinator._require_engine().settings.timeout)
+        while True:
+            try:
+                return await self._publish_batch(rows_max)
+            except _RequestUnanswered as error:
+                if self._is_polling or not await retry.back_off():  # `run` logs it and retries
+                    raise TransactionAborted(str(error), retryable=True) from error.__cause__
 
     async def _publish_batch(self, rows_max: int) -> Sequence[OutboxRow]:
         """Publish the next rows in one transaction, and return them."""
@@ -425,6 +436,8 @@ class Relay:
             await producer.seal()
             producer.token()  # raises the branch's failure
         except TransactionError as error:
+            if producer.has_unanswered_request:
+                raise _RequestUnanswered(str(error)) from error
             suspects: Sequence[OutboxRow]
             if topic := producer.unwritable_topic:
                 suspects = [next(each for each in rows if each.topic == topic)]
@@ -532,6 +545,10 @@ class BlockedTopic(msgspec.Struct):
     retry_at: float
     backoff: float
     attempts: int
+
+
+class _RequestUnanswered(Exception):
+    """A request of the round cannot be resent safely. No row is at fault."""
 
 
 class _RowRejected(Exception):

@@ -217,8 +217,9 @@ class KafkaCluster:
     ) -> Any:
         """Send a request to an id's transaction coordinator, retrying until the timeout.
 
-        The request is resent if its response is lost, so it must be idempotent. The caller handles
-        all error codes except `COORDINATOR_ERRORS`, which are retried here.
+        If the response is lost, only a request that `is_repeatable` is resent. For any other,
+        `KafkaUnavailable.sent` tells whether it may still arrive. The caller handles all error
+        codes except `COORDINATOR_ERRORS`, which are retried here.
         """
         return await self._request_coordinator(False, transactional_id, request, seconds)
 
@@ -253,13 +254,7 @@ class KafkaCluster:
         self._coordinators.pop((False, transactional_id), None)
 
     async def _request_coordinator(
-        self,
-        is_group: bool,
-        key: str,
-        request: KafkaRequest,
-        seconds: float | None,
-        *,
-        idempotent: bool = True,
+        self, is_group: bool, key: str, request: KafkaRequest, seconds: float | None
     ) -> Any:
         retry = RequestRetryBudget(self.request_timeout if seconds is None else seconds)
         reason = "timed out"
@@ -275,7 +270,8 @@ class KafkaCluster:
                     return response
                 reason = format_error_code(min(coordinator_errors))
             except KafkaUnavailable as error:
-                if error.sent and not idempotent:
+                if error.sent and not request.is_repeatable:
+                    self._coordinators.pop(cache_key, None)
                     raise
                 reason = str(error)
                 await self._try_refresh(retry.remaining)
@@ -284,7 +280,7 @@ class KafkaCluster:
         raise KafkaUnavailable(
             f"{self._name}: the coordinator of {key} did not answer {request.name} in "
             f"time: {reason}",
-            sent=idempotent,
+            sent=request.is_repeatable,
         )
 
     async def _find_coordinator(self, is_group: bool, key: str, seconds: float) -> int:
@@ -420,7 +416,7 @@ class KafkaCluster:
         operation = f"{self._name}: InitProducerId of {transactional_id}"
         while True:
             response = await self._request_coordinator(
-                False, transactional_id, request, retry.remaining, idempotent=False
+                False, transactional_id, request, retry.remaining
             )
             if not response.error_code:
                 return Producer(response.producer_id, response.producer_epoch)

@@ -150,6 +150,11 @@ def format_error_code(code: int) -> str:
         return f"error {code}"
 
 
+_UNREPEATABLE = frozenset(
+    ("InitProducerId", "AddPartitionsToTxn", "AddOffsetsToTxn", "TxnOffsetCommit")
+)
+
+
 class KafkaRequest:
     """A broker request, encoded once on construction."""
 
@@ -159,6 +164,11 @@ class KafkaRequest:
         self.name = name
         self.codec = codec
         self.content = codec.write(*fields)
+
+    @property
+    def is_repeatable(self) -> bool:
+        """False if a copy that arrives after later requests can take effect a second time."""
+        return self.name not in _UNREPEATABLE
 
     def check_supported(self, versions: Mapping[int, tuple[int, int]]) -> None:
         """Raise `UnsupportedApiVersion` if this request is outside the broker's version range."""

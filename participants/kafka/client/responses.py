@@ -150,6 +150,14 @@ def may_still_write(description: TransactionDescription, saved: ProducerIdAndEpo
     return saved is None or description.producer.epoch <= saved.epoch
 
 
+def is_late_write(coordinator_epoch: int, start_offset: int) -> bool:
+    """Return whether a single-use id wrote to a partition after its transaction had ended there.
+
+    The arguments come from DescribeProducers. Only an end marker sets the coordinator epoch.
+    """
+    return coordinator_epoch >= 0 and start_offset >= 0
+
+
 def format_evidence(
     transactional_id: str,
     saved: ProducerIdAndEpoch | None,

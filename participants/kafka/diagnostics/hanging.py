@@ -13,6 +13,9 @@ A marker ends all open records of a producer id, and a pooled id keeps its produ
 therefore written only if the first and the last open record have the same epoch, and the outcome of
 that epoch is known. It carries that epoch, so the leader refuses it if a later transaction has
 written to the partition in the meantime.
+
+A late copy of a request that an earlier release resent can also stay open. It follows the marker
+of its single-use id, so it belongs to no transaction, and is aborted whatever the decision was.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from syncpoint.coordinator.participant import Finding, Level
 from ..client import requests, schemas
 from ..client.cluster import KafkaUnavailable, ProducerIdAndEpoch, RequestRefused, TopicPartition
 from ..client.requests import KafkaErrorCode, KafkaRequest, all_topics_metadata, format_error_code
-from ..client.responses import FENCE_TIMEOUT_MS
+from ..client.responses import FENCE_TIMEOUT_MS, is_late_write
 from ..config import KafkaConnectionConfig
 from ..resource_manager import KafkaResourceManager
 from ..twophase.completion import KafkaBranchToken, placeholder_xid
@@ -52,7 +55,8 @@ class HangingTransaction(msgspec.Struct, frozen=True):
     """A finished transaction that still blocks a partition's consumers at `start_offset`.
 
     `producer` wrote the last open record. `verdict` is the outcome of its transaction, if the
-    coordinator still shows it. `state` may belong to a later transaction of the id.
+    coordinator still shows it. `state` may belong to a later transaction of the id. If `is_late`,
+    the open records arrived after the transaction had ended, and `verdict` is to abort them.
     """
 
     topic: str
@@ -63,6 +67,7 @@ class HangingTransaction(msgspec.Struct, frozen=True):
     producer: ProducerIdAndEpoch = ProducerIdAndEpoch(-1, -1)
     coordinator_epoch: int = 0
     verdict: Verdict | None = None
+    is_late: bool = False
 
     def abort_command(self, servers: str) -> str:
         return (
@@ -90,7 +95,11 @@ async def find_hanging_transactions(
         if producer.producer_id not in ids:
             continue
         name, state, timeout_ms, epoch = ids[producer.producer_id]
-        if state in _FINISHED_STATES or (state == "Ongoing" and epoch > producer.epoch):
+        if Xid.parse(name) is not None and is_late_write(coordinator_epoch, start):
+            suspects[key] = HangingTransaction(
+                *partition, start, name, state, producer, coordinator_epoch, Verdict.ABORT, True
+            )
+        elif state in _FINISHED_STATES or (state == "Ongoing" and epoch > producer.epoch):
             verdict = infer_verdict(name, state, timeout_ms, epoch - producer.epoch)
             suspects[key] = HangingTransaction(
                 *partition, start, name, state, producer, max(coordinator_epoch, 0), verdict
@@ -170,7 +179,7 @@ class MarkerRepairer:
             xid = self._branches[lost.producer] = await self._find_branch(log, lost)
             record = (await log.read(xid.transaction)).record
             verdict = lost.verdict
-            if record is not None:
+            if record is not None and not lost.is_late:
                 decided = record.answer or record.decision.verdict
                 is_named = any(branch.xid == xid for branch in record.decision.named)
                 is_pending = any(
@@ -224,6 +233,8 @@ class MarkerRepairer:
             )
         is_commit = verdict is Verdict.COMMIT
         outcome = f"The transaction {'committed' if is_commit else 'aborted'}"
+        if lost.is_late:
+            outcome = "The open records are a late copy of a request, which the marker discards"
         if dry_run:
             return f"{outcome}. Run `syncpoint recover` to write the marker"
         producer = lost.producer

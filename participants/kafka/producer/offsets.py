@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from aiokafka import AIOKafkaConsumer
 
-from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 
 from ..client import aiokafka_compat, requests
 from ..client.cluster import (
@@ -34,6 +34,8 @@ class OffsetCommitter:
         self._state = state
         self._added_groups: set[str] = set()
         self._partitions: set[tuple[str, int]] = set()
+        self._unanswered: dict[tuple[str, TopicPartition], tuple[int, str]] = {}
+        """The offsets, by group and partition, that a late TxnOffsetCommit may write again."""
 
     @property
     def groups(self) -> tuple[str, ...]:
@@ -50,10 +52,12 @@ class OffsetCommitter:
     ) -> None:
         """Send AddOffsetsToTxn, once per group, then TxnOffsetCommit, and wait for both.
 
-        Raises `TransactionAborted` on a fatal broker error or at the deadline.
+        Raises `TransactionAborted` on a fatal broker error, at the deadline, or if an unanswered
+        request could take effect too late.
         """
         state = self._state
         producer = await state.wait_initialized()
+        self._reject_overwritable(offsets, group.name)
         producer_fields = state.transactional_id, producer.producer_id, producer.epoch
         if group.name not in self._added_groups:
             # Set first, because the request opens the transaction even if its response is lost.
@@ -83,27 +87,45 @@ class OffsetCommitter:
             member=group.member,
             instance=group.instance,
         )
-        await self._send_with_retry(
+        has_late_copy = await self._send_with_retry(
             lambda: state.cluster.request_group_coordinator(
                 group.name, commit_request, state.remaining
             ),
             f"group {group.name}",
         )
+        if has_late_copy:
+            for partition, offset_and_metadata in offsets.items():
+                self._unanswered[group.name, partition] = offset_and_metadata
+
+    def _reject_overwritable(
+        self, offsets: Mapping[TopicPartition, tuple[int, str]], group: str
+    ) -> None:
+        """Raise a retryable `TransactionAborted` if a late request could replace an offset."""
+        for partition, offset in offsets.items():
+            if self._unanswered.get((group, partition), offset) != offset:
+                raise TransactionAborted(
+                    f"an unanswered TxnOffsetCommit of group {group} could still overwrite the new "
+                    f"offset of {partition.topic}/{partition.partition}: run the transaction again",
+                    retryable=True,
+                )
 
     async def _send_with_retry(
         self, send: Callable[[], Coroutine[Any, Any, Any]], target: str
-    ) -> None:
-        """Repeat a request while its response has only retriable errors."""
+    ) -> bool:
+        """Repeat a request after retriable errors. Return whether a copy may still arrive."""
+        has_late_copy = False
         backoff = INITIAL_BACKOFF
         while True:
             try:
                 code = most_severe_code(requests.error_codes(await send()))
                 reason = f"{target}: {format_error_code(code)}"
             except KafkaUnavailable as error:
+                self._state.require_resendable(error)
+                has_late_copy |= error.sent
                 code = KafkaErrorCode.NETWORK_EXCEPTION
                 reason = str(error)
             if code == KafkaErrorCode.NONE:
-                return
+                return has_late_copy
             if code not in RETRIABLE_ERRORS:
                 raise abort_error(target, code)
             backoff = await self._state.back_off(backoff, reason)

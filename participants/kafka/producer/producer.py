@@ -102,6 +102,11 @@ class BranchProducer:
         return self._sender.unwritable_topic
 
     @property
+    def has_unanswered_request(self) -> bool:
+        """True if the branch has failed because a request could not be resent."""
+        return self._state.has_unanswered_request
+
+    @property
     def has_failing_partition(self) -> bool:
         """True if the last attempt to write to some partition failed."""
         return any(queue.failing_since is not None for queue in self._state.queues.values())

@@ -216,6 +216,7 @@ class BatchSender:
                 producer_fields[0], request, state.remaining
             )
         except KafkaUnavailable as error:
+            state.require_resendable(error)
             return str(error)
         codes = {
             (topic, partition): code

@@ -1,6 +1,20 @@
 """State shared by all sends of one branch: queues, producer id, deadline and first failure.
 
 Each partition has a queue of batches, with the futures that wait for their acknowledgment.
+
+An unanswered request may still arrive, even after its connection was closed. Where such a late copy
+could take effect, the branch fails instead of resending it. Its rollback bumps the epoch, after
+which the brokers refuse the copy. A request that was never sent, or was answered with an error
+code, has no late copy.
+
+* InitProducerId has no epoch, and aborts whatever is open. Its id is never used: the pool creates
+  another, and a branch with a single-use id fails.
+* AddPartitionsToTxn and AddOffsetsToTxn open a new transaction after the commit, which erases the
+  outcome. They are resent only under a pooled id, whose commit bumps the epoch.
+* TxnOffsetCommit has no sequence number, and brokers up to 3.6 accept it after the commit. It too
+  is resent only under a pooled id. It can still overwrite later offsets of the same transaction.
+* Produce is always resent. The leader keeps the sequence numbers after the commit.
+* EndTxn is always resent. Its epoch has only one transaction, whose first outcome is final.
 """
 
 from __future__ import annotations
@@ -50,6 +64,8 @@ class ProducerState:
         self.may_be_open = False
         """True once a request that opens the transaction may have reached the broker."""
         self.failure: TransactionAborted | None = None
+        self.has_unanswered_request = False
+        """True if the branch has failed because a request could not be resent."""
         self.queues: dict[tuple[str, int], PartitionQueue] = {}
         """The branch's queues, by topic and partition."""
         self._deadline = deadline
@@ -60,13 +76,10 @@ class ProducerState:
         """Set once there is a producer or a failure."""
         self._timeout_ms = timeout_ms
         self._acquire_id = take_id
+        self._is_pooled = False
 
     async def initialize(self) -> ProducerIdAndEpoch:
-        """Obtain the branch's producer id and epoch, once. Raises `TransactionAborted`.
-
-        InitProducerId is not retried after a lost response: the first request could arrive after
-        the branch is prepared, and would abort it.
-        """
+        """Obtain the branch's producer id and epoch, once. Raises `TransactionAborted`."""
         try:
             pooled = None if self._acquire_id is None else await self._acquire_id(self.remaining)
             if pooled is None:
@@ -75,6 +88,10 @@ class ProducerState:
                 )
             else:
                 self.transactional_id, self.producer = pooled
+                self._is_pooled = True
+        except KafkaUnavailable as error:
+            self.has_unanswered_request = error.sent
+            raise to_abort(error) from error
         except TransactionError as error:
             raise to_abort(error) from error
         self._initialized.set()
@@ -87,6 +104,16 @@ class ProducerState:
         self.raise_if_failed()
         assert self.producer is not None
         return self.producer
+
+    def require_resendable(self, error: KafkaUnavailable) -> None:
+        """Raise a retryable `TransactionAborted` if the request could act after the commit."""
+        if error.sent and not self._is_pooled:
+            self.has_unanswered_request = True
+            raise TransactionAborted(
+                f"{error}. The request could still take effect after a commit: run the "
+                "transaction again",
+                retryable=True,
+            ) from error
 
     @property
     def remaining(self) -> float:

@@ -61,12 +61,14 @@ from ..client.responses import (
     TransactionDescription,
     classify_end_txn,
     format_evidence,
+    is_late_write,
     may_still_write,
     transaction_status,
 )
 from .transactional_ids import TransactionalIdPool
 
 OPEN_STATE = "Ongoing"
+_OFFSETS_TOPIC = "__consumer_offsets"
 COORDINATOR_MOVE_SECONDS = 1.0
 """How long a listing is retried while coordinators move.
 
@@ -116,6 +118,8 @@ class KafkaBranchCompleter:
             ):
                 self._unverified.add(branch.id)  # only if still open: committed records may expire
                 await self._require_leaders(description.partitions, fresh=True)
+                if not token.transactional_id:
+                    await self._reject_late_offsets(transactional_id, description)
         outcome = await self._end_transaction(
             transactional_id, token, commit=True, fresh=not recent
         )
@@ -338,6 +342,8 @@ class KafkaBranchCompleter:
             status = transaction_status(description, None)
             if status is not KafkaTransactionStatus.OPEN or description is None:
                 return _EndTxnOutcome(status, description)
+            if commit:
+                await self._reject_late_offsets(transactional_id, description)
             saved = description.producer
             partitions = list(description.partitions)
         else:
@@ -463,6 +469,32 @@ class KafkaBranchCompleter:
         ) and all(map(self._cluster.has_group_coordinator, token.groups))
 
     # Verification.
+
+    async def _reject_late_offsets(
+        self, transactional_id: str, description: TransactionDescription
+    ) -> None:
+        """Raise `KafkaUnavailable` if late requests reopened a single-use id and wrote offsets.
+
+        Earlier releases resend such requests. The check is skipped without READ on the topic.
+        """
+        for topic, number in description.partitions:
+            if topic != _OFFSETS_TOPIC:
+                continue
+            try:
+                leader = (await self._cluster.topic(topic)).leaders.get(number, -1)
+                request = requests.describe_producers({topic: [number]})
+                response = await self._cluster.request(leader, request)
+                ((_, ((_, code, _, producers),)),) = response.topics
+                raise_for_code(code, f"{self._name}: DescribeProducers of {topic}")
+            except RequestRefused:
+                continue
+            for producer_id, *_, coordinator_epoch, start in producers:
+                is_own = producer_id == description.producer.producer_id
+                if is_own and is_late_write(coordinator_epoch, start):
+                    raise KafkaUnavailable(
+                        f"{self._name}: {transactional_id} has offsets that arrived after its "
+                        "transaction had ended: run `syncpoint recover`, which discards them"
+                    )
 
     async def _describe_lost_records(self, token: KafkaBranchToken) -> str:
         """Describe the branch's deleted records, or return "". Unauthorized topics are skipped."""
