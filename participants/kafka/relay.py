@@ -35,8 +35,8 @@ from syncpoint.coordinator.runtime.scheduling import run_background_job
 from syncpoint.coordinator.transaction.context import required
 
 from .client.failures import is_record_error, topic_error
-from .config import SINGLE_USE_ROUND_INTERVAL
 from .client.pool import RequestRetryBudget
+from .config import SINGLE_USE_ROUND_INTERVAL
 from .outbox import (
     DELETE_BY_ID,
     LOCK,
