@@ -225,7 +225,10 @@ class TransactionalIdPool:
         """Store the id's assignment to `xid`. Returns False if another process changed it first."""
         try:
             if not pooled.is_synced:
-                pooled.stored_value = (await notes.read()).get(pooled.key)
+                found = (await notes.read()).get(pooled.key)
+                if self._is_taken_over(pooled, found):
+                    return False
+                pooled.stored_value = found
             # A write that raises may still have been applied.
             pooled.is_synced = False
             if self._loop.time() - pooled.ended_at > REVALIDATE_AFTER_SECONDS:
@@ -246,6 +249,15 @@ class TransactionalIdPool:
         pooled.stored_value = note
         pooled.is_synced = True
         return stored == note
+
+    def _is_taken_over(self, pooled: PooledTransactionalId, found: str | None) -> bool:
+        """Return whether a reread assignment was changed by another process.
+
+        Every assignment names the member that wrote it, which identifies an unanswered write.
+        """
+        if found is None or found == pooled.stored_value:
+            return False
+        return _decode_assignment(found).branch.member != self._member
 
     async def _create(self, timeout_ms: int, seconds: float) -> PooledTransactionalId:
         """Create a new id. If the response is lost, the id is never used."""

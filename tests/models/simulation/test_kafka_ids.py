@@ -10,6 +10,7 @@ import pytest
 from uuid_utils import uuid7
 
 from syncpoint.coordinator.engine.participants import LogBackedMetadata
+from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import Branch, BranchId, TransactionId, Verdict, Xid
 from syncpoint.participants.kafka.client.cluster import ProducerIdAndEpoch
@@ -166,6 +167,25 @@ async def test_late_completion_of_empty_branch_affects_no_other(
     assert [state.open for state in cluster.village.broker.ids.values()] == [later.transaction]
 
 
+@virtual
+async def test_id_is_kept_after_unanswered_assignment(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = ReliableCluster(monkeypatch)
+    await cluster.village.open()
+    process = cluster.village.start()
+    exchange = cluster.village.log.exchange
+
+    async def lose_response(*arguments: Any) -> str:
+        await exchange(*arguments)
+        raise LogUnavailable("the response was lost")
+
+    with monkeypatch.context() as patched, pytest.raises(LogUnavailable):
+        patched.setattr(cluster.village.log, "exchange", lose_response)
+        await cluster.take(process)
+    await asyncio.sleep(1)
+    await cluster.begin(process)
+    assert len(cluster.village.broker.ids) == 1
+
+
 async def _always(self: object, *arguments: Any, **options: Any) -> bool:
     return True
 
@@ -188,6 +208,11 @@ PLANTED: dict[str, tuple[type, str, Callable[..., Any]]] = {
         _keep_producer,
     ),
     "nobody looks whether an id was given on": (KafkaBranchCompleter, "_is_reassigned", _never),
+    "another process's assignment is taken for an unanswered write": (
+        TransactionalIdPool,
+        "_is_taken_over",
+        lambda *arguments: False,
+    ),
 }
 
 

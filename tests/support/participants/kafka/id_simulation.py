@@ -1,7 +1,8 @@
 """Simulate processes that reuse transactional ids against an in-memory transaction coordinator.
 
 `FakeBroker` behaves like a broker with `transaction.version` 2 (KIP-890), and may deliver a request
-a second time after any delay. Failure detection is unreliable.
+a second time after any delay. Failure detection is unreliable. A write to the log may fail, and
+still be applied, immediately or later.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import msgspec
 from uuid_utils import uuid7
 
 from syncpoint.coordinator.engine.participants import LogBackedMetadata
+from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import (
     CompletionRecord,
     Proposal,
@@ -51,7 +53,7 @@ from syncpoint.participants.kafka.twophase.completion import (
     KafkaBranchToken,
     WrittenRange,
 )
-from syncpoint.participants.kafka.twophase.transactional_ids import TransactionalIdPool
+from syncpoint.participants.kafka.twophase.transactional_ids import IdAssignment, TransactionalIdPool
 
 MAX_TIMEOUT_MS = 2**31 - 1
 _END = struct.Struct(">qh?")
@@ -191,6 +193,8 @@ class IdSimulation:
         self.broker = FakeBroker(self.random, epoch_most)
         self.log = MemoryLog()
         self.processes: dict[MemberId, SimulatedProcess] = {}
+        self.producers: set[ProducerIdAndEpoch] = set()
+        """The producers that branches have acquired."""
         self.log_id = LogId("1" * 16)
 
     async def open(self) -> None:
@@ -209,11 +213,12 @@ class IdSimulation:
 
 
 class _SlowMetadata(LogBackedMetadata):
-    """Participant metadata with random delays."""
+    """Participant metadata with random delays and failed writes."""
 
     def __init__(self, simulation: IdSimulation) -> None:
         super().__init__(simulation.log, cast(Membership, simulation))
         self._village = simulation
+        self._late: set[asyncio.Task[None]] = set()
 
     async def read(self) -> Mapping[str, str]:
         notes = await super().read()
@@ -222,9 +227,27 @@ class _SlowMetadata(LogBackedMetadata):
 
     async def exchange(self, name: str, note: str, expected: str | None) -> str:
         await self._village.broker.pause()
+        fault = self._village.random.random()
+        if fault < 0.05:
+            self._late.add(asyncio.create_task(self._exchange_late(name, note, expected)))
+        if fault < 0.1:
+            raise LogUnavailable("the request has not arrived")
         stored = await super().exchange(name, note, expected)
+        if stored == note and expected is not None:
+            await self._check_replacement(expected, note)
         await self._village.broker.pause()
+        if fault < 0.15:
+            raise LogUnavailable("the response was lost")
         return stored
+
+    async def _check_replacement(self, old: str, new: str) -> None:
+        before, after = (msgspec.json.decode(note, type=IdAssignment).branch for note in (old, new))
+        if before.member != after.member:
+            assert await self.has_ended(before, abort=False), "a running branch has lost its id"
+
+    async def _exchange_late(self, name: str, note: str, expected: str | None) -> None:
+        await self._village.broker.pause(1.0)
+        await super().exchange(name, note, expected)
 
 
 class SimulatedProcess:
@@ -248,10 +271,16 @@ class SimulatedProcess:
         transaction = TransactionId(str(uuid7()))
         branch_id = BranchId(f"{simulation.random.getrandbits(64):016x}")
         xid = Xid(simulation.log_id, self.member, transaction, branch_id)
-        taken = await self.ids.acquire(xid, MAX_TIMEOUT_MS, 5.0, None)
+        try:
+            taken = await self.ids.acquire(xid, MAX_TIMEOUT_MS, 5.0, None)
+        except LogUnavailable:
+            await broker.pause(1.0)  # the outage, during which others may take over the id
+            return
         if taken is None:
             return
         name, producer = taken.transactional_id, taken.producer
+        assert producer not in simulation.producers, "two branches share a producer"
+        simulation.producers.add(producer)
         await self._hesitate()
         if simulation.random.random() < 0.2:  # it fails before anything is sent
             self.ids.release(branch_id, is_unused=True)
