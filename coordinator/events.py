@@ -96,11 +96,13 @@ class Decided(msgspec.Struct, frozen=True, gc=False):
     Attributes:
         ended: The branches of the decision that are known to have finished.
         answer: The last resource's verdict, if one is recorded with a delegated decision.
+        retryable: True if a new attempt may succeed although `answer` is ABORT.
     """
 
     decision: Decision
     ended: frozenset[BranchId] = frozenset()
     answer: Verdict | None = None
+    retryable: bool = False
 
 
 class ProposalRejected(msgspec.Struct, frozen=True, gc=False):

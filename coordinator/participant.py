@@ -269,6 +269,17 @@ class OptionalLastResource(OnePhase, Protocol):
         """
 
 
+@runtime_checkable
+class ExpiringLastResource(LastResource, Protocol):
+    """A last resource that may forget an outcome once the log has it. Not for other adapters.
+
+    After its vote, only recovery or a timeout aborts a branch, so that abort is retryable.
+    """
+
+    def _release_resolved(self, branch: Branch) -> None:
+        """Release the local state of a branch that another process has resolved. Idempotent."""
+
+
 async def ask_last_resource(participant: object, branch: Branch, *, commit: bool) -> Verdict:
     """Ask either kind of last resource for a branch's outcome; see `LastResource.ask`."""
     if isinstance(participant, OptionalLastResource):

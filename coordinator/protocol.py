@@ -209,6 +209,12 @@ class TransactionStateMachine:
         return self._committed_ids
 
     @property
+    def read_only_branches(self) -> list[Branch]:
+        """The branches that voted read-only. No other process can release them."""
+        readers = {name for name, vote in self._votes.items() if vote.kind is VoteKind.READ_ONLY}
+        return [branch for branch in self.branches if branch.id in readers]
+
+    @property
     def private(self) -> bool:
         """True while the id is unknown outside this process."""
         return self._private
@@ -421,6 +427,8 @@ class TransactionStateMachine:
             return self._commit(event.decision, event.ended)
         self._decision = event.decision
         if event.answer is Verdict.ABORT or event.decision.last_resource is None:
+            if event.retryable or self._open_last_resource is not None:
+                self._set_reason(ABORTED_FIRST, True)
             return self._roll_back()
         self.phase = Phase.DELEGATED
         if (branch := self._open_last_resource) is not None:

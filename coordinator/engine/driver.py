@@ -112,6 +112,7 @@ from ..runtime.temporary_errors import classify, classify_sqlstate
 from ..sanitize import get_error_message
 from ..tracing import TransactionSpans
 from .commit_order import MAX_DEFER_SECONDS, CommitOrder
+from .last_resource import accept_recorded_answer, resolve_last_resource
 from .names import RegisteredName
 from .statistics.stats import CoordinatorStats
 from .transaction_logging import LOG_TARGET, DebugTransactionLogger, TransactionLogger
@@ -596,7 +597,9 @@ class TransactionDriver:
         if self.debug_logger is not None:
             self.debug_logger.wrote_decision |= response.created
         record = response.record
-        return Decided(record.decision, record.ended, record.answer)
+        if record.answer is not None:
+            return accept_recorded_answer(record, self.context.participants)
+        return Decided(record.decision, record.ended)
 
     async def _commit_with_decision(self, action: CommitWithDecision) -> Event:
         branch = action.branch
@@ -655,18 +658,27 @@ class TransactionDriver:
                 with suppress(Exception):  # recovery asks again, and reports the error
                     verdict = await ask_last_resource(participant, action.branch, commit=False)
                     return ResourceDecided(verdict, str(error), retryable=True)
-            # No event follows, and no other process can release the read-only sessions.
-            readers = (branch for branch in self.core.branches if branch.id != action.branch.id)
-            rollbacks = (self._get_participant(reader).rollback(reader) for reader in readers)
-            await asyncio.gather(*rollbacks, return_exceptions=True)
+            await self._release_readers()
             raise RetryAbandoned(str(error)) from error
 
     async def _ask_last_resource(self, action: AskLastResource) -> Event:
-        def ask() -> Awaitable[Verdict]:
-            participant = self._get_participant(action.branch)  # a recovering process may lack it
-            return ask_last_resource(participant, action.branch, commit=action.commit)
+        name = action.branch.participant
 
-        return ResourceDecided(await self._retry(action.branch.participant, ask))
+        def ask() -> Awaitable[ResourceDecided | None]:
+            participant = self._get_participant(action.branch)  # a recovering process may lack it
+            return resolve_last_resource(participant, action, self.context.log)
+
+        event = await self._retry(name, ask)
+        if event is None:
+            await self._release_readers()
+            raise RetryAbandoned(f"{name} did not report its outcome, and the log has purged it")
+        return event
+
+    async def _release_readers(self) -> None:
+        """Roll back the read-only branches when no further event will end them."""
+        readers = () if self.core.decided else self.core.read_only_branches
+        rollbacks = (self._get_participant(reader).rollback(reader) for reader in readers)
+        await asyncio.gather(*rollbacks, return_exceptions=True)
 
     async def _record_answer(self, action: RecordAnswer) -> Event:
         response = await self._retry(

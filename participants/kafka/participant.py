@@ -473,6 +473,10 @@ class Kafka:
         manager.mark_finished(branch)
         return verdict
 
+    def _release_resolved(self, branch: Branch) -> None:
+        if self._manager is not None:
+            self._manager.mark_finished(branch)
+
     async def recover(self) -> Collection[Branch]:
         """Return this decision log's open branches on all brokers, prepared or not."""
         manager = await self._connected_manager()

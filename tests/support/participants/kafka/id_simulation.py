@@ -53,7 +53,10 @@ from syncpoint.participants.kafka.twophase.completion import (
     KafkaBranchToken,
     WrittenRange,
 )
-from syncpoint.participants.kafka.twophase.transactional_ids import IdAssignment, TransactionalIdPool
+from syncpoint.participants.kafka.twophase.transactional_ids import (
+    IdAssignment,
+    TransactionalIdPool,
+)
 
 MAX_TIMEOUT_MS = 2**31 - 1
 _END = struct.Struct(">qh?")
