@@ -16,7 +16,7 @@ import msgspec
 from ...errors import ConfigurationError
 from ...model import LogId
 from ...stores.base import KeyValueStore, StoreIdentity
-from ...stores.operations import Delete, Get, KeyValue, KVTransaction, Put
+from ...stores.operations import Delete, Get, GetResult, KeyValue, KVTransaction, Put
 from ..base import PAGE_SIZE, LogIdentity
 from .bootstrap import FORMAT, MOVED_FORMAT, LogLabel, read_label, stamp_label
 from .store import Keyspace, has_value, is_absent, is_unchanged
@@ -88,6 +88,8 @@ class KeyValueExporter:
         self._client = client
         self._location = location
         self._layout = layout
+        self._own_fence: KeyValue | None = None
+        """The label that took the log out of service, if this copy wrote it."""
 
     async def is_in_service(self) -> bool:
         """Return whether the log exists, and no earlier copy has fenced it."""
@@ -104,22 +106,27 @@ class KeyValueExporter:
         label = msgspec.json.decode(pairs[0].value, type=LogLabel)
         if label.format != MOVED_FORMAT:
             label = read_label(pairs[0], self._location)
-            await self._write_label(pairs[0], msgspec.structs.replace(label, format=MOVED_FORMAT))
+        # An existing fence is rewritten too, so that the copy that set it cannot remove it.
+        fence = await self._set_format(pairs[0], MOVED_FORMAT)
+        if fence is None:
+            raise ConfigurationError(f"{self._location} was modified concurrently: try again")
+        if label.format != MOVED_FORMAT:
+            self._own_fence = fence
         horizon = (await self._client.get(Get(self._layout.horizon))).pairs[0].value
         return LogIdentity(LogId(label.id), label.created_ms), horizon
 
     async def release(self) -> None:
-        """Remove the fence after a failed copy."""
-        (stored_label,) = (await self._client.get(Get(self._layout.identity))).pairs
-        label = msgspec.json.decode(stored_label.value, type=LogLabel)
-        await self._write_label(stored_label, msgspec.structs.replace(label, format=FORMAT))
+        """Remove the fence after a failed copy, unless another copy relies on it."""
+        if self._own_fence is not None:
+            await self._set_format(self._own_fence, FORMAT)
 
-    async def _write_label(self, pair: KeyValue, label: LogLabel) -> None:
-        step = KVTransaction(
-            (is_unchanged(pair.key, pair),), (Put(pair.key, msgspec.json.encode(label)),)
-        )
-        if not (await self._client.perform(step)).succeeded:
-            raise ConfigurationError(f"{self._location} was modified concurrently: try again")
+    async def _set_format(self, pair: KeyValue, format: int) -> KeyValue | None:
+        """Rewrite the label and return it, or return None if it has changed since `pair`."""
+        label = msgspec.json.decode(pair.value, type=LogLabel)
+        put = Put(pair.key, msgspec.json.encode(msgspec.structs.replace(label, format=format)))
+        step = KVTransaction((is_unchanged(pair.key, pair),), (put, Get(pair.key)))
+        results = (await self._client.perform(step)).results
+        return next((result.first for result in results if isinstance(result, GetResult)), None)
 
     async def iter_keys(self, layout: Keyspace) -> AsyncIterator[tuple[bytes, bytes]]:
         """Yield all keys, mapped to `layout`, except the identity, horizon and transient keys."""

@@ -269,7 +269,7 @@ class KeyValueLog(ABC):
     ) -> AsyncIterator[tuple[tuple[LogIdentity, bytes], KeyValuePairs]]:
         """Fence the log and yield its identity and horizon, and its keys mapped to `layout`.
 
-        The log stays closed to all processes, unless the block raises.
+        The log stays closed to all processes, unless the block raises and no other copy has begun.
         """
         async with opened(self._connect()) as client:
             exporter = KeyValueExporter(client, self.location, self._layout)

@@ -72,7 +72,8 @@ def open_for_export(path: Path) -> Iterator[apsw.Connection]:
             connection = apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)
             # Leaving WAL mode succeeds only for the sole connection.
             connection.pragma("journal_mode", "delete")
-            if connection.pragma("user_version") != schema.MOVED_VERSION:
+            was_moved = connection.pragma("user_version") == schema.MOVED_VERSION
+            if not was_moved:
                 read_schema_version(connection, path)
                 log = read_identity(connection, path).id
                 file.reject_stale_copy(connection, path, log, lock.read_note())
@@ -80,7 +81,8 @@ def open_for_export(path: Path) -> Iterator[apsw.Connection]:
             try:
                 yield connection
             except BaseException:
-                connection.pragma("user_version", schema.VERSION)
+                if not was_moved:  # otherwise the earlier copy may be in use
+                    connection.pragma("user_version", schema.VERSION)
                 raise
         except (apsw.BusyError, apsw.LockedError) as error:
             raise unusable_log_error(

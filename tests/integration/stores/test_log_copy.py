@@ -98,6 +98,43 @@ def test_failed_log_copy_leaves_source_unchanged(
     assert asyncio.run(open_and_read(file, generator, log_calls)) == before
 
 
+async def open_and_close(url: str) -> None:
+    log, _ = open_log(url)
+    await log.open()
+    await log.close()
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+def test_failed_log_copy_reopens_only_a_source_that_it_has_closed(
+    kind: str, tmp_path: Path, postgres_server: EmbeddedServer
+) -> None:
+    old = f"sqlite:///{tmp_path}/log.db" if kind == "sqlite" else new_log(postgres_server)
+    taken, new = new_log(postgres_server), new_log(postgres_server)
+    for url in old, taken:
+        asyncio.run(open_and_close(url))
+    assert cli.main(["log", "copy", old, taken]) == 2
+    asyncio.run(open_and_close(old))
+    assert cli.main(["log", "copy", old, new]) == 0
+    assert cli.main(["log", "copy", old, new]) == 2
+    with pytest.raises(ConfigurationError, match="copied to another place"):
+        asyncio.run(open_and_close(old))
+
+
+async def test_failed_log_copy_keeps_the_fence_of_a_later_copy(
+    postgres_server: EmbeddedServer,
+) -> None:
+    url = new_log(postgres_server)
+    await open_and_close(url)
+    first, second = open_log(url)[0], open_log(url)[0]
+    with pytest.raises(InterruptedError):
+        async with first.export_keys(first.layout):
+            async with second.export_keys(second.layout):
+                pass
+            raise InterruptedError
+    with pytest.raises(ConfigurationError, match="copied to another place"):
+        await open_and_close(url)
+
+
 def is_directory(path: Path) -> bool:
     return path.is_dir() and not path.is_symlink()
 
