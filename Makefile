@@ -66,6 +66,7 @@ test-all: test  ## run `make test`, then the tests of other servers, browsers an
 test-remainder: PARALLEL = logical
 test-remainder: $(COLLECTED)-remainder
 	@$(PYTEST) --suite=remainder
+	@SYNCPOINT_TEST_KAFKA=3.9 $(PYTEST) $(ON_KAFKA_3)
 
 # Downloads a suite's servers and compiles its modules once, which every worker would otherwise do.
 # The test run reports collection errors.

@@ -8,14 +8,20 @@
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
 
-# The parts of `make test-long`. The last four run tests again on other server versions.
+# The parts of `make test-long`. The last six run tests again on other server versions.
 LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak torture released \
 	previous-release conformance overlaps postgres orm kafka operations other postgres-15 mysql crash-mysql \
-	etcd-current
+	etcd-current kafka-3.9 kafka-3.6
 
 ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postgres_preflight.py \
 	orm/test_session_failures.py transaction/test_coordinator.py transaction/test_limiter_on_servers.py \
 	twophase/test_postgres_faults.py twophase/test_postgres_votes.py) tests/integration/differential
+
+# `make test-remainder` runs ON_KAFKA_3 on Kafka 3.9. The long parts add their long tests, and more modules.
+ON_KAFKA_3 := tests/faults/crash/test_kafka_crash.py $(patsubst %,tests/integration/kafka/test_%.py, \
+	consumer* late_requests modes outbox_command recover relay relay_crash)
+LONG_ON_KAFKA_3 := $(ON_KAFKA_3) $(patsubst %,tests/integration/kafka/test_%.py, \
+	add_partitions kafka_blocking kafka_faults kafka_participant relay_order relay_outages sending)
 
 long-%:
 	@echo "Part $*"
@@ -47,6 +53,11 @@ long-crash-mysql:
 long-etcd-current:
 	@echo "Part etcd-current"
 	@SYNCPOINT_ETCD="$$SYNCPOINT_ETCD" $(PYTEST) -k etcd
+
+long-kafka-3.9 long-kafka-3.6: PARALLEL = logical
+long-kafka-3.9 long-kafka-3.6: long-kafka-%:
+	@echo "Part kafka-$*"
+	@SYNCPOINT_TEST_KAFKA=$* $(PYTEST) -m 'not docker' $(LONG_ON_KAFKA_3)
 
 servers: setup  ## download or build all test servers now; otherwise a test run fetches those it needs
 	@$(BIN)/python -m tests.support.programs

@@ -39,6 +39,8 @@ jobs:
           - mysql
           - crash-mysql
           - etcd-current
+          - kafka-3.9
+          - kafka-3.6
     steps:
       - uses: actions/checkout@v4
         with:

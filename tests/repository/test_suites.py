@@ -52,6 +52,15 @@ def test_long_parts_each_have_a_target_and_a_job():
     assert jobs == re.findall(r'echo "Part (\S+)"', commands)
 
 
+def test_kafka_3_deselects_only_tests_that_need_kafka_4(monkeypatch):
+    module = "tests/integration/kafka/test_consumer_waits.py"
+    monkeypatch.delenv("SYNCPOINT_TEST_KAFKA", raising=False)
+    everything = collect(module)
+    monkeypatch.setenv("SYNCPOINT_TEST_KAFKA", "3.9")
+    expected = [test for test in everything if not re.search(r"mode_prepared|\[prepared", test)]
+    assert collect(module) == expected != everything
+
+
 def test_unknown_long_part_is_rejected_with_the_valid_ones():
     result = dry_run("test-long", "PART=crashes")
     assert result.returncode != 0

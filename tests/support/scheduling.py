@@ -37,7 +37,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not getattr(config.option, "loadgroup", False):
         return
     with_kafka = {_module(item) for item in items if KAFKA in getattr(item, "fixturenames", ())}
-    if with_kafka == set(map(_module, items)) or config.getoption("area") == "kafka":
+    is_kafka_run = config.getoption("area") == "kafka" or os.environ.get("SYNCPOINT_TEST_KAFKA")
+    if is_kafka_run or with_kafka == set(map(_module, items)):
         with_kafka = set()  # the other workers would have nothing to do
     for item in items:
         module = _module(item)

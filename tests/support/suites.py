@@ -8,6 +8,9 @@ Every test belongs to exactly one suite:
 - `docker` has the tests marked `docker`.
 
 Patterns are globs, which match the start of a test's id below `tests/`.
+
+On Kafka 3, every run leaves out the tests that are marked `kafka4` or whose parameter `mode` is
+`prepared`.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.areas import TESTS
+from tests.support.servers.kafka_versions import LATEST, VERSION
 
 MAIN = (
     "unit/",
@@ -206,6 +210,11 @@ def _matches(test: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(test, f"{pattern}*") for pattern in patterns)
 
 
+def _needs_kafka_4(item: pytest.Item) -> bool:
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    return parameters.get("mode") == "prepared" or item.get_closest_marker("kafka4") is not None
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     choices = ["main", "remainder", *LONG_PARTS]
     parser.addoption("--suite", choices=choices, help="run only the tests of this suite")
@@ -234,13 +243,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     suite = config.getoption("suite")
-    if suite is None:
-        return
     selected = []
     deselected = []
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
-        if suite_of(item.nodeid.removeprefix("tests/"), markers) == suite:
+        is_in_suite = not suite or suite_of(item.nodeid.removeprefix("tests/"), markers) == suite
+        if is_in_suite and (VERSION == LATEST or not _needs_kafka_4(item)):
             selected.append(item)
         else:
             deselected.append(item)

@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 
 from syncpoint.coordinator.embedded.mysql import FLAVORS, EmbeddedMySQL
-from syncpoint.participants.kafka.embedded import Brokers
 from tests.faults.crash import kafka_planted_bugs, mysql_planted_bugs
 from tests.faults.crash.batch import Batch, batches
 from tests.faults.crash.fork_server import ForkServer
@@ -29,6 +28,7 @@ from tests.faults.crash.planted_bugs import PLANTED, Bug
 from tests.support.participants.postgres.engines import DRIVERS
 from tests.support.servers.clusters import STORES, new_logs
 from tests.support.servers.kafka import QUICK
+from tests.support.servers.kafka_versions import VersionedBrokers
 
 MAX_PROCESSES_WITH_STORE = 12
 """Fewer processes, because the log's servers share the machine with them."""
@@ -82,7 +82,8 @@ def main() -> int:
         new_batch: Callable[..., Batch]
         group: Callable[..., Iterable[Sequence[Case]]]
         if arguments.kafka:
-            with_kafka = KafkaCrashHarness(harness, stack.enter_context(Brokers(settings=QUICK)))
+            brokers = stack.enter_context(VersionedBrokers(settings=QUICK))
+            with_kafka = KafkaCrashHarness(harness, brokers)
             new_batch, group = partial(KafkaBatch, with_kafka), kafka_batches
             bugs = kafka_planted_bugs.PLANTED
         elif arguments.mysql:

@@ -15,9 +15,10 @@ from tests.faults.crash.matrix import NETWORK_FAULTS, Case, Fault
 from tests.faults.crash.process import Plan
 from tests.support.participants.kafka.sending import wait_for_markers
 from tests.support.proxy import Proxy
+from tests.support.servers.kafka_versions import LATEST, VERSION
 
-END_TXN_BYTES = struct.pack(">hhh", 26, 5, 0)
-"""EndTxn v5, and the upper half of a small correlation id."""
+END_TXN_BYTES = struct.pack(">hhh", 26, 5 if VERSION == LATEST else 0, 0)
+"""EndTxn, its version, and the upper half of a small correlation id."""
 
 
 class KafkaBatch(Batch):

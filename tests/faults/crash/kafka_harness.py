@@ -24,9 +24,13 @@ from tests.faults.crash.invariants import CaseState
 from tests.faults.crash.kafka_matrix import EVENTS
 from tests.support.participants.kafka.sending import ids_in_states, wait_for_markers
 from tests.support.servers.kafka import new_topic, read_visible, stable_offset_lag
+from tests.support.servers.kafka_versions import MODE
 from tests.support.waiting import until_blocking
 
 _T = TypeVar("_T")
+
+FOREIGN_BRANCH_SECONDS = 600.0
+"""Longer than any batch, because the broker aborts a last resource after its timeout."""
 
 
 class KafkaCrashHarness(CrashHarness):
@@ -64,10 +68,10 @@ class KafkaCrashHarness(CrashHarness):
 
     async def _prepare_for_another_log(self) -> Branch:
         topic = await asyncio.to_thread(new_topic, self.brokers)
-        events, bound = Kafka(EVENTS, self.servers_of_kafka), binding()
+        events, bound = Kafka(EVENTS, self.servers_of_kafka, mode=MODE), binding()
         await events.open(bound)
         try:
-            async with trial(bound) as tried:
+            async with trial(bound, FOREIGN_BRANCH_SECONDS) as tried:
                 await events.send(topic, b"of another log")
             vote = await events.prepare(tried.branch.xid)
         finally:
@@ -77,7 +81,7 @@ class KafkaCrashHarness(CrashHarness):
     async def _end_for_another_log(self, branch: Branch) -> bool:
         """Roll back the branch, and return whether it was still open."""
         was_open = str(branch.xid) in await ids_in_states(self.servers_of_kafka, "Ongoing")
-        events = Kafka(EVENTS, self.servers_of_kafka)
+        events = Kafka(EVENTS, self.servers_of_kafka, mode=MODE)
         await events.open(binding(branch.xid.log))
         try:
             await events.rollback(branch)

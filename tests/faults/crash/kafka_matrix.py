@@ -23,6 +23,7 @@ from tests.faults.crash.matrix import (
     Fault,
     Scenario,
 )
+from tests.support.servers.kafka_versions import LATEST, VERSION
 
 EVENTS = "events"
 NOTED = "note:after"
@@ -121,8 +122,8 @@ _PAUSED_AT = {
 
 
 def kafka_cases() -> Iterator[KafkaCase]:
-    """The whole matrix."""
-    for mode in MODES:
+    """The whole matrix, in the modes that the brokers support."""
+    for mode in MODES if VERSION == LATEST else [KafkaMode.LAST_RESOURCE]:
         commit = boundaries(mode, Scenario.COMMIT)
         yield KafkaCase(Scenario.COMMIT, NOTED, 1, Fault.KILLED, mode=mode)
         for fault in (Fault.KILLED, Fault.BROKER_KILLED):

@@ -35,6 +35,7 @@ async def test_kafka_faults_preserve_invariants(
 
 
 @pytest.mark.parametrize("name", PLANTED)
+@pytest.mark.kafka4
 async def test_invariants_detect_planted_kafka_bug(
     kafka_harness: KafkaCrashHarness, name: str
 ) -> None:

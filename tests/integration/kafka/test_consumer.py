@@ -39,6 +39,7 @@ from tests.support.participants.kafka.billing import (
     until_entered,
 )
 from tests.support.servers.kafka import new_topic, read_committed
+from tests.support.servers.kafka_versions import MODE
 from tests.support.servers.postgres import new_log
 from tests.support.waiting import PATIENCE, until
 
@@ -191,7 +192,7 @@ async def test_consumer_waits_for_in_doubt_offset(
 ) -> None:
     """Another process has handled two records, and voted; its decision is not here yet."""
     await publish(broker.bootstrap_servers, topic, notes(0, 4))
-    events, bound = Kafka("events", broker.bootstrap_servers), binding()
+    events, bound = Kafka("events", broker.bootstrap_servers, mode=MODE), binding()
     await events.open(bound)
     try:
         async with trial(bound) as transaction:
@@ -280,6 +281,7 @@ async def test_consumer_run_rejects_invalid_use(
         await Consumer(closed, billing.events, topic, "billing").run(billing.enter)
 
 
+@pytest.mark.kafka4
 async def test_consume_example_stores_orders_and_forwards_invalid_ones(
     broker: Brokers, database: str, postgres_server: EmbeddedServer, tmp_path: Path
 ) -> None:

@@ -12,7 +12,13 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from syncpoint.participants.kafka.embedded import Brokers
+from tests.support.servers.kafka_versions import MODE
 from tests.support.servers.postgres import gids, query
+
+POINTS = {
+    "prepared": ["decide:before", "decide:after", "commit:after"],
+    "last_resource": ["decide:before", "ask:before", "ask:after"],
+}
 
 PROGRAM = """
 import asyncio, os, signal, sys
@@ -21,8 +27,8 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.kafka import Consumer, Kafka
 from syncpoint.postgres import PostgreSQL
 
-log, database, servers, topic, size, fatal_point = sys.argv[1:]
-ledger, events = PostgreSQL("ledger", database), Kafka("events", servers)
+log, database, servers, topic, mode, size, fatal_point = sys.argv[1:]
+ledger, events = PostgreSQL("ledger", database), Kafka("events", servers, mode=mode)
 coordinator = Coordinator(log, cluster="shop", participants=[ledger, events])
 
 def kill(point):
@@ -65,7 +71,7 @@ async def run_consumer(*arguments: str) -> int:
 
 
 @pytest.mark.parametrize("size", ["1", "2"], ids=["single", "batch"])
-@pytest.mark.parametrize("point", ["decide:before", "decide:after", "commit:after"])
+@pytest.mark.parametrize("point", POINTS[MODE])
 async def test_consumer_crash_commits_every_record_once(
     broker: Brokers, topic: str, database: str, tmp_path: Path, point: str, size: str
 ) -> None:
@@ -74,7 +80,7 @@ async def test_consumer_crash_commits_every_record_once(
     async with AIOKafkaProducer(bootstrap_servers=broker.bootstrap_servers) as producer:
         for value in (b"first", b"second", b"third", b"stop"):
             await producer.send_and_wait(topic, value)
-    arguments = (f"sqlite:///{tmp_path}/log.db", database, broker.bootstrap_servers, topic)
+    arguments = (f"sqlite:///{tmp_path}/log.db", database, broker.bootstrap_servers, topic, MODE)
     assert await run_consumer(*arguments, size, point) == -signal.SIGKILL
     assert await run_consumer(*arguments, size, "") == 0
     assert query(database, "SELECT note FROM bill ORDER BY 1") == [

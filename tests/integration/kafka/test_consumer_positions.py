@@ -19,6 +19,7 @@ from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.positions import Position, fetch_positions
 from tests.support.participants.kafka.billing import QUICK, notes, publish, running
 from tests.support.servers.kafka import NewBrokers, new_topic, read_committed
+from tests.support.servers.kafka_versions import MODE
 from tests.support.waiting import PATIENCE, until
 
 
@@ -27,7 +28,7 @@ class Reader:
 
     def __init__(self, brokers: Brokers, topic: str) -> None:
         self.servers, self.topic = brokers.bootstrap_servers, topic
-        self.events = Kafka("events", self.servers)
+        self.events = Kafka("events", self.servers, mode=MODE)
         self.coordinator = Coordinator("memory:", cluster="shop", participants=[self.events])
         self.handled: list[str] = []
 

@@ -238,6 +238,7 @@ async def test_header_that_does_not_name_sender_is_ignored(broker, shop, topic):
 
 
 @pytest.mark.parametrize("sender", ["caller", "callee"])
+@pytest.mark.kafka4
 async def test_mode_prepared_commits_kafka_after_database(shop, topic, monkeypatch, sender):
     monkeypatch.setattr(driver, "MAX_DEFER_SECONDS", PATIENCE)
     callee = await shop.start("another_name", "prepared")

@@ -140,7 +140,7 @@ async def test_init_producer_id_is_not_retried_after_lost_response(store: Sendin
 @pytest.mark.parametrize(
     "name",
     [
-        "InitProducerId",
+        pytest.param("InitProducerId", marks=pytest.mark.kafka4),  # retried with another pooled id
         "AddPartitionsToTxn",
         *map(long, ("FindCoordinator", "Produce", "AddOffsetsToTxn", "TxnOffsetCommit")),
     ],

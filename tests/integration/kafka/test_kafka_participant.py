@@ -24,6 +24,7 @@ from tests.support.participants.kafka.sending import (
     wait_for_markers,
 )
 from tests.support.servers.kafka import new_topic, read_committed, stable_offset_lag
+from tests.support.servers.kafka_versions import MODE
 from tests.support.uvloop_reruns import long_on_uvloop, on_uvloop
 from tests.support.waiting import PATIENCE
 
@@ -177,7 +178,7 @@ async def test_completed_branches_are_not_retained(store: SendingService) -> Non
 async def assert_a_late_commit_touches_no_other_branch(servers: str, topic: str) -> None:
     """Retry a commit, as after a lost response, while the next branch is open."""
     bound = binding()
-    events = Kafka("events", servers)
+    events = Kafka("events", servers, mode=MODE)
     await events.open(bound)
     try:
         async with trial(bound) as first:
@@ -223,7 +224,7 @@ async def test_close_aborts_open_branches_and_keeps_prepared_ones(
     broker: Brokers, topic: str
 ) -> None:
     bound, servers = binding(), broker.bootstrap_servers
-    events = Kafka("events", servers)
+    events = Kafka("events", servers, mode=MODE)
     await events.open(bound)
     async with trial(bound) as prepared:
         await events.send(topic, b"prepared")
@@ -318,7 +319,7 @@ async def test_participant_reopens_on_another_loop(broker: Brokers, topic: str) 
 
 
 async def test_unregistered_participant_is_rejected(store: SendingService) -> None:
-    unregistered = Kafka("stranger", store.servers)
+    unregistered = Kafka("stranger", store.servers, mode=MODE)
     await unregistered.open(binding(store.coordinator.engine().identity.id))
     try:
         async with store.coordinator.transaction(timeout=PATIENCE):

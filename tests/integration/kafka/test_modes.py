@@ -23,6 +23,7 @@ from tests.support.participants.kafka.sending import (
     wait_for_markers,
 )
 from tests.support.servers.kafka import read_committed
+from tests.support.servers.kafka_versions import LATEST, MODE, VERSION
 from tests.support.waiting import PATIENCE, until
 
 
@@ -75,6 +76,7 @@ async def test_last_resource_timeout_aborts_databases(
         patched.setattr(
             "syncpoint.participants.kafka.resource_manager.DECISION_GRACE_SECONDS", 1 - PATIENCE
         )
+        has_expired = False
         with pytest.raises(TransactionAborted):
             async with store.coordinator.transaction(timeout=PATIENCE) as transaction:
                 await store.sell("one")
@@ -85,7 +87,8 @@ async def test_last_resource_timeout_aborts_databases(
                 )
                 async with open_cluster(store.servers) as cluster:
                     name = await id_in_use(store.events, branch)
-                    await until(lambda: _has_ended(cluster, name))
+                    has_expired = await until(lambda: _has_ended(cluster, name))
+    assert has_expired, "the transaction's own deadline came first"
     assert await store.sold() == [set()] * 3
     assert store.nothing_is_prepared()
 
@@ -104,9 +107,11 @@ async def test_last_resource_timeout_is_deadline_plus_grace(store: SendingServic
             described = await cluster.describe(await id_in_use(store.events, branch))
     assert described is not None
     late_ms = int(1000 * (time.monotonic() - started)) + 1
-    assert 50_000 - late_ms <= described.timeout_ms <= 64_000
+    minimum_ms = 50_000 if VERSION == LATEST else 49_000  # a single-use id's is rounded down
+    assert minimum_ms - late_ms <= described.timeout_ms <= 64_000
 
 
+@pytest.mark.kafka4
 async def test_prepared_branch_never_times_out(broker: Brokers, topic: str) -> None:
     store = SendingService(broker.bootstrap_servers, topic)
     async with store.coordinator, store.coordinator.transaction(timeout=PATIENCE) as transaction:
@@ -133,7 +138,7 @@ async def test_old_broker_is_rejected_per_mode(
     mode: str,
     part: str,
 ) -> None:
-    """No old broker is available, so the advertised API versions are faked."""
+    """The tests have no Kafka 2, so the advertised API versions are faked."""
 
     async def advertised(cluster: KafkaCluster) -> Mapping[int, Any]:
         return versions
@@ -146,6 +151,16 @@ async def test_old_broker_is_rejected_per_mode(
     else:
         await events.open(binding())
         await events.close()
+
+
+async def test_mode_prepared_is_rejected_only_on_kafka_3(broker: Brokers) -> None:
+    events = Kafka("events", broker.bootstrap_servers, mode="prepared")
+    if VERSION == LATEST:
+        await events.open(binding())
+        await events.close()
+    else:
+        with pytest.raises(ConfigurationError, match=r"older than Kafka 4\.1.*last_resource"):
+            await events.open(binding())
 
 
 @pytest.mark.parametrize("commit", [True, False])
@@ -188,6 +203,7 @@ async def test_last_resource_abort_during_send_is_final(broker: Brokers, topic: 
     assert await read_committed(broker.bootstrap_servers, topic) == []
 
 
+@pytest.mark.kafka4
 async def test_branch_aborted_by_other_client_is_heuristic(
     broker: Brokers, topic: str, database: str
 ) -> None:
@@ -214,7 +230,7 @@ async def test_branch_aborted_by_other_client_is_heuristic(
 
 async def test_probe_id_is_not_listed_as_branch(broker: Brokers) -> None:
     bound = binding()
-    events = Kafka("events", broker.bootstrap_servers)
+    events = Kafka("events", broker.bootstrap_servers, mode=MODE)
     await events.open(bound)
     assert list(await events.recover()) == []
     async with open_cluster(broker.bootstrap_servers) as cluster:

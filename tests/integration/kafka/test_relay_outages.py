@@ -10,7 +10,6 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 
 from syncpoint.kafka import Relay
 from syncpoint.participants.kafka import topic_health
-from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.participants.kafka.outbox import (
     Shop,
     check_exactly_once,
@@ -19,6 +18,7 @@ from tests.support.participants.kafka.outbox import (
     until_published,
 )
 from tests.support.servers.kafka import read_visible, read_written
+from tests.support.servers.kafka_versions import VersionedBrokers
 from tests.support.servers.postgres import new_log, new_server
 from tests.support.waiting import until
 
@@ -30,7 +30,7 @@ SENT = [("key", number) for number in range(8)]
 
 @pytest.fixture(scope="module")
 def three_brokers():
-    with Brokers(3) as brokers:
+    with VersionedBrokers(3) as brokers:
         yield brokers
 
 

@@ -67,6 +67,8 @@ class SendingService:
 async def id_in_use(events: Kafka, branch: Branch) -> str:
     """Wait until a local branch has a transactional id, and return it."""
     assert events._manager is not None
+    if not await events._manager.id_pool.is_available():
+        return str(branch.xid)
     used = events._manager.id_pool._in_use
     await until(lambda: branch.id in used)
     return used[branch.id].transactional_id
