@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import struct
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -116,7 +117,8 @@ async def test_consumer_outlives_log_restart(broker, topic, bills, caplog):
             await asyncio.to_thread(server.stop)
             await until(lambda: billing.coordinator.engine().cluster.heartbeat_error)
             await publish(broker.bootstrap_servers, topic, notes(1, 3))
-            await until(lambda: task.done() or "no transaction can begin" in caplog.text)
+            retry = f"is retrying {topic}/0: .*schema=log_.* cannot be reached"
+            await until(lambda: task.done() or re.search(retry, caplog.text))
             await asyncio.to_thread(server.start)
             await expect_rows(billing, task, notes(0, 3))
 
