@@ -209,6 +209,7 @@ def has_empty_marker(segment: Path) -> bool:
 
 
 @pytest.mark.long
+@pytest.mark.kafka4
 async def test_consumer_reads_committed_records_around_empty_marker(new_brokers, bills):
     brokers = new_brokers(1, {"log.cleaner.backoff.ms": "100"})
     servers = brokers.bootstrap_servers

@@ -19,7 +19,7 @@ from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.positions import Position, fetch_positions
 from tests.support.participants.kafka.billing import QUICK, notes, publish, running
 from tests.support.servers.kafka import NewBrokers, new_topic, read_committed
-from tests.support.servers.kafka_versions import MODE
+from tests.support.servers.kafka_versions import LATEST, MODE, VERSION
 from tests.support.waiting import PATIENCE, until
 
 
@@ -251,6 +251,9 @@ async def test_truncated_log_that_grew_again_needs_reset(new_brokers: NewBrokers
         os.truncate(segment, size)
         (segment.parent / "leader-epoch-checkpoint").write_text("0\n1\n0 0\n")
         await asyncio.to_thread(brokers.start)
+        if VERSION != LATEST:
+            # Kafka 3 may keep the leader epoch of a killed sole replica, which hides the loss.
+            await asyncio.to_thread(brokers.restart)
         await publish(reader.servers, reader.topic, notes(10, 15))
         await reader.expect_loss("offset 5 was truncated from the log at 2")
         await reader.consume_to(7, reset="earliest")

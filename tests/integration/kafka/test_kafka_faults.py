@@ -77,6 +77,7 @@ class MessageDropper:
     "name",
     [long("AddPartitionsToTxn"), "Produce", long("AddOffsetsToTxn"), "TxnOffsetCommit", "EndTxn"],
 )
+@pytest.mark.kafka4  # test_late_requests.py covers single-use ids
 async def test_lost_message_is_retried_without_duplicates(
     store: SendingService, name: str, answer: bool
 ) -> None:
@@ -140,11 +141,12 @@ async def test_init_producer_id_is_not_retried_after_lost_response(store: Sendin
 @pytest.mark.parametrize(
     "name",
     [
-        pytest.param("InitProducerId", marks=pytest.mark.kafka4),  # retried with another pooled id
+        "InitProducerId",
         "AddPartitionsToTxn",
         *map(long, ("FindCoordinator", "Produce", "AddOffsetsToTxn", "TxnOffsetCommit")),
     ],
 )
+@pytest.mark.kafka4  # test_late_requests.py covers single-use ids
 async def test_unanswered_request_is_given_up_before_the_deadline(
     broker: Brokers, topic: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
