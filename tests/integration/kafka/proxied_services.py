@@ -136,6 +136,9 @@ class OrderService:
         assert self.read_rows() == orders and not gids(self.url), "wrong rows"
         records = await read_committed(self.servers, self.topic)
         assert [int(record.value) for record in records] == orders, "wrong records"
+        await self.check_offset()
+
+    async def check_offset(self) -> None:
         if self.mode != "outbox":
             assert await until(self._fetch_stable_offsets) == [self.placed], "wrong offset"
 

@@ -103,7 +103,7 @@ async def place_with_late_copy(service: OrderService, name: str, delay: int) -> 
 async def check_every_delay(service: OrderService, name: str) -> None:
     delay = 0
     while await place_with_late_copy(service, name, delay):
-        await service.check()
+        await service.check_offset()  # the next order would hide a wrong one
         delay += 1
     await service.check()
     assert delay > 4, "the steps were not observed"
@@ -124,8 +124,10 @@ async def test_planted_resend_is_detected(
     service: OrderService, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     resend_everything(monkeypatch)
-    with pytest.raises(AssertionError, match="wrong records"):
+    with pytest.raises(AssertionError, match=r"wrong records|transaction is open"):
         await check_every_delay(service, name)
+    with pytest.raises(AssertionError, match="wrong records"):
+        await service.check_data()
 
 
 @pytest.mark.parametrize(
