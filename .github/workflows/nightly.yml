@@ -32,6 +32,7 @@ jobs:
           - overlaps
           - postgres
           - orm
+          - kafka-requests
           - kafka
           - operations
           - other

@@ -187,6 +187,7 @@ LONG_PARTS = {
     "overlaps": ("integration/overlaps/",),
     "postgres": ("integration/postgres/",),
     "orm": ("integration/differential/", "integration/django/", "integration/orm/"),
+    "kafka-requests": ("integration/kafka/test_late_requests.py",),
     "kafka": ("integration/kafka/",),
     "operations": ("integration/api/", "integration/commands/", "integration/server/"),
     "other": ("",),
