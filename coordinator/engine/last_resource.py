@@ -53,7 +53,7 @@ def accept_recorded_answer(
     """Return the event for a resolved delegation, and release the branch, which is not asked."""
     branch = record.decision.last_resource
     if branch is not None:
-        participant = participants.get(branch.participant)
+        participant: object = participants.get(branch.participant)
         if isinstance(participant, ExpiringLastResource):
             participant._release_resolved(branch)
             return Decided(record.decision, record.ended, record.answer, retryable=True)
