@@ -344,6 +344,9 @@ class Relay:
         size = sum(len(row.record.key or b"") + len(row.record.value or b"") for row in rows)
         if not self._is_polling or len(rows) >= rows_max or size >= MAX_BYTES:
             return False
+        blocked = self._blocked.get(rows[0].topic)
+        if blocked is not None and blocked.id == rows[0].id:
+            return False  # retries have their own backoff, and would starve the other topics
         manager = await self._kafka._connected_manager()
         reuses_ids = await manager.id_pool.is_available()
         return not self._pace.try_start(asyncio.get_running_loop().time(), reuses_ids=reuses_ids)

@@ -251,6 +251,19 @@ async def test_relay_lets_rows_collect_only_while_ids_are_single_use(
     await check_exactly_once(shop.servers, topic, sent)
 
 
+async def test_retries_of_a_held_row_do_not_use_up_the_relays_pace(broker, topic, database):
+    shop = Shop(create_outbox_table(database), broker.bootstrap_servers)
+    worker = relay.Relay(shop.coordinator, shop.events, round_interval=3600)
+    worker._is_polling = True
+    async with shop.coordinator:
+        await shop.send(f"{topic}-missing", [("key", 0)])
+        for _ in range(2 * relay.MAX_BURST_ROUNDS):
+            assert await worker.once() == 0
+            worker._blocked[f"{topic}-missing"].retry_at = 0
+        await shop.send(topic, [("key", 1)])
+        assert await worker.once() == 1
+
+
 def get_log_id(names: set[str]) -> LogId:
     """Return the log id that all the transactional ids share."""
     (log,) = {name.split(":")[1] for name in names}
