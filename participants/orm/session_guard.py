@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, Dialect, Engine, event
+from sqlalchemy import ClauseElement, Connection, Dialect, Engine, event, inspect
 from sqlalchemy.orm import Mapper, Session, object_mapper
 
 from syncpoint.adapter import (
@@ -144,6 +144,9 @@ class SessionGuard(Guard):
         session = self.session
         if not (session.in_transaction() and session.is_active and self._commits_on_return):
             return
+        # Those listeners may read `new` and `dirty`, which a flush empties.
+        if session.dispatch.before_commit and not _has_pending_expression(session):
+            return
         if session.new or session.dirty or session.deleted:
             session.flush()
             if not self._can_lazy_load:
@@ -199,3 +202,9 @@ class SessionGuard(Guard):
             Session.commit(self.session)
         else:
             commit_without_expiry(self.session)
+
+
+def _has_pending_expression(session: Session) -> bool:
+    """Return True if an attribute was set to SQL, which a further assignment would discard."""
+    values = (value for each in session.dirty for value in inspect(each).dict.values())
+    return any(isinstance(value, ClauseElement) for value in values)

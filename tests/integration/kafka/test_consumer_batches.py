@@ -12,6 +12,7 @@ import psycopg
 import pytest
 from aiokafka import ConsumerRecord
 from prometheus_client import CollectorRegistry
+from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint import Coordinator
@@ -287,6 +288,31 @@ async def test_batch_flushes_what_a_commit_would(broker, topic, database, auto_e
     await engine.dispose()
     assert outcomes == [Outcome.COMMITTED] * 3
     assert seen + names(database) == expected
+
+
+async def test_batch_keeps_objects_pending_for_before_commit_listeners(
+    broker, topic, database, billing
+):
+    await publish(broker.bootstrap_servers, topic, ["append", "append", "Ann", "Bob"])
+    create_tables(database)
+    query(database, "INSERT INTO author (name) VALUES ('')")
+    audited = []
+
+    def audit(session):
+        audited.extend(author.name for author in session.new)
+
+    async def handle(record: ConsumerRecord) -> None:
+        session = await billing.ledger.session()
+        if record.offset == 0:
+            event.listen(session.sync_session, "before_commit", audit)
+        if record.value == b"append":
+            (await session.get(Author, 1)).name = Author.name + "x"
+        else:
+            session.add(Author(name=record.value.decode()))
+
+    async with running(billing.consumer(topic, records_per_transaction=4), handle) as task:
+        await until(lambda: len(names(database)) == 3 or task.done())
+    assert (audited, names(database)) == (["Ann", "Bob"], ["Ann", "Bob", "xx"])
 
 
 async def test_batch_yields_between_handlers_that_do_not(broker, topic, billing):
