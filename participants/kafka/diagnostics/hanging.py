@@ -251,7 +251,7 @@ class MarkerRepairer:
             fix = (
                 f"Run `kafka-acls.sh --bootstrap-server {config} --add --allow-principal User:"
                 f"{config.security.get('sasl_plain_username') or 'NAME'} --operation Alter "
-                "--cluster`, then `syncpoint recover`"
+                "--cluster` (ClusterAction before Kafka 3.8), then `syncpoint recover`"
             )
         return f"{outcome}, but writing the marker failed with {format_error_code(code)}. {fix}"
 
