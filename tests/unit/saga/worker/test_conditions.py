@@ -40,6 +40,7 @@ INTERNAL = {
     *("_AccessRevoked", "LRAOwnershipLost", "LRARequestError", "PermanentFailure", "QueryFailed"),
     *("OperationAlreadyFinished", "AlreadyApplied", "_ForceRollback", "RetryAbandoned"),
     *("_RollbackRequested", "_ClientFailed", "_BatchFailed", "CommitInDoubt"),
+    "_RequestUnanswered",
     *("HorizonPassed", "RevisionUnavailable", "EtcdError", "_GuardFailed", "TransactionConflict"),
     *("ReadFailed", "_AddressError", "UnsupportedClass", "CodecError", "UnknownToThisCode"),
     *("CallRejected", "InvalidMessage", "BrokerConnectionLost", "UnsupportedApiVersion"),
