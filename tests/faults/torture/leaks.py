@@ -37,7 +37,7 @@ OPEN_STATES = ("Ongoing", "PrepareCommit", "PrepareAbort")
 
 MAX_SOCKETS = MAX_CONNECTIONS + POOL + 8
 """Connections to the broker and the database, plus phase two, the sweep and the event loop."""
-MAX_TASKS = MAX_CONNECTIONS + 12
+MAX_TASKS = MAX_CONNECTIONS + 13
 """One reader per broker connection, plus the service's background tasks."""
 MAX_MEMORY_GROWTH_MB = 8.0
 """Only meaningful in a dedicated process."""

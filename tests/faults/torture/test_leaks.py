@@ -55,7 +55,7 @@ FIRST = UsageSample(2000, 60.0, 50_000, 18, 12, open=0, prepared=0, remembered=3
         ("memory_mb", 68.0, 68.1),
         ("objects", 51_360, 51_361),
         ("sockets", 20, 21),
-        ("tasks", 20, 21),
+        ("tasks", 21, 22),
         ("remembered", 43, 44),
         ("open", 0, 1),
         ("prepared", 0, 1),
