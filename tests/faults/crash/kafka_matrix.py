@@ -125,7 +125,8 @@ def kafka_cases() -> Iterator[KafkaCase]:
     """The whole matrix, in the modes that the brokers support."""
     for mode in MODES if VERSION == LATEST else [KafkaMode.LAST_RESOURCE]:
         commit = boundaries(mode, Scenario.COMMIT)
-        yield KafkaCase(Scenario.COMMIT, NOTED, 1, Fault.KILLED, mode=mode)
+        if VERSION == LATEST:  # only a pooled id is recorded in the log
+            yield KafkaCase(Scenario.COMMIT, NOTED, 1, Fault.KILLED, mode=mode)
         for fault in (Fault.KILLED, Fault.BROKER_KILLED):
             yield KafkaCase(Scenario.COMMIT, SENT, 1, fault, mode=mode)
             for way in (Scenario.COMMIT, Scenario.ABORT, Scenario.VOTE_NO):

@@ -7,6 +7,7 @@ import secrets
 
 import pytest
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
+from aiokafka.errors import UnknownTopicOrPartitionError
 
 from syncpoint.kafka import Relay
 from syncpoint.participants.kafka import topic_health
@@ -18,7 +19,7 @@ from tests.support.participants.kafka.outbox import (
     until_published,
 )
 from tests.support.servers.kafka import read_visible, read_written
-from tests.support.servers.kafka_versions import VersionedBrokers
+from tests.support.servers.kafka_versions import LATEST, VERSION, VersionedBrokers
 from tests.support.servers.postgres import new_log, new_server
 from tests.support.waiting import until
 
@@ -67,7 +68,10 @@ async def create_topic(shop, *partitions):
 
 async def until_visible(shop, topic, count):
     async def is_visible():
-        return len(await read_visible(shop.servers, topic)) >= count
+        try:
+            return len(await read_visible(shop.servers, topic)) >= count
+        except UnknownTopicOrPartitionError:  # this broker does not know the new topic yet
+            return False
 
     await until(is_visible, timeout=FAILOVER_TIMEOUT)
 
@@ -127,7 +131,10 @@ async def test_failure_that_only_a_write_reveals_blocks_no_other_topic(
     healthy = await create_topic(shop, [1, 2])
     await asyncio.to_thread(three[2].stop)
     await check_failure_is_contained(shop, three, shop.relay(), failing, healthy, "NOT_ENOUGH")
-    assert "CONCURRENT_TRANSACTIONS" not in caplog.text
+    refusals = [text for text in caplog.messages if "CONCURRENT_TRANSACTIONS" in text]
+    if VERSION != LATEST:  # the rollback of a single-use id waits for its own abort marker
+        refusals = [text for text in refusals if "InitProducerId" not in text]
+    assert not refusals
 
 
 async def test_rows_without_key_avoid_unavailable_partition(shop, three):
