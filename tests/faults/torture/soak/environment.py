@@ -25,13 +25,14 @@ from tests.faults.torture.slots import ROOT, Slot
 from tests.faults.torture.soak.checker import Round
 from tests.faults.torture.soak.model import (
     TABLES,
+    Leaks,
     Message,
     Ready,
     decode_message,
     encode_message,
 )
 from tests.released import versions
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 LOGS = ("postgresql", "etcd")
 LOG = "log"
@@ -64,6 +65,7 @@ class SoakSlot(Slot):
         self.is_serving = False
         """Whether the clients send it requests."""
         self.ready: Ready | None = None
+        self._leaks: Leaks | None = None
         self.networks = {name: Network(stage.ports()[name]) for name in (*databases, LOG)}
 
     @property
@@ -121,6 +123,15 @@ class SoakSlot(Slot):
     def send(self, message: Message) -> None:
         self._writer.write(encode_message(message))
 
+    async def find_leaks(self) -> Sequence[str]:
+        """Ask the process for violations of I14. An earlier release is not asked."""
+        if self.ready is None or Path(self.ready.package).parent != ROOT / "syncpoint":
+            return ()
+        self._leaks = None
+        self.send(Leaks())
+        await until(lambda: self._leaks or self.ready is None, timeout=2 * PATIENCE)
+        return self._leaks.held if self._leaks else ()
+
     def measure(self) -> dict[str, float]:
         """Return the resources that the process uses, or nothing if it is not running."""
         if self.ready is None:
@@ -153,6 +164,8 @@ class SoakSlot(Slot):
     def _receive(self, message: Message) -> None:
         if isinstance(message, Ready):
             self.ready = message
+        elif isinstance(message, Leaks):
+            self._leaks = message
 
 
 @contextmanager

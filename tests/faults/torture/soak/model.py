@@ -208,7 +208,13 @@ class Warned(msgspec.Struct, frozen=True, tag=True):
     text: str
 
 
-Message = Request | Configure | Ready | Response | Call | LoopEnded | Warned
+class Leaks(msgspec.Struct, frozen=True, tag=True):
+    """The run's question, and a process's answer: the resources that it does not release."""
+
+    held: tuple[str, ...] = ()
+
+
+Message = Request | Configure | Ready | Response | Call | LoopEnded | Warned | Leaks
 decode_message = msgspec.json.Decoder(Message).decode
 
 

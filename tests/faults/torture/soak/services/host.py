@@ -5,17 +5,21 @@ The arguments are the service's name, its HTTP port and the run's port.
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
+import importlib
 import logging
 import os
 import signal
 import socket
 import sys
+import threading
 
 import uvicorn
 
 import syncpoint
-from tests.faults.torture.soak.model import PR_SET_PDEATHSIG, Ready, Warned, encode_message
+from tests.faults.torture.soak.model import PR_SET_PDEATHSIG, Leaks, Ready, Warned, encode_message
+from tests.support.held_resources import find_leaks, tracking
 
 
 class Reporter(logging.Handler):
@@ -28,7 +32,13 @@ class Reporter(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         self.send(Warned(record.getMessage()))
 
-    def send(self, message: Ready | Warned) -> None:
+    def report_leaks(self, coordinator: syncpoint.Coordinator) -> None:
+        """Answer each message from the run, which asks for nothing else."""
+        for _ in self._socket.makefile():
+            held = asyncio.run_coroutine_threadsafe(find_leaks(coordinator), coordinator.loop)
+            self.send(Leaks(tuple(held.result())))
+
+    def send(self, message: Ready | Warned | Leaks) -> None:
         with self.lock:
             self._socket.sendall(encode_message(message))
 
@@ -62,7 +72,10 @@ def main(service: str, http_port: str, run_port: str) -> None:
         handlers=[logging.StreamHandler(), reporter],
     )
     logging.getLogger("syncpoint").setLevel(logging.INFO)
-    ReportingServer(service, reporter).run([bind_shared_port(int(http_port))])
+    coordinator = importlib.import_module(f"{__package__}.{service}").coordinator
+    threading.Thread(target=reporter.report_leaks, args=[coordinator], daemon=True).start()
+    with tracking():
+        ReportingServer(service, reporter).run([bind_shared_port(int(http_port))])
 
 
 if __name__ == "__main__":

@@ -40,6 +40,7 @@ from tests.faults.torture.soak.model import (
     TOPIC,
     Call,
     Configure,
+    Leaks,
     LoopEnded,
     Message,
     Plan,
@@ -51,6 +52,7 @@ from tests.faults.torture.soak.model import (
     encode_message,
     kind_of,
 )
+from tests.support.held_resources import find_leaks, tracking
 
 SAGA_DELAY = timedelta(seconds=4)
 RETRY_DELAY = 0.5
@@ -85,9 +87,9 @@ class Channel:
         async for line in self._reader:
             match decode_message(line):
                 case Request() as request:
-                    task = asyncio.create_task(respond(request))
-                    self.requests.add(task)
-                    task.add_done_callback(self.requests.discard)
+                    self._start(respond(request))
+                case Leaks():
+                    self._start(self._report_leaks())
                 case Call(number=number):
                     self._calls.pop(number).set()
                 case Configure(key_version=int(version)):
@@ -96,6 +98,14 @@ class Channel:
                     self._busy_seconds = seconds
                     self._block_loop()
         os._exit(1)  # in a pid namespace, the run is not the parent
+
+    def _start(self, work: Awaitable[None]) -> None:
+        task = asyncio.ensure_future(work)
+        self.requests.add(task)
+        task.add_done_callback(self.requests.discard)
+
+    async def _report_leaks(self) -> None:
+        self.send(Leaks(tuple(await find_leaks(coordinator))))
 
     def _block_loop(self) -> None:
         if self._busy_seconds:
@@ -355,4 +365,5 @@ if __name__ == "__main__":
     logging.getLogger("syncpoint").setLevel(logging.INFO)
     if plan.creates_tables:
         create_tables()
-    asyncio.run(main())
+    with tracking():
+        asyncio.run(main())
