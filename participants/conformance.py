@@ -12,6 +12,7 @@ check that passes leaves nothing prepared. `trial` runs a block in a transaction
 check then finishes itself.
 
 `RELEASE_CHECKS` detect leaked connections. They take a `ReleaseHarness`, which has one more method.
+`SERVICE_CHECKS` take one too, and detect the leaks of a called service with several workers.
 `STRICT_CHECKS` take a `StrictHarness`. `CHECKS` must accept harnesses of earlier releases, so they
 run at most two branches at a time, and allow `count` to count a branch's writes as one.
 """
@@ -648,6 +649,22 @@ async def check_releases_on_close(harness: ReleaseHarness) -> None:
     _expect(await harness.count(), 0, "close must not commit a branch")
 
 
+async def check_releases_when_finished_elsewhere(harness: ReleaseHarness) -> None:
+    """Check that `recover`, at the latest, releases a branch that another process has finished."""
+    bound = binding()
+    async with opened(harness, bound) as participant, opened(harness, binding(bound.log)) as other:
+        for verb, end in (("commit", other.commit), ("rollback", other.rollback)):
+            transaction = await _occupy(harness, participant, bound, harness.write)
+            branch = await _vote(participant, transaction, VoteKind.PREPARED)
+            await _assert_prepared(participant, branch)
+            event = f"{verb} by another process"
+            _expect(await _retry_until_done(end, branch), FINISHED, f"{event} must finish a branch")
+            for _ in range(2):  # an adapter may wait for a second listing to confirm the first
+                await _assert_prepared(participant)
+            await _assert_released(harness, participant, transaction, Outcome.UNKNOWN, event)
+    _expect(await harness.count(), 1, "releasing a branch must not change its outcome")
+
+
 async def _occupy(
     harness: ReleaseHarness,
     participant: Participant,
@@ -775,6 +792,9 @@ RELEASE_CHECKS: tuple[ReleaseCheck, ...] = (
     check_releases_on_close,
 )
 """The checks that no connection outlives its branch. Each takes a `ReleaseHarness`."""
+
+SERVICE_CHECKS: tuple[ReleaseCheck, ...] = (check_releases_when_finished_elsewhere,)
+"""The checks for use in a called service with several workers. Each takes a `ReleaseHarness`."""
 
 STRICT_CHECKS: tuple[Callable[[StrictHarness], Awaitable[None]], ...] = (
     check_every_write_commits,

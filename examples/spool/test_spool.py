@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from spool import Spool
 
-from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS, STRICT_CHECKS
+from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS, SERVICE_CHECKS, STRICT_CHECKS
 
 
 class SpoolHarness:
@@ -37,6 +37,6 @@ class SpoolHarness:
         return self.path.exists() and self.path.read_bytes()
 
 
-@pytest.mark.parametrize("check", CHECKS + RELEASE_CHECKS + STRICT_CHECKS)
+@pytest.mark.parametrize("check", CHECKS + RELEASE_CHECKS + SERVICE_CHECKS + STRICT_CHECKS)
 def test_conformance(check, tmp_path):
     asyncio.run(check(SpoolHarness(tmp_path / "spool.db")))

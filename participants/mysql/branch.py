@@ -128,6 +128,7 @@ class MySQLBranch:
         self._deadline_locks = DeadlineLocks(xid.log)
         self._exemption: asyncio.TimerHandle | asyncio.Task[None] | None = None
         self._state = XAState.ACTIVE
+        self._has_voted_prepared = False
         self._is_pooled = False
         self._has_changed_session = False
         self._session_id = ""
@@ -256,6 +257,11 @@ class MySQLBranch:
     def is_active(self) -> bool:
         """True while the application may use the branch."""
         return self.session is not None and not self.transaction.is_over and self._database.is_open
+
+    @property
+    def awaits_decision(self) -> bool:
+        """True if the branch is prepared, and no request for it is running."""
+        return self._has_voted_prepared and not self.lock.locked()
 
     @property
     def is_lost(self) -> bool:
@@ -435,6 +441,7 @@ class MySQLBranch:
             aborted = self._explain(error)
             # This is safe even if XA PREPARE took effect: `roll_back` or a sweep undoes it.
             return Vote(VoteKind.ABORTED, reason=str(aborted), retryable=aborted.retryable)
+        self._has_voted_prepared = True
         return Vote(VoteKind.PREPARED)
 
     def _exempt_reader(self) -> None:
@@ -528,6 +535,11 @@ class MySQLBranch:
             self._rollback_outcome = BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, evidence)
         elif warnings is not None and is_observed:
             self._rollback_outcome = FINISHED
+
+    async def recycle_session(self) -> None:
+        """Return a pooled session for reuse, after another process has finished the branch."""
+        if self._is_pooled and not self._database.is_mariadb:  # there, the session has been killed
+            await self._end_on_session("DO 0")
 
     async def _end_on_session(self, *statements: str) -> Rows | None:
         """Run the final statements and release the session. Return the rows, or None on failure.

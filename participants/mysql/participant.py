@@ -455,7 +455,11 @@ class MySQL:
         """List the prepared branches of the coordinator's log; see `Participant.recover`."""
         branches = self._require_open()
         branches.database.is_used = True
+        # Chosen before the listing, which can miss a branch that prepares while it runs.
+        waiting = {own.xid: own for own in branches.by_id.values() if own.awaits_decision}
         xids = await branches.recovery.list_in_doubt(self._log)
+        for xid in waiting.keys() - xids:
+            await branches.release_finished(waiting[xid])
         return [Branch(xid, self._name) for xid in xids]
 
     async def _end_overdue_sessions(self) -> int:
@@ -670,6 +674,15 @@ class OpenBranches:
         if commit:
             return await self.recovery.commit(branch.xid)
         return await self.recovery.roll_back(branch.xid)
+
+    async def release_finished(self, branch: MySQLBranch) -> None:
+        """Remove a branch that another process has finished, unless it is being finished here."""
+        if branch.awaits_decision:
+            async with branch.lock:
+                try:
+                    await branch.recycle_session()
+                finally:
+                    self.forget(branch)
 
     def forget(self, branch: MySQLBranch) -> None:
         """Remove a branch, and close its session if it still has one."""

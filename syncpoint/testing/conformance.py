@@ -9,6 +9,7 @@ from __future__ import annotations
 from syncpoint.participants.conformance import (
     CHECKS,
     RELEASE_CHECKS,
+    SERVICE_CHECKS,
     STRICT_CHECKS,
     Check,
     FailingHarness,
@@ -21,6 +22,7 @@ from syncpoint.participants.conformance import (
 __all__ = [
     "CHECKS",
     "RELEASE_CHECKS",
+    "SERVICE_CHECKS",
     "STRICT_CHECKS",
     "Check",
     "FailingHarness",

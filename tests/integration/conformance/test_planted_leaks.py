@@ -106,6 +106,11 @@ async def test_planted_leak_fails_only_its_check(leak: tuple[str, str]) -> None:
             await check(LeakingHarness(leak))
 
 
+async def test_adapter_that_awaits_its_own_decision_fails_service_check() -> None:
+    with pytest.raises(AssertionError, match="1 still in use after commit by another process"):
+        await conformance.check_releases_when_finished_elsewhere(LeakingHarness())
+
+
 async def test_harness_that_never_counts_a_connection_fails() -> None:
     class ZeroHarness(LeakingHarness):
         async def connections_in_use(self, participant):

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from syncpoint import Coordinator, Settings, adapter, testing
 from syncpoint.participants.conformance import binding, opened, prepared
-from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS, STRICT_CHECKS
+from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS, SERVICE_CHECKS, STRICT_CHECKS
 from tests.integration.howto import page
 
 TEXT = page.guide("writing-a-participant")
@@ -79,7 +79,9 @@ def test_page_names_only_exported_protocols() -> None:
 
 
 @pytest.mark.parametrize(
-    "check", CHECKS + RELEASE_CHECKS + STRICT_CHECKS, ids=lambda check: check.__name__
+    "check",
+    CHECKS + RELEASE_CHECKS + SERVICE_CHECKS + STRICT_CHECKS,
+    ids=lambda check: check.__name__,
 )
 async def test_example_conforms(check, example: ModuleType, tmp_path: Path) -> None:
     # The example's test runs its own event loop.

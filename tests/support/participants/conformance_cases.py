@@ -6,12 +6,18 @@ import pytest
 
 from syncpoint.participants import conformance
 
-ALL_CHECKS = conformance.CHECKS + conformance.RELEASE_CHECKS + conformance.STRICT_CHECKS
+ALL_CHECKS = (
+    conformance.CHECKS
+    + conformance.RELEASE_CHECKS
+    + conformance.SERVICE_CHECKS
+    + conformance.STRICT_CHECKS
+)
 SAMPLED_CHECKS = {
     conformance.check_open_branches_are_separate,
     conformance.check_prepared_branches_are_separate,
     conformance.check_reads_and_writes_share_a_branch,
     conformance.check_recovered_branch_rolls_back,
+    *conformance.SERVICE_CHECKS,
     *conformance.STRICT_CHECKS,
 }
 
