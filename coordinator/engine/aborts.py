@@ -87,9 +87,10 @@ class AbortRecorder:
         batch = [self._take(next(iter(self._queues))) for _ in range(min(limit, self._count))]
         if not self._count:
             self._has_aborts.clear()
-        await asyncio.gather(*(self._write(*abort) for abort in batch))
+        await asyncio.gather(*(self.write(*abort) for abort in batch))
 
-    async def _write(self, transaction: TransactionId, aborted: TransactionDriver) -> None:
+    async def write(self, transaction: TransactionId, aborted: TransactionDriver) -> None:
+        """Record one abort now, or queue it if that fails."""
         try:
             await self._propose(
                 Proposal(transaction, ABORT, description=aborted.encode_description())

@@ -119,6 +119,8 @@ from .transaction_logging import LOG_TARGET, DebugTransactionLogger, Transaction
 
 CATALOG_WAIT_SECONDS = 0.25
 PREPARE_GRACE_SECONDS = 0.25
+SLOW_ROLLBACK_SECONDS = 0.05
+"""How long a called service may take to roll back before the abort is recorded for it to read."""
 
 _CAUSES: Mapping[type, AbortCause] = {
     AbortRequested: AbortCause.NOT_RECORDED,  # all other requests come with their reason
@@ -190,6 +192,8 @@ class TransactionDriver:
     """In recovery, fills `remote_branches` for a decision's branches before it is followed."""
     remote_committing_last: frozenset[BranchId] = frozenset()
     """The called services' branches that commit after the others."""
+    record_abort: Callable[[TransactionDriver], None] | None = None
+    """Starts recording the abort. Set in a transaction with branches in called services."""
     _commit_order: CommitOrder | None = None  # set while a commit is deferred
 
     def __init__(
@@ -697,6 +701,8 @@ class TransactionDriver:
 
     async def _roll_back(self, action: Rollback) -> Event:
         branch = action.branch
+        if self.record_abort is not None and branch.id in self.remote_branches:
+            self.loop.call_later(SLOW_ROLLBACK_SECONDS, self._record_unfinished_abort)
         # A rollback that overtook the PREPARE would leave the branch prepared until a sweep.
         if branch.id in self._preparing:
             preparing = self._preparing[branch.id] or asyncio.get_running_loop().create_future()
@@ -712,12 +718,18 @@ class TransactionDriver:
                 branch, lambda: self._get_participant(branch).rollback(branch)
             )
 
+    def _record_unfinished_abort(self) -> None:
+        record, self.record_abort = self.record_abort, None
+        if record is not None and self.core.phase is Phase.ROLLING_BACK and not self._abandoned:
+            record(self)
+
     async def _finish_branch(
         self, branch: Branch, end: Callable[[], Awaitable[BranchOutcome]]
     ) -> Event:
         return Finished(branch.id, await self._retry(branch.participant, end))
 
-    async def _report_heuristic(self, action: ReportHeuristic) -> Event | None:
+    async def report_heuristic(self, action: ReportHeuristic) -> Event | None:
+        """Count and log a heuristic outcome, and open its incident."""
         branch = action.branch
         ending = action.ending
         self.context.stats.heuristics[branch.participant, ending.kind] += 1
@@ -883,7 +895,7 @@ ACTION_HANDLERS: dict[type, tuple[str, _ActionHandler]] = {
     RecordAnswer: ("record-answer", TransactionDriver._record_answer),
     Commit: ("commit", TransactionDriver._commit),
     Rollback: ("rollback", TransactionDriver._roll_back),
-    ReportHeuristic: ("report", TransactionDriver._report_heuristic),
+    ReportHeuristic: ("report", TransactionDriver.report_heuristic),
 }
 """For each type of action, the name of its failpoints and the method that performs it in a task."""
 _SENDER_FINDERS: dict[type, Callable[[TransactionDriver, Any], SendRequest | None]] = {

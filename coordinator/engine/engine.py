@@ -74,6 +74,7 @@ from ..runtime.scheduling import log_task_failure, now_ms, run_background_job, s
 from . import transaction_logging
 from .aborts import AbortRecorder
 from .branch_sessions import BranchSessionLister
+from .callee_branches import CalleeBranches
 from .clock import CheckedClock
 from .deadlocks.detector import DeadlockDetector
 from .driver import TransactionDriver
@@ -159,6 +160,7 @@ class TransactionEngine:
         )
         self.reachability = ReachabilityMonitor(self)
         self.visibility = VisibilityMonitor(self)
+        self.callee_branches = CalleeBranches(self)
         self.read_only = ReadOnlyReporter(
             lambda name: self.participants.get(name), self.duties.note_problem
         )
@@ -458,6 +460,10 @@ class TransactionEngine:
     def untrack_remote(self, transaction: TransactionId) -> None:
         """Stop listing a transaction whose owner has reported its outcome."""
         self._remote_prepared.pop(transaction, None)
+
+    def record_abort(self, aborted: TransactionDriver) -> None:
+        """Start recording an abort that is final, so that called services can read it."""
+        self.run_until_closed(self.aborts.write(aborted.core.id, aborted))
 
     def _max_concurrency(self) -> int:
         """Return the smallest participant limit, so admitted transactions never wait on a pool."""

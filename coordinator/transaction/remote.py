@@ -288,6 +288,9 @@ class CalleeTransaction(GlobalTransaction):
         if named:
             self._engine.track_remote(core.id, driver.deadline)
         last = tuple(branch.id for branch in named if driver.commits_last(branch))
+        for branch in named:
+            if branch.id not in driver.remote_branches:
+                self._engine.callee_branches.follow(branch, driver)
         return CalleeVotes(named, committing_last=last)
 
     if not TYPE_CHECKING:  # internal members that released programs may use
@@ -316,6 +319,8 @@ def enlist_votes(
             f"transaction {driver.core.id} was {driver.core.phase} when the response arrived: the "
             "called service rolls its work back. Wait for every call before the function returns"
         )
+    if not isinstance(transaction, CalleeTransaction):  # a callee's rollback decides nothing
+        driver.record_abort = transaction._engine.record_abort
     driver.remote_committing_last |= frozenset(committing_last)
     for branch in branches:
         vote = Vote(VoteKind.PREPARED, branch.token)

@@ -4,8 +4,8 @@
 run, and returns the votes for a response header. A later request, phase two, tells it to commit or
 roll back the prepared branches.
 
-Once its votes are sent, the service releases its driver and sessions, and any of its processes can
-complete the branches. It generates new branch ids for every attempt. Its heartbeats list the
+Once its votes are sent, any process of the service can complete the branches; see also
+`CalleeBranches`. The service generates new branch ids for every attempt. Its heartbeats list the
 transaction until the caller's do, so that no sweep mistakes a new transaction for an abandoned one.
 """
 
@@ -260,6 +260,7 @@ class CallHandler:
         errors: list[str] = []
 
         async def end(branch: Branch, *, is_commit: bool) -> None:
+            engine.callee_branches.forget(branch)
             local = engine.participants.get(branch.participant)
             participant = self._downstream.get(branch.id) or local
             if participant is None:

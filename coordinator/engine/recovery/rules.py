@@ -178,6 +178,15 @@ def get_sole_last_resource(record: DecisionRecord) -> Branch | None:
     return None
 
 
+def get_branch_verdict(record: DecisionRecord | None, branch: Branch) -> Verdict | None:
+    """Return how a prepared branch must end, or None if the log does not say yet."""
+    if record is None or record.unresolved:
+        return None
+    is_commit = Verdict.COMMIT in (record.decision.verdict, record.answer)
+    is_named = any(named.id == branch.id for named in record.decision.branches)
+    return Verdict.COMMIT if is_commit and is_named else Verdict.ABORT
+
+
 def list_pending(record: DecisionRecord | None) -> list[Branch]:
     """Return the branches that a record waits for. An undecided last resource precedes the rest."""
     if record is None or record.finished:

@@ -47,9 +47,9 @@ async def serving(app: Any) -> AsyncIterator[str]:
 
 
 @contextmanager
-def serving_wsgi(app: Any) -> Iterator[str]:
-    """Serve a WSGI application in threads during the block, and yield its URL."""
-    server = make_server("127.0.0.1", 0, app, threaded=True)
+def serving_wsgi(app: Any, *, threaded: bool = True) -> Iterator[str]:
+    """Serve a WSGI application during the block, and yield its URL."""
+    server = make_server("127.0.0.1", 0, app, threaded=threaded)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     try:
