@@ -468,11 +468,16 @@ class ReportOutcome(msgspec.Struct, frozen=True, gc=False):
 class ReleaseSaga(msgspec.Struct, frozen=True, gc=False):
     """Stop all work on this saga in this process, as a crash would.
 
-    Either another process has taken the saga over, or it is parked and `parked` is the reason. To
-    try again, load the journal into a new state machine.
+    To try again, load the journal into a new state machine.
+
+    Attributes:
+        parked: The reason, if the journal records that the saga is parked.
+        is_still_owner: The journal still names this member as the owner. Other processes wait for
+            a live owner, so this one must load the saga again.
     """
 
     parked: str = ""
+    is_still_owner: bool = False
 
 
 SagaAction = (

@@ -237,6 +237,8 @@ class SagaStateMachine:
         self._sent_ms: dict[SentEventId, int] = {}
         self._timers = TimerTracker()
         self._is_owner = False
+        self._is_named_owner = False
+        """The journal names this member as the owner, even if `_is_owner` is not set."""
         self._clock_ms = started_ms
         self._time_ms = started_ms
         """The saga function's clock: the time of its last response."""
@@ -346,6 +348,8 @@ class SagaStateMachine:
         for entry in event.entries:
             self._history.extend(filterfalse(is_parking_fallback, entry.events))
             self._read_times(entry)
+            if (owner := _find_new_owner(entry)) is not None:
+                self._is_named_owner = owner == self._member
         self._clock_ms = max(self._clock_ms, event.clock_ms)
         if self._history:
             self._timers = TimerTracker(self._history)
@@ -905,7 +909,7 @@ class SagaStateMachine:
         elif (done := _get_termination(event.entry)) is not None:
             self._end(done)
         elif self._is_overtaken_by(event.entry):
-            self._release()
+            self._yield_to(event.entry)
         else:
             # This entry took the append's number, so its events are written again. The final event
             # is derived again, because the entry may change the outcome.
@@ -938,23 +942,22 @@ class SagaStateMachine:
         return not step.calls and (step.is_abandoned or self.phase is SagaPhase.BACKWARD)
 
     def _on_entry_recorded_while_parked(self, event: EntryRecorded) -> None:
-        """Release the saga once the park is durable, or once another writer has taken charge."""
+        """Release the saga once a park is durable, or once another entry has overtaken it."""
         if event.number < self._next_entry:
             return
         self._next_entry += 1
         appended = self._appending
         self._appending = ()
-        if event.entry.token != self._token and (
-            _has_request(event.entry) or _get_termination(event.entry)
-        ):
-            self._release()  # without a reason, so that this process may take the saga again
+        if event.entry.token == self._token:
+            self._is_named_owner = True
+        elif _has_only_external_events(event.entry):
+            self._pending[:0] = appended  # a sender does not check whether the saga is parked
+        elif any(map(_is_function_park, event.entry.events)):
+            self._pending.clear()  # another process has parked it first
+        else:
+            self._yield_to(event.entry)
             return
-        # An event's sender does not check whether the saga is parked.
-        if _has_only_external_events(event.entry):
-            self._pending[:0] = appended
-        if self._pending and (
-            event.entry.token == self._token or _has_only_external_events(event.entry)
-        ):
+        if self._pending:
             self._flush()
         else:
             self._release(self.journal_state.parked)
@@ -1033,6 +1036,12 @@ class SagaStateMachine:
 
     def _on_journal_purged(self, event: JournalPurged) -> None:
         self._release()
+
+    def _yield_to(self, entry: JournalEntry) -> None:
+        """Release the saga because of another writer's entry, dropping all unwritten events."""
+        was_owner = self._is_owner or self._is_named_owner
+        self.phase = SagaPhase.RELEASED
+        self._emit(ReleaseSaga(is_still_owner=was_owner and _find_new_owner(entry) is None))
 
     def _release(self, parked: str = "") -> None:
         self.phase = SagaPhase.RELEASED
@@ -1371,6 +1380,22 @@ def _has_request(entry: JournalEntry) -> bool:
         isinstance(event, StepMarked) or (isinstance(event, SagaResumed) and event.is_retry)
         for event in entry.events
     )
+
+
+def _is_function_park(event: JournalEvent) -> bool:
+    return isinstance(event, SagaParked) and event.step is None
+
+
+def _find_new_owner(entry: JournalEntry) -> MemberId | None:
+    """Return the owner after an entry, empty if there is none, or None if it is unchanged."""
+    for event in reversed(entry.events):
+        if isinstance(event, StepMarked):
+            break  # the events before it remove the owner only for releases up to 0.2.0
+        if isinstance(event, OwnerChanged):
+            return event.member
+        if isinstance(event, SagaFinished) or _is_function_park(event):
+            return MemberId("")
+    return None
 
 
 def _get_termination(entry: JournalEntry) -> SagaFinished | None:

@@ -556,7 +556,9 @@ class SagaDriver:
                 self._host.on_saga_finished(self.run, done)
                 self._host.child_waits.on_ended(self._start, done)
                 self.drop()
-            case ReleaseSaga(parked):
+            case ReleaseSaga(parked, is_still_owner):
+                if is_still_owner:
+                    self._host.schedule_retake(self.run)
                 self.drop(PARKED_REASON if parked else "")
 
     def _cancel_call(self, step: StepId, *, force: bool = False) -> None:

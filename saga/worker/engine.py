@@ -261,6 +261,7 @@ class SagaEngine:
         if (record := self.watched.get(run)) is not None:
             record.inactivity = None
             record.block = None
+            record.should_retake = False
         driver.open(get_arguments(body, entries), entries)
 
     def drive_when_started(self, saga: str) -> None:
@@ -304,7 +305,7 @@ class SagaEngine:
         self.watched.watch(run).handover = Handover(reason)
 
     def schedule_retake(self, run: RunId) -> None:
-        """Let the next scan take the saga over again, after a temporary shortage."""
+        """Let the next scan take the saga over again, unless another live member owns it."""
         self.watched.watch(run).should_retake = True
 
     def get_saga_id(self, run: RunId) -> str:

@@ -242,8 +242,8 @@ class SagaScanner:
         if record is not None and record.handover is not None:
             with suppress(ValueError):  # an unreadable journal is reported below
                 await self._release_if_owned(saga_run, record.handover)
-        if self._engine.cluster.is_drained:
-            return  # a draining process takes nothing over
+        if self._engine.cluster.is_drained and not (record is not None and record.should_retake):
+            return  # a draining process continues only its own sagas
         block = self._watched.get_block(run)
         if block is not None and block.entries == saga_run.entries and not block.is_temporary:
             await self._unlist_if_parked(saga_run)
@@ -301,14 +301,16 @@ class SagaScanner:
             was_unloaded = previous is None and self._host.is_old_enough_to_unload(run)
             if not (member_died or was_unloaded or is_from_senders) or not saga_run.entries:
                 return None  # the journal is read only once it has stopped growing
-        if record.should_retake:
-            return _AbandonedSaga(inactivity)
         entries = None
         if inactivity.owner is None:
             ownership, entries = await read_owner(self._host.journal, run, alive)
             inactivity.owner = ownership.owner
             jitter = random.uniform(0.5, 1.0)  # so that the processes do not all try together
             inactivity.takeover_timeout = compute_takeover_timeout(ownership) * jitter
+        if record.should_retake and inactivity.owner in alive:
+            if inactivity.owner == self._engine.member:
+                return _AbandonedSaga(inactivity, entries)
+            record.should_retake = False
         return _AbandonedSaga(inactivity, entries) if is_abandoned(inactivity, alive, now) else None
 
     async def _is_growth_from_senders(

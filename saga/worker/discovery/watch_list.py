@@ -98,7 +98,7 @@ class WatchedSaga(msgspec.Struct, gc=False):
         inactivity: Set while scans list the saga and it has no driver here.
         block: Set if the saga could not continue here.
         handover: Set if the saga needs newer code.
-        should_retake: It lost its driver here, so there is no need to wait for its owner.
+        should_retake: It lost its driver here, and the journal may still name this process.
         may_have_note: This process may have noted a takeover, which a clean shutdown must close.
         is_changing_owner: This process is writing a takeover note, or is unloading the saga.
         updated_in_scan: The number of scans that had begun at the last update.

@@ -56,6 +56,16 @@ def _idle_without_end(self: SagaStateMachine) -> float:
 # The journal and its writers.
 
 
+_yield_to = SagaStateMachine._yield_to
+
+
+def _assume_park_is_written(self: SagaStateMachine, entry: Any) -> None:
+    if self.phase is SagaPhase.PARKED:
+        self._release(self.journal_state.parked)
+    else:
+        _yield_to(self, entry)
+
+
 def _key_by_caller(self: Any, run: Any, step: Any, operation: Any) -> Any:
     return ("order-42", step, operation)
 
@@ -575,6 +585,16 @@ BUGS = (
         "wait-outlasts-takeover",
         "a later owner may have called a step that was recorded as waiting",
         ((SagaJournalState, "_apply_owner", _owner_keeps_waits),),
+    ),
+    Bug(
+        "overtaken-park-counts-as-written",
+        "a saga is left as parked only once the park is durable",
+        ((SagaStateMachine, "_yield_to", _assume_park_is_written),),
+    ),
+    Bug(
+        "overtaken-owner-leaves",
+        "an owner that yields to a request loads the saga again",
+        ((SagaStateMachine, "_yield_to", lambda self, entry: self._release()),),
     ),
 )
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from syncpoint.saga.core.events import CallStep
+from syncpoint.saga.core.events import CallStep, ReleaseSaga
 from syncpoint.saga.core.model import (
     MARKED_AS_FAILED,
     CancelRequested,
@@ -38,6 +38,7 @@ from syncpoint.saga.core.model import (
     StepStarted,
 )
 from syncpoint.saga.core.state import SagaJournalState
+from syncpoint.saga.worker.ownership import find_owner
 from tests.models.saga_simulation.plans import Plan, StepSpec
 
 BY_HAND = b'"by hand"'
@@ -55,6 +56,8 @@ INVARIANTS = {
     "failed or was given up is undone, in reverse order, and nothing after the pivot",
     "admission": "a step that is known never to have been called is not compensated, and a pivot "
     "that waits past the deadline is not called",
+    "release": "a worker leaves a saga as parked only if the journal says so, and loads it again "
+    "if the journal still names it as the owner",
     "events": "an event that was sent comes once, after those of its name that were sent before",
     "order": "a replay asks for the same steps after the same answers",
     "table": "the protocol table has no hole: every event that can happen is legal",
@@ -117,6 +120,20 @@ class Checker:
         return next((s for s in self.effects if self.plan.steps[s].kind.pivot), None)
 
     # Checks during the run.
+
+    def check_release(self, release: ReleaseSaga, member: str, seen: list[JournalEntry]) -> None:
+        """Check a release directly, since simulated scans soon take a saga from a live owner."""
+        if not seen:
+            return  # purged, or never started
+        state = SagaJournalState.from_entries(seen)
+        if release.parked and not state.parked:
+            self._fail("release", "the saga was left as parked, but the park was not written")
+        has_other_driver = any(
+            isinstance(event, OwnerChanged) and event.member for event in seen[-1].events
+        )
+        must_load = find_owner(seen).owner == member and not (state.done or has_other_driver)
+        if release.is_still_owner != must_load:
+            self._fail("release", f"{release} contradicts the journal's owner")
 
     def check_entry(
         self, entry: JournalEntry, asked_after: dict[StepId, tuple[StepId, ...]]

@@ -302,6 +302,8 @@ class Session:
             case ReleaseSaga():
                 self.world.trace_event(self.worker.name, f"leaves {action.parked}")
                 self.world.coverage["overtaken"] += not action.parked
+                seen = self.world.entries(self.run)[: self.core.next_entry]
+                self.world.checker_for(self.run).check_release(action, self.worker.member, seen)
                 self.has_left = True
 
     def _turn(self, activation: ActivationCompleted) -> ActivationCompleted:

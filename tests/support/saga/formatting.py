@@ -18,6 +18,7 @@ from syncpoint.saga.core.events import (
     FunctionRaised,
     FunctionReturned,
     JournalLoaded,
+    ReleaseSaga,
     ReportOutcome,
     ResumeFunction,
     StartFunction,
@@ -179,6 +180,10 @@ def _format_protocol_value(value: Any) -> str:
             return f"StopChild {link.saga}"
         case ReportOutcome(done):
             return f"Tell {format_saga_value(done)}"
+        case ReleaseSaga(is_still_owner=True):
+            return "ReleaseSaga to load it again"
+        case ReleaseSaga(parked):
+            return f"ReleaseSaga {parked}" if parked else "ReleaseSaga"
         case StartFunction():
             return "Begin"
     fields = (str(getattr(value, name)) for name in value.__struct_fields__)
