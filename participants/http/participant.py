@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import aclosing
 from operator import attrgetter
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -37,7 +38,7 @@ from .messages import (
     SecondPhaseResponse,
     fence_headers,
 )
-from .remote_service import Address, RemoteService, Sender
+from .remote_service import Address, DecisionSender, RemoteService
 
 if TYPE_CHECKING:
     import aiohttp
@@ -95,7 +96,7 @@ class Services:
                 "'http://payments:8000'"
             )
         self._binding: ParticipantBinding | None = None
-        self._sender: Sender | None = None
+        self._sender: DecisionSender | None = None
         self._remote_services: WeakKeyDictionary[
             GlobalTransaction, dict[Address, RemoteService]
         ] = WeakKeyDictionary()
@@ -112,17 +113,16 @@ class Services:
         """Create a transport for `httpx.AsyncClient` that propagates the current transaction.
 
         Args:
-            inner: The transport that sends the requests. Defaults to httpx's own.
+            inner: The transport that sends the requests. The default opens up to 100 connections.
 
         Returns:
             A transport that wraps `inner`.
         """
         with requires_extra("http"):
-            import httpx
-
+            from .pooled_transports import PooledTransport
             from .transports import ServiceTransport
 
-        inner = inner or httpx.AsyncHTTPTransport(verify=self._verify, limits=_connection_limits())
+        inner = inner or PooledTransport(self._verify, KEEPALIVE_SECONDS)
         return ServiceTransport(self, inner)
 
     def aiohttp_middleware(self) -> aiohttp.ClientMiddlewareType:
@@ -196,7 +196,7 @@ class Services:
     async def open(self, binding: ParticipantBinding) -> str:
         """Create the HTTP transport for phase two; see `Participant.open`."""
         self._binding = binding
-        self._sender = Sender(self._verify, KEEPALIVE_SECONDS)
+        self._sender = DecisionSender(self._verify, KEEPALIVE_SECONDS)
         return f"services:{self._name}"
 
     async def close(self) -> None:
@@ -225,7 +225,7 @@ class Services:
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
         """Check that each service responds and would participate; see `Checkable.check`."""
-        async with (sender := Sender(self._verify, KEEPALIVE_SECONDS)):
+        async with aclosing(DecisionSender(self._verify, KEEPALIVE_SECONDS)) as sender:
             checks = (check_service(base, sender, self._signer, log) for base in self._urls)
             return await asyncio.gather(*checks)
 
@@ -267,13 +267,10 @@ class BlockingServices:
     def transport(self, inner: httpx.BaseTransport | None = None) -> httpx.BaseTransport:
         """Create a transport for `httpx.Client`; see `Services.transport`."""
         with requires_extra("http"):
-            import httpx
-
+            from .pooled_transports import BlockingPooledTransport
             from .transports import BlockingServiceTransport
 
-        inner = inner or httpx.HTTPTransport(
-            verify=self._services._verify, limits=_connection_limits()
-        )
+        inner = inner or BlockingPooledTransport(self._services._verify, KEEPALIVE_SECONDS)
         return BlockingServiceTransport(self._services, inner)
 
     def requests_adapter(
@@ -299,7 +296,7 @@ class BlockingServices:
 
 
 async def check_service(
-    base: Address, sender: Sender, signer: MessageSigner, log: LogId | None
+    base: Address, sender: DecisionSender, signer: MessageSigner, log: LogId | None
 ) -> Finding:
     """Probe a service with an empty second-phase request, which only this cluster accepts.
 
@@ -346,15 +343,6 @@ def _check_header_forwarding(base: str, result: SecondPhaseResponse, has_votes: 
         )
         return Finding(base, Level.MUST_CHANGE, message, _FORWARD_HEADERS_HINT)
     return Finding(base, Level.OK, summary)
-
-
-def _connection_limits() -> httpx.Limits:
-    """Return httpx's default limits with a shorter keep-alive."""
-    import httpx
-
-    return httpx.Limits(
-        max_connections=100, max_keepalive_connections=20, keepalive_expiry=KEEPALIVE_SECONDS
-    )
 
 
 def _validate_url(name: str, url: str) -> Address:

@@ -14,8 +14,9 @@ import asyncio
 import os
 import secrets
 import ssl
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from ipaddress import IPv6Address
 from typing import NamedTuple
@@ -31,6 +32,7 @@ from syncpoint.coordinator.runtime.temporary_errors import FaultKind, record_fau
 from syncpoint.coordinator.transaction.remote import adopt_deadlock, enlist_votes, get_decision_log
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from .connection_pool import HTTPConnectionPool
 from .messages import (
     CALL_HEADER,
     PROBE,
@@ -50,7 +52,7 @@ SECOND_PHASE_TIMEOUT = 10.0
 CALL_QUERY_TIMEOUT = 2.0
 _SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _DEFAULT_PORTS = {"http": 80, "https": 443}
-_TIMEOUTS = dict.fromkeys(("connect", "read", "write", "pool"), SECOND_PHASE_TIMEOUT)
+_TIMEOUTS = dict.fromkeys(("connect", "read", "write"), SECOND_PHASE_TIMEOUT)
 _NO_RESPONSE = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.TimeoutException, OSError)
 _UNAVAILABLE_STATUSES = (502, 503, 504)
 
@@ -67,7 +69,7 @@ class RemoteService:
         base: Address,
         transaction: GlobalTransaction,
         signer: MessageSigner,
-        sender: Sender,
+        sender: DecisionSender,
         urls_that_voted: set[str],
     ) -> None:
         """`urls_that_voted` is the shared set of services that have voted in any transaction."""
@@ -363,7 +365,7 @@ class Address(NamedTuple):
         return self.origin + quote(self.path, safe="/:@!$&'()*+,;=")
 
 
-class Sender(httpcore.AsyncConnectionPool):
+class DecisionSender:
     """Connections for second-phase requests, independent of the application's HTTP client."""
 
     def __init__(self, verify: ssl.SSLContext | bool | str, keepalive: float) -> None:
@@ -377,23 +379,41 @@ class Sender(httpcore.AsyncConnectionPool):
             tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             tls.check_hostname = False
             tls.verify_mode = ssl.CERT_NONE
-        super().__init__(
-            tls, max_connections=100, max_keepalive_connections=20, keepalive_expiry=keepalive
+        create = partial(httpcore.AsyncConnectionPool, tls, keepalive_expiry=keepalive)
+        self.pools: dict[Address, HTTPConnectionPool[httpcore.AsyncConnectionPool]] = defaultdict(
+            lambda: HTTPConnectionPool(create, keepalive)
         )
+        """A pool for each service, so that a stalled one does not delay the others' decisions."""
+
+    async def aclose(self) -> None:
+        async with AsyncExitStack() as stack:
+            for pool in self.pools.values():
+                stack.push_async_callback(pool.aclose)
 
     async def post(self, base: Address, body: str) -> tuple[int, Mapping[str, str], str]:
         """Return a response's status, title-case headers and text, or raise `TransactionError`."""
         try:
-            response = await self.request(
-                "POST",
-                str(base).rstrip("/") + SECOND_PHASE_PATH,
-                headers={"Host": base.origin.partition("//")[2], CALL_HEADER: PROBE},
-                content=body.encode(),
-                extensions={"timeout": _TIMEOUTS},
-            )
+            response = await self._send(base, body)
         except _NO_RESPONSE as error:
             raise TransactionError(
                 f"{base} does not answer: {str(error) or type(error).__name__}"
             ) from error
         headers = {k.decode().title(): v.decode(errors="replace") for k, v in response.headers}
         return response.status, headers, response.content.decode(errors="replace")
+
+    async def _send(self, base: Address, body: str) -> httpcore.Response:
+        pool = self.pools[base]
+        connection = await pool.acquire(base.origin, SECOND_PHASE_TIMEOUT)
+        try:
+            response = await connection.request(
+                "POST",
+                str(base).rstrip("/") + SECOND_PHASE_PATH,
+                headers={"Host": base.origin.partition("//")[2], CALL_HEADER: PROBE},
+                content=body.encode(),
+                extensions={"timeout": _TIMEOUTS},
+            )
+        except BaseException:
+            await pool.discard(connection)
+            raise
+        await pool.release(connection)
+        return response

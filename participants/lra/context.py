@@ -23,6 +23,7 @@ import msgspec
 
 from syncpoint.coordinator.errors import TransactionError
 
+from ..http.pooled_transports import BlockingPooledTransport, PooledTransport
 from ..local.adapters import is_instance
 from .protocol import CONTEXT
 
@@ -112,11 +113,11 @@ class Transport(httpx.AsyncBaseTransport):
     Use it as `httpx.AsyncClient(transport=lra.Transport())`.
 
     Args:
-        inner: The transport that sends the requests. Defaults to httpx's own.
+        inner: The transport that sends the requests. The default opens up to 100 connections.
     """
 
     def __init__(self, inner: httpx.AsyncBaseTransport | None = None) -> None:
-        self._inner = inner or httpx.AsyncHTTPTransport()
+        self._inner = inner or PooledTransport()
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request with the current action's header, unless it already has one."""
@@ -132,11 +133,11 @@ class BlockingTransport(httpx.BaseTransport):
     """Transport for `httpx.Client` that propagates the current action to each request.
 
     Args:
-        inner: The transport that sends the requests. Defaults to httpx's own.
+        inner: The transport that sends the requests. The default opens up to 100 connections.
     """
 
     def __init__(self, inner: httpx.BaseTransport | None = None) -> None:
-        self._inner = inner or httpx.HTTPTransport()
+        self._inner = inner or BlockingPooledTransport()
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request with the current action's header, unless it already has one."""

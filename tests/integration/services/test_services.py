@@ -274,14 +274,14 @@ async def test_lost_second_phase_is_recovered_by_sweep(
     """The called service's own sweep commits the branches named in the record."""
     rejected = []
 
-    async def refuse(request: httpcore.Request) -> httpcore.Response:
+    async def refuse(pool: object, request: httpcore.Request) -> httpcore.Response:
         rejected.append(request.url.target.decode())
         return httpcore.Response(502)
 
     async with shop.coordinator.transaction():
         await shop.take()
         await shop.call()
-        monkeypatch.setattr(shop.services._sender, "handle_async_request", refuse)
+        monkeypatch.setattr(httpcore.AsyncConnectionPool, "handle_async_request", refuse)
     assert set(rejected) == {SECOND_PHASE_PATH}
     assert await shop.settled() == (70, 130)
 
