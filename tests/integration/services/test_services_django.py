@@ -78,3 +78,18 @@ async def test_error_page_reports_a_temporary_error(kind, tmp_path, database):
                     async with coordinator.transaction():
                         await client.get(f"{url}/fail", params={"error": error})
                 assert aborted.value.retryable is (error == "disk_full")
+
+
+async def test_only_thread_gets_row_of_committed_branch(tmp_path, database):
+    log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
+    async with django("serial", log, database) as url:
+        services = Services("services", url, secret=SECRET)
+        coordinator = Coordinator(log, cluster="shop", participants=[services], settings=SETTINGS)
+        client = httpx.AsyncClient(transport=services.transport(), timeout=60)
+        async with coordinator, client, httpx.AsyncClient(timeout=60) as direct:
+            async with coordinator.transaction():
+                await client.get(f"{url}/give?amount=30")
+                waiter = asyncio.create_task(direct.get(f"{url}/give?amount=5"))
+                await until(lambda: query(database, "SELECT 1 FROM pg_locks WHERE NOT granted"))
+            assert (await waiter).text == "given 5"
+    assert query(database, BALANCE) == [(135,)]

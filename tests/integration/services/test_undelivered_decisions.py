@@ -239,7 +239,9 @@ async def test_kafka_branch_awaits_caller_and_frees_its_id(
         listings.clear()
         await until(lambda: len(listings) >= 2)
         held = first.participant._manager.id_pool.held
+        held_before = len(held)
         may_deliver.set()
         await order
     await until(lambda: not held)
+    assert held_before == 1
     assert commits == []

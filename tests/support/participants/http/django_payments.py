@@ -1,6 +1,6 @@
-"""A Django service whose views join the caller's transaction: `python -m … asgi|wsgi PORT`.
+"""A Django service whose views join the caller's transaction: `python -m … asgi|wsgi|serial PORT`.
 
-`SYNCPOINT_LOG` and `LEDGER_URL` name its log and its database.
+`SYNCPOINT_LOG` and `LEDGER_URL` name its log and its database. `serial` is WSGI with one thread.
 """
 
 from __future__ import annotations
@@ -70,7 +70,9 @@ if __name__ == "__main__":
     if sys.argv[1] == "asgi":
         asyncio.run(serve_asgi(port))
     else:
+        if sys.argv[1] == "serial":  # a sweep would also free the thread
+            Coordinator._run_recovery = lambda *_: asyncio.sleep(0)
         wsgi = WSGITransactionMiddleware(
             get_wsgi_application(), coordinator=coordinator, secret=SECRET
         )
-        make_server("127.0.0.1", port, wsgi, threaded=True).serve_forever()
+        make_server("127.0.0.1", port, wsgi, threaded=sys.argv[1] == "wsgi").serve_forever()
