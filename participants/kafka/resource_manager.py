@@ -198,12 +198,17 @@ class KafkaResourceManager:
         self.id_pool.release(branch.id)
         self.cluster.evict_coordinator(str(branch.xid))
 
+    def list_voted(self) -> Set[BranchId]:
+        """Return the branches that voted here, and are not known to have finished."""
+        return (self.id_pool.held | self._prepared_at.keys()) - self.open_branches.keys()
+
     def release_unlisted(self, voted: Set[BranchId]) -> None:
         """Handle branches that voted here but that the brokers no longer list as open.
 
         One missing from two consecutive listings was finished by another process: release its id.
         """
         for branch in voted & self._unlisted:
+            self._prepared_at.pop(branch, None)
             self.id_pool.release(branch)
         self._unlisted = voted
 
