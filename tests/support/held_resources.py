@@ -34,6 +34,10 @@ def list_held(coordinator: Coordinator) -> list[str]:
     held["unfinished transactions"] = len(engine.drivers)
     held["waits for a lock"] = len(engine.awaited_locks)
     held["unreleased locks"] = len(engine.releasing)
+    # A request to a stalled service outlasts its transaction until its own timeout.
+    for participant in engine.participants.values():
+        if sender := getattr(participant, "_sender", None):
+            held["HTTP connections"] += sum(pool.slots_in_use for pool in sender.pools.values())
     return _describe(held)
 
 
@@ -139,7 +143,8 @@ def _count_held(engine: TransactionEngine) -> Counter[str]:
         tasks = [*driver._tasks, transaction._diagnosis_task]
         held["tasks"] += sum(task is not None and not task.done() for task in tasks)
         held["blocks that were not left"] += not transaction.is_left
-        if transaction._has_ended and not transaction._is_callee:
+        # After a heuristic outcome, the branch is evidence until recovery releases it.
+        if transaction._has_ended and not (transaction._is_callee or driver.core.heuristic):
             finished.update(branch.id for branch in driver.core.branches)
     for shared in _list_recorded(_connections):
         if getattr(shared.transaction, "_engine", None) is engine:
@@ -158,7 +163,7 @@ def _count_in_participant(participant, finished: set[str]) -> dict[str, int]:
         pool = manager.pool
         return {
             "connections": pool.size - pool._free_slots + len(pool._overflow),
-            "branches": len(manager.branches) + len(finished & manager.in_doubt.keys()),
+            "branches": len(manager.branches),
             "prepared slots": len(finished & manager.slots._holders.keys()),
         }
     if "MySQL" in kinds and (database := participant._database):
