@@ -10,6 +10,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from contextvars import Token
 from functools import partial
 from traceback import walk_tb
@@ -438,7 +439,12 @@ async def _conclude_with_outside_work(
     if not is_reportable:
         await transaction._conclude(error)
         return
-    unknown = await transaction._hooks.check_outside_work()
+    try:
+        unknown = await transaction._hooks.check_outside_work()
+    except (Exception, asyncio.CancelledError) as interruption:
+        with suppress(TransactionError):  # a passed deadline must not replace a cancellation
+            await transaction._conclude(interruption)
+        raise
     try:
         await transaction._conclude(error)
     except TransactionAborted:

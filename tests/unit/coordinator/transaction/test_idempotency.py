@@ -157,6 +157,25 @@ async def test_unresponsive_log_blocks_only_until_deadline(
             pytest.fail("it began")
 
 
+async def test_key_is_free_after_its_registration_lost_the_response(
+    shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name_attempt = engine_of(shop).log.name_attempt
+
+    async def lose_response(*args: Any) -> None:
+        await name_attempt(*args)
+        raise LogUnavailable("the connection was lost")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(engine_of(shop).log, "name_attempt", lose_response)
+        with pytest.raises(LogUnavailable):
+            async with shop.transaction(key="a", timeout=60):
+                pytest.fail("it began")
+    async with shop.transaction(key="a", timeout=1):
+        await stock.put("a", 1)
+    assert stock.committed == {"a": 1}
+
+
 def engine_of(shop: Coordinator) -> TransactionEngine:
     return shop.engine()
 
