@@ -221,8 +221,13 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
                 error.args = ("; ".join((*map(str, error.args), _describe_pool_wait(database))),)
                 raise
             shared = SharedConnection(transaction, database, dialect, proxy)
-            scope.cleanup.callback(_release, shared)
-            shared.end_listeners_work(pool)
+            try:
+                shared.end_listeners_work(pool)
+            except BaseException:
+                shared.is_over = True
+                proxy.invalidate()  # it may be in the middle of an exchange
+                raise
+            scope.release_at_end(_release, shared)
             scope.shared[database] = lent[id(shared.dbapi_connection)] = shared
     if shared is None or shared.dialect is not dialect:
         raise ConfigurationError(
@@ -430,7 +435,8 @@ def _join_earlier_connection(
     sqlalchemy_compat.replace_proxy(connection, proxy)
     reject_autocommit(is_autocommit(connection))
     checkpoint = _checkpoints.get(connection)
-    settings = hand_over_connection(connection, database, keeps_settings=checkpoint is not None)
+    with scope.lock_handover():
+        settings = hand_over_connection(connection, database, keeps_settings=checkpoint is not None)
     if checkpoint is not None:
         checkpoint.settings = settings
     options = connection.get_execution_options()

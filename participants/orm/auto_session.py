@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 from weakref import WeakSet
 
 from sqlalchemy import Connection, Result
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTransaction
 
 from syncpoint.adapter import TransactionError
@@ -37,6 +38,9 @@ from .guard import EnlistMode, Scope, guards
 from .handover import SessionCheckpoint
 from .session_guard import SessionGuard
 from .shared_connection import end_locally, refuse
+
+_CONCURRENT_USE = "isce"
+"""SQLAlchemy's error code for a session that is in the middle of another operation."""
 
 
 class AutoSessionGuard(SessionGuard):
@@ -287,6 +291,10 @@ class AutoSessionGuard(SessionGuard):
             Session.rollback(session)
             if announces:
                 session.dispatch.after_rollback(session)
+        except InvalidRequestError as error:
+            # A task that is still waiting for the session's connection gets an error of its own.
+            if error.code != _CONCURRENT_USE:
+                raise
         finally:
             if self._ended:
                 sqlalchemy_compat.undo_ended(self._ended)

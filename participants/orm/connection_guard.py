@@ -360,11 +360,15 @@ def begin_guarded(
         if is_new:
             shared.end_listeners_work(connection.engine.pool)
         shared.begin(lock)
+        scope.ensure_not_ended()
     except BaseException as error:
-        if database.find_connection(transaction) is unwrap_proxy(driver):  # a fencing check failed
+        has_begun = database.find_connection(transaction) is unwrap_proxy(driver)
+        if has_begun and not scope.has_ended:  # a fencing check failed
             scope.shared[database] = shared
             ConnectionGuard(scope, connection, ConnectionHandle(shared, proxy))
-        elif (
+            raise
+        shared.is_over = True
+        if (
             isinstance(error, TransactionAborted)
             or not isinstance(error, Exception)
             or is_branch_over(transaction, database.participant)

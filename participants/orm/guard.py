@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 
 OBJECTS_PER_SEARCH = 20
 """The sessions and objects that `Scope.find_unflushed_update` may examine per call, on average."""
+_HANDOVER = ("handover",)
+_OVER = "the transaction is over: nothing can enlist"
 
 participants: WeakKeyDictionary[Dialect, list[WeakMethod[Callable[[], SQLDatabase]]]]
 participants = WeakKeyDictionary()
@@ -90,6 +92,7 @@ class Guard:
     mode = EnlistMode.MANUAL
 
     def __init__(self, scope: Scope, target: Session | Connection) -> None:
+        scope.ensure_not_ended()
         self.transaction = scope.transaction
         self._scope = scope
         self.wants_close = False
@@ -222,6 +225,8 @@ class Scope:
 
     has_earlier_connections = False
     """True if a session has joined through `auto_enlist` while it held a connection."""
+    has_ended = False
+    """True once the cleanup has begun. Other tasks and threads may still be running."""
     _searches_to_skip = 0
 
     def __init__(self, transaction: Transaction) -> None:
@@ -349,8 +354,38 @@ class Scope:
         self._searches_to_skip = examined // OBJECTS_PER_SEARCH
         return None
 
+    def ensure_not_ended(self) -> None:
+        """Raise `TransactionError` if nothing would restore an object that is enlisted now."""
+        if self.has_ended:
+            raise TransactionError(_OVER)
+
+    def release_at_end(self, release: Callable[..., object], *args: object) -> None:
+        """Add the cleanup of a resource for which the caller has waited.
+
+        Raises:
+            TransactionError: The transaction ended during that wait. The resource is released.
+        """
+        with _lock:
+            if not self.has_ended:
+                self.cleanup.callback(release, *args)
+                return
+        release(*args)
+        raise TransactionError(_OVER)
+
     def lock(self, *key: object) -> TransactionLock:
         return self._locks.setdefault(key, TransactionLock(self.transaction))
+
+    def lock_handover(self) -> TransactionLock:
+        """Return the lock for the queries that end a connection's earlier transaction.
+
+        The cleanup waits for it. Otherwise the caller could return the connection to its pool while
+        another task continues those queries, and commits, on the driver.
+        """
+        return self.lock(*_HANDOVER)
+
+    def _wait_for_handover(self) -> None:
+        with self.lock_handover():
+            pass
 
     def run(self, function: Callable[..., None], *args: object) -> Any:
         """Call a function from one of the transaction's callbacks."""
@@ -363,6 +398,8 @@ class Scope:
 
     def _end(self, outcome: Outcome) -> None:
         hooks = cast(Any, self.transaction)._hooks
+        with _lock:
+            self.has_ended = True
         hooks.sqlalchemy_scope = None
         hooks.after_return.remove(self._keep_work)
         with self.cleanup as stack:  # every step runs, even if a listener raises
@@ -379,6 +416,8 @@ class Scope:
                 if outcome is not Outcome.COMMITTED and guard.mode in AUTOMATIC:
                     stack.callback(_interrupted.__setitem__, guard.target, ref(self.transaction))
                 stack.callback(guard.end, outcome is Outcome.COMMITTED)
+            if _HANDOVER in self._locks:
+                stack.callback(self._wait_for_handover)
 
 
 class SessionOver(TransactionError, InvalidRequestError):
@@ -435,6 +474,6 @@ def get_scope(transaction: Any) -> Scope:
     with _lock:
         if (scope := find_scope(transaction)) is None:
             if transaction.is_over:
-                raise TransactionError("the transaction is over: nothing can enlist")
+                raise TransactionError(_OVER)
             scope = transaction._hooks.sqlalchemy_scope = Scope(transaction)
         return scope

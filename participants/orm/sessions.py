@@ -145,7 +145,8 @@ class SQLAlchemyIntegration:
         with scope.lock(self, "listeners"):
             if (connection := lend()) is None:
                 return
-            proxy = scope.cleanup.enter_context(connection).connection
+            scope.release_at_end(connection.close)
+            proxy = connection.connection
             try:
                 for listener in events.connect:
                     if not _is_dialect_setup(listener):
@@ -160,7 +161,7 @@ class SQLAlchemyIntegration:
                     f"{connection.dialect.driver}, which this call needs: {one_line(error)}. Fix: "
                     "use session() in a function that is asynchronous exactly if the engine is"
                 ) from error
-            scope.cleanup.callback(events.checkin, None, proxy)  # as for a closed connection
+            scope.release_at_end(events.checkin, None, proxy)  # as for a closed connection
 
     def uses_engine(self, transaction: Transaction) -> bool:
         """Return True if the participant has an engine with the transaction's API."""
@@ -218,6 +219,7 @@ class SQLAlchemyIntegration:
                 self._get_database(),
             )
         except BaseException:
+            connection.invalidate()  # it may be in the middle of an exchange
             connection.close()
             raise
 
@@ -351,7 +353,8 @@ class SQLAlchemyIntegration:
         elif isinstance(target, Session):
             guard = _enlist_session(scope, database, target, bind, lock)
         else:
-            settings = hand_over_connection(target, database)
+            with scope.lock_handover():
+                settings = hand_over_connection(target, database)
             guard = _begin(scope, database, target, lock)
             if not target.in_transaction():
                 target.begin()
@@ -428,7 +431,8 @@ def _enlist_session(
             "the Connection to which the session is bound has an open transaction, whose work so "
             "far would not be part of this one: commit it, or enlist before its first statement"
         )
-    handover = SessionHandover(session, bind, database)
+    with scope.lock_handover():
+        handover = SessionHandover(session, bind, database)
     try:
         source = handover.connection or bind
         options = handover.options.get(source) if isinstance(source, Engine) else None

@@ -30,7 +30,7 @@ from syncpoint.adapter import (
 from syncpoint.coordinator.errors import install_command
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.runtime.log_setup import emit
-from syncpoint.coordinator.runtime.loop_thread import run_on_loop
+from syncpoint.coordinator.runtime.loop_thread import run_or_undo
 from syncpoint.coordinator.transaction.context import required, suspend_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -272,32 +272,42 @@ class PostgresDatabase:
         """Check out from a synchronous engine in a thread, or from another on the event loop."""
         from sqlalchemy.util import greenlet_spawn
 
+        from ...orm.guard import get_scope
+
         sqlalchemy = self.load_sqlalchemy()
         manager = self._get_manager()
+        scope = get_scope(transaction)
         spawn: Any = greenlet_spawn if transaction.blocking else run_in_thread
         with suspend_transaction():  # so that `auto_enlist` does not apply
             check_out = partial(copy_context().run, sqlalchemy.check_out_idle, transaction)
-        connection, settings = run_coroutine(transaction, spawn(check_out))
+        if transaction.blocking:
+            connection, settings = run_or_undo(
+                transaction.run, partial(spawn, check_out), lambda late: spawn(late[0].close)
+            )
+        else:
+            checkout = run_in_thread(check_out, undo=lambda late: late[0].close())
+            connection, settings = run_coroutine(transaction, checkout)
         raw = unwrap_proxy(connection.connection.driver_connection)
+        external = ExternalConnection(raw, is_private=True)
 
         def check_in() -> None:
             if raw.closed:
                 connection.invalidate()
             connection.close()
 
-        def end(_: object = None) -> Any:
-            if transaction.blocking:
-                return run_on_loop(transaction.loop, spawn(check_in))
-            return spawn(check_in)
+        async def check_in_shielded() -> None:
+            await asyncio.shield(spawn(check_in))  # a thread skips a call that was cancelled
 
-        external = ExternalConnection(raw, is_private=True)
+        def release() -> None:
+            external.restore()
+            run_coroutine(transaction, check_in_shielded())
+
         try:
             run_coroutine(transaction, manager.enlist(transaction, external))
         except BaseException:
-            external.restore()
-            run_coroutine(transaction, spawn(check_in))
+            release()
             raise
-        transaction.after_end(end)
+        scope.release_at_end(release)
         managed = self.get_connection(transaction, lock)
         for setting in settings:
             if asyncio.iscoroutine(result := managed.execute(*setting)):
