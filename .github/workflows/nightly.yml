@@ -29,6 +29,7 @@ jobs:
           - released
           - previous-release
           - conformance
+          - cancellation
           - overlaps
           - postgres
           - orm

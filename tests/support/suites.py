@@ -59,6 +59,7 @@ MAIN = (
     "integration/overlaps/test_postgresql_overlaps.py::test_overlap_equals*decision",
     # PostgreSQL and the ORMs
     "integration/backup/test_restore.py",
+    "integration/cancellation/",
     "integration/differential/",
     "integration/orm/test_auto_enlist.py",
     "integration/orm/test_auto_rollback.py",
@@ -184,6 +185,7 @@ LONG_PARTS = {
     "torture": ("faults/",),
     "released": ("released/",),
     "conformance": ("integration/conformance/",),
+    "cancellation": ("integration/cancellation/",),
     "overlaps": ("integration/overlaps/",),
     "postgres": ("integration/postgres/",),
     "orm": ("integration/differential/", "integration/django/", "integration/orm/"),
