@@ -511,6 +511,7 @@ class MySQLBranch:
         # After XA ROLLBACK, a body that still runs would use its own connection in autocommit.
         is_in_use = not (self._is_pooled or self.transaction.is_left)
         # A running statement would delay XA ROLLBACK, so `abandon` kills its session instead.
+        is_in_use |= self._running is not None  # an ORM's statement does not take the lock
         if self.session is not None and (is_in_use or self.session.lock.locked()):
             self.release(close=True)
         await self._roll_back_on_session()
