@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import sys
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from unittest.mock import patch
@@ -17,14 +17,18 @@ from weakref import WeakKeyDictionary, ref
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.engine.engine import TransactionEngine
+from syncpoint.coordinator.model import Phase
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from tests.support.waiting import PATIENCE, until
 
 CLOSING_PATIENCE = 20.0
+MAX_FINISHED_BRANCHES = 1000
 
 # Each object, with a weak reference to the task that created it.
 _transactions: WeakKeyDictionary = WeakKeyDictionary()
 _connections: WeakKeyDictionary = WeakKeyDictionary()
+
+_finished_branches: WeakKeyDictionary[TransactionEngine, deque[str]] = WeakKeyDictionary()
 
 
 def list_held(coordinator: Coordinator) -> list[str]:
@@ -56,7 +60,7 @@ async def until_nothing_held(*coordinators: Coordinator) -> None:
 @contextmanager
 def tracking() -> Iterator[None]:
     """Record new transactions, and the connections that they take from SQLAlchemy's pools."""
-    with _recording(GlobalTransaction, _transactions):
+    with _recording(GlobalTransaction, _transactions), _recording_finished_branches():
         if "sqlalchemy" not in sys.modules:
             yield
             return
@@ -103,6 +107,19 @@ def _recording(kind: type, instances: WeakKeyDictionary):
     return patch.object(kind, "__init__", initialize_and_record)
 
 
+def _recording_finished_branches():
+    on_driver_done = TransactionEngine.on_driver_done
+
+    def record(engine: TransactionEngine, driver) -> None:
+        on_driver_done(engine, driver)
+        # After a heuristic outcome, the branch is evidence until recovery releases it.
+        if driver.core.phase is Phase.ENDED and not driver.core.heuristic:
+            finished = _finished_branches.setdefault(engine, deque(maxlen=MAX_FINISHED_BRANCHES))
+            finished.extend(branch.id for branch in driver.core.branches)
+
+    return patch.object(TransactionEngine, "on_driver_done", record)
+
+
 def _list_recorded(instances: WeakKeyDictionary) -> list:
     """List the live objects, while other threads may be adding more."""
     return [each for reference in instances.keyrefs() if (each := reference()) is not None]
@@ -137,22 +154,27 @@ def _describe(held: Counter[str]) -> list[str]:
 
 def _count_held(engine: TransactionEngine) -> Counter[str]:
     held = Counter({"concurrency slots": engine.limiter.in_use + engine.limiter.waiting})
-    finished = set()
+    finished = set(_finished_branches.get(engine, ()))
     for transaction in _list_transactions(engine):
         driver = transaction._driver
         tasks = [*driver._tasks, transaction._diagnosis_task]
         held["tasks"] += sum(task is not None and not task.done() for task in tasks)
         held["blocks that were not left"] += not transaction.is_left
-        # After a heuristic outcome, the branch is evidence until recovery releases it.
-        if transaction._has_ended and not (transaction._is_callee or driver.core.heuristic):
-            finished.update(branch.id for branch in driver.core.branches)
     for shared in _list_recorded(_connections):
         if getattr(shared.transaction, "_engine", None) is engine:
             held["connections of the application"] += not shared.is_over
     for name, participant in engine.participants.items():
+        if _has_foreign_branch(participant, engine):
+            continue
         for resource, count in _count_in_participant(participant, finished).items():
             held[f"{resource} of {name}"] = count
     return held
+
+
+def _has_foreign_branch(participant, engine: TransactionEngine) -> bool:
+    """Return whether a test drives a PostgreSQL branch itself, without the engine."""
+    transactions = list(getattr(getattr(participant, "_manager", None), "_entries", ()))
+    return any(getattr(each, "_engine", None) is not engine for each in transactions)
 
 
 def _count_in_participant(participant, finished: set[str]) -> dict[str, int]:
