@@ -31,6 +31,11 @@ if TYPE_CHECKING:
 FOLLOW_AFTER_SECONDS = 0.05
 MIN_POLL_SECONDS = 0.025
 MAX_POLL_SECONDS = 1.0
+DELIVERY_GRACE_SECONDS = 0.02
+"""How long a logged decision is left to the caller's request, which is normally on its way.
+
+A request that finds its branch finished costs more queries, and PostgreSQL logs an error for it.
+"""
 
 
 class _FollowedBranch(msgspec.Struct):
@@ -40,6 +45,7 @@ class _FollowedBranch(msgspec.Struct):
     driver: TransactionDriver
     prepared_at: float
     poll_at: float
+    verdict: Verdict | None = None
 
 
 class CalleeBranches:
@@ -81,7 +87,7 @@ class CalleeBranches:
                 for entry in due:
                     if entry.branch.id in followed:
                         entry.poll_at = math.inf
-                        requests.create_task(self._poll_log(entry))
+                        requests.create_task(self._poll_branch(entry))
             del self._followed[name]
 
     async def _poll_listing(self, name: str) -> None:
@@ -111,16 +117,21 @@ class CalleeBranches:
             return set()
         return {branch for branch in branches if branch.id not in prepared}
 
-    async def _poll_log(self, entry: _FollowedBranch) -> None:
+    async def _poll_branch(self, entry: _FollowedBranch) -> None:
         with suppress(Exception):  # as for a listing
-            await self._finish_if_decided(entry.branch, entry.driver)
+            if entry.verdict is None:
+                reading = await self._engine.log.read(entry.branch.xid.transaction)
+                entry.verdict = get_branch_verdict(reading.record, entry.branch)
+                if entry.verdict is not None:
+                    entry.poll_at = self._now() + DELIVERY_GRACE_SECONDS
+                    return
+            else:
+                await self._finish(entry.branch, entry.driver, entry.verdict)
         now = self._now()
         entry.poll_at = now + min((now - entry.prepared_at) / 2, MAX_POLL_SECONDS)
 
-    async def _finish_if_decided(self, branch: Branch, driver: TransactionDriver) -> None:
-        record = (await self._engine.log.read(branch.xid.transaction)).record
-        verdict = get_branch_verdict(record, branch)
-        if verdict is None or branch.id not in self._followed.get(branch.participant, ()):
+    async def _finish(self, branch: Branch, driver: TransactionDriver, verdict: Verdict) -> None:
+        if branch.id not in self._followed.get(branch.participant, ()):
             return
         participant = self._engine.participants[branch.participant]
         finish = participant.commit if verdict is Verdict.COMMIT else participant.rollback

@@ -15,6 +15,8 @@ from flask import Flask
 from sqlalchemy import create_engine
 
 from syncpoint import Coordinator
+from syncpoint.coordinator.engine import callee_branches
+from syncpoint.coordinator.engine.recovery.rules import get_branch_verdict
 from syncpoint.coordinator.model import BranchOutcomeKind
 from syncpoint.http import Services, WSGITransactionMiddleware
 from syncpoint.kafka import Kafka
@@ -185,6 +187,31 @@ async def test_undecided_branch_stays_prepared(log, stock, start_worker, monkeyp
         await until(lambda: len(listings) >= 3)
         assert read_balance() == 100
     assert read_balance() == 101
+
+
+@both_outcomes
+async def test_worker_leaves_fresh_decision_to_caller(
+    log, database, start_worker, commits, monkeypatch
+):
+    has_read_decision = threading.Event()
+
+    def get_verdict(record, branch):
+        if record is not None:
+            has_read_decision.set()
+        return get_branch_verdict(record, branch)
+
+    def deliver_after_read(environ, start):
+        has_read_decision.wait(PATIENCE)
+        return worker.app(environ, start)
+
+    monkeypatch.setattr(callee_branches, "get_branch_verdict", get_verdict)
+    monkeypatch.setattr(callee_branches, "DELIVERY_GRACE_SECONDS", PATIENCE)
+    worker = start_worker(PostgreSQL("stock", database))
+    requests = count_calls(monkeypatch, worker.participant, "commit" if commits else "rollback")
+    async with calling(log, route(worker.app, deliver_after_read)) as caller:
+        await caller.order(commits=commits)
+    assert has_read_decision.is_set()
+    assert len(requests) == 1
 
 
 async def test_branch_of_lost_call_rolls_back_after_commit(log, database, start_worker):
