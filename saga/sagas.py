@@ -371,8 +371,8 @@ class Sagas(SagaExtension):
                 it has completed.
             idempotency_key: A function that gets a call's arguments, and returns the text that
                 identifies the call among those of its step or compensation. A repeated attempt
-                then finds the first saga, even if other arguments have changed. By default all
-                arguments identify the call.
+                then finds the first saga, even if other arguments have changed. Within one attempt,
+                each call starts a saga. By default all arguments identify the call.
 
         Returns:
             A decorator that creates the saga function.

@@ -163,9 +163,11 @@ class SagaStarter:
         used = step.remote_calls.setdefault(remote.full_name, set())
         driver = _find_driver(self._coordinator, step.run)
         history = None if driver is None else driver.children.get_remote_calls(remote, base)
-        if key is not None and history is not None:
+        if key is not None and driver is not None and history is not None:
             prefix = await history.choose_prefix(key, digest, used)
-            return await choose_remote_id(journal, remote, prefix)
+            saga_id = await choose_remote_id(journal, remote, prefix)
+            await history.note_call_with_key(driver.children.parent, key, saga_id)
+            return saga_id
         number = step.number_child(f"{remote.full_name}:{digest}")
         saga_id = await choose_remote_id(journal, remote, f"{base}{digest}:{number}")
         if driver is not None and history is not None:

@@ -50,6 +50,9 @@ class RemoteCallHistory:
         self._by_key: defaultdict[str, list[str]] = defaultdict(list)
         self._without_key: dict[str, str] = {}
         """The latest saga id of each prefix that has no recorded key."""
+        self._latest_by_key: dict[str, str] = {}
+        """The saga id of each key's latest call in this process."""
+        self._repeated_keys: set[str] = set()
         own = {link.saga.rpartition(":")[0]: link for link in links if link.saga.startswith(base)}
         for prefix, link in own.items():
             self._prefixes.add(prefix)
@@ -111,6 +114,28 @@ class RemoteCallHistory:
             None if run.is_forgotten else key.matches(body.arguments, body.optional_arguments)
         )
         return True if is_match is None and has_digest else is_match
+
+    async def note_call_with_key(self, parent: SagaStart, key: CallKey, saga: str) -> None:
+        """Record a call, and warn if its attempt has used the key for a saga that is unfinished."""
+        earlier = self._latest_by_key.get(key.digest)
+        self._latest_by_key[key.digest] = saga
+        is_first_in_attempt = saga.rpartition(":")[0] == self._by_key[key.digest][0]
+        if earlier is None or is_first_in_attempt or key.digest in self._repeated_keys:
+            return
+        run = await find_run(self._journal, earlier)
+        if run is not None and run.ended_ms is None:
+            self._repeated_keys.add(key.digest)
+            log_saga(
+                logging.WARNING,
+                "remote-key-repeated",
+                parent.saga,
+                parent.run,
+                "an attempt calls {function} again with the idempotency key of saga {child}, which "
+                "has not ended, so both will run. To retry a call, let the step or compensation "
+                "raise: its next attempt finds the first saga",
+                function=self._remote.full_name,
+                child=earlier,
+            )
 
     async def note_call_without_key(self, parent: SagaStart, saga: str, used: set[str]) -> None:
         """Record a call, and warn if it is new although an earlier attempt's call is unfinished."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from itertools import count
 
 import msgspec
@@ -149,7 +149,7 @@ async def shop():
 
 
 def list_warnings(caplog):
-    return [each for each in caplog.records if getattr(each, "what", "") == "remote-call-changed"]
+    return [each for each in caplog.records if getattr(each, "what", "").startswith("remote-")]
 
 
 async def test_key_finds_the_first_call_across_attempts_and_a_restart(shop, caplog):
@@ -279,6 +279,33 @@ async def test_calls_with_one_key_are_counted_within_an_attempt(shop):
     await shop.deploy_orders(undo, by_order)
     await shop.wait_for_attempts()
     assert await shop.finish() == ["a", "a"]
+
+
+async def test_retry_loop_in_one_attempt_is_warned_of_once(shop, caplog):
+    async def undo(refund):
+        for _ in range(4):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(refund("a"), 0.2)
+        loop_has_ended.set()
+
+    loop_has_ended = asyncio.Event()
+    await shop.deploy_orders(undo, by_order)
+    await loop_has_ended.wait()
+    assert await shop.finish() == ["a"] * 4
+    (warning,) = list_warnings(caplog)
+    assert warning.what == "remote-key-repeated"
+    assert "let the step or compensation raise" in warning.message
+
+
+async def test_other_key_or_key_of_finished_call_causes_no_warning(shop, caplog):
+    async def undo(refund):
+        await refund("a")
+        await refund.enqueue("a")
+        await refund.enqueue("b")
+
+    await shop.deploy_orders(undo, by_order)
+    assert await shop.finish() == ["a", "a", "b"]
+    assert not list_warnings(caplog)
 
 
 @pytest.mark.parametrize("earlier_key", [by_order, None])
