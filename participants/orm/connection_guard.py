@@ -28,7 +28,16 @@ from ..sql_scanner import Effect, scan, split_statements
 from . import sqlalchemy_compat
 from .direct_writes import SavepointRecords
 from .function_calls import count_changes, find_volatile_calls
-from .guard import AUTOMATIC, BeginBlock, EnlistMode, Guard, Scope, guards, other_transaction_error
+from .guard import (
+    AUTOMATIC,
+    BeginBlock,
+    Ending,
+    EnlistMode,
+    Guard,
+    Scope,
+    guards,
+    other_transaction_error,
+)
 from .interface import SQLDatabase, is_branch_over
 from .participant_pool import dispose_copies
 from .session_savepoint import SessionSavepoint
@@ -319,14 +328,14 @@ class ConnectionGuard(Guard):
             with suppress(RuntimeError):  # a listener's error has left it with another thread
                 self.shared.statement_lock.release()
 
-    def end(self, is_committed: bool) -> None:
+    def end(self, ending: Ending) -> None:
         connection = self.connection
         own = self.handle.own
         shared = self.shared
         try:
             # This updates only SQLAlchemy's state: the handle passes neither call to the driver.
             if (root := connection.get_transaction()) is not None:
-                if is_committed and root.is_valid:
+                if ending is not Ending.ABORTED and root.is_valid:
                     root.commit()
                 else:
                     root.rollback()

@@ -86,6 +86,16 @@ AUTOMATIC = (EnlistMode.STRICT, EnlistMode.LENIENT)
 """The modes of `auto_enlist="strict"` and `auto_enlist=True`."""
 
 
+class Ending(Enum):
+    """The state of a transaction when its sessions and connections leave it."""
+
+    COMMITTED = auto()
+    ABORTED = auto()
+    """Also an unknown outcome: the function raises, and its tasks must not continue its work."""
+    VOTED = auto()
+    """A called service has voted yes. Objects are as after a commit, but no outcome is reported."""
+
+
 class Guard:
     """The overridden methods of a session or connection."""
 
@@ -176,7 +186,7 @@ class Guard:
             self.shared.branch.note_error(TransactionAborted(reason))
         return True
 
-    def end(self, is_committed: bool) -> None:
+    def end(self, ending: Ending) -> None:
         """Apply the outcome to SQLAlchemy's state, and restore the object."""
         raise NotImplementedError
 
@@ -397,6 +407,10 @@ class Scope:
         self.savepoints = {}
 
     def _end(self, outcome: Outcome) -> None:
+        if outcome is Outcome.COMMITTED:
+            ending = Ending.COMMITTED
+        else:
+            ending = Ending.VOTED if _has_voted_yes(self.transaction) else Ending.ABORTED
         hooks = cast(Any, self.transaction)._hooks
         with _lock:
             self.has_ended = True
@@ -413,15 +427,20 @@ class Scope:
             # The stack runs backwards, so sessions end before the connections that they use.
             for guard in reversed([*self.sessions, *self.connections]):
                 guard.is_over = True
-                if outcome is not Outcome.COMMITTED and guard.mode in AUTOMATIC:
+                if ending is Ending.ABORTED and guard.mode in AUTOMATIC:
                     stack.callback(_interrupted.__setitem__, guard.target, ref(self.transaction))
-                stack.callback(guard.end, outcome is Outcome.COMMITTED)
+                stack.callback(guard.end, ending)
             if _HANDOVER in self._locks:
                 stack.callback(self._wait_for_handover)
 
 
 class SessionOver(TransactionError, InvalidRequestError):
     """The use of a session after the body of its transaction has ended."""
+
+
+def _has_voted_yes(transaction: Any) -> bool:
+    has_voted: bool = transaction._hooks.is_called and transaction._has_voted
+    return has_voted and not transaction._has_failed
 
 
 def is_enlisted(target: object) -> bool:

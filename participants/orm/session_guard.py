@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 from sqlalchemy import ClauseElement, Connection, Dialect, Engine, event, inspect
-from sqlalchemy.orm import Mapper, Session, object_mapper
+from sqlalchemy.orm import Mapper, Session, SessionTransaction, object_mapper
 
 from syncpoint.adapter import (
     TransactionError,
@@ -20,18 +21,21 @@ from syncpoint.adapter import (
 from . import sqlalchemy_compat
 from .connection_guard import is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
-from .guard import BeginBlock, EnlistMode, Guard, Scope, SessionOver, guards
+from .guard import BeginBlock, Ending, EnlistMode, Guard, Scope, SessionOver, guards
 from .nested_blocks import watch_open_blocks
 from .shared_connection import (
     refuse,
 )
+
+_voted: WeakSet[Session] = WeakSet()
+"""The sessions with `after_commit` listeners that have not begun again since a yes vote."""
 
 
 class SessionGuard(Guard):
     """An enlisted `Session`.
 
     Args:
-        on_end: Called last, with True if the transaction has committed.
+        on_end: Called last, with True if the transaction has committed or voted yes.
         on_enter: Called once before the session's first query.
     """
 
@@ -182,18 +186,31 @@ class SessionGuard(Guard):
     @property
     def _can_lazy_load(self) -> bool:
         """True if expired attributes can still be loaded on access after the commit."""
+        if self.transaction._hooks.is_called:  # type: ignore[attr-defined]
+            return False  # a query does not see prepared rows
         is_open = self.transaction.blocking and not self.wants_close
         return is_open and not has_pydantic_objects(self.session)
 
-    def end(self, is_committed: bool) -> None:
+    def end(self, ending: Ending) -> None:
         session = self.session
         try:
             self._restore()
-            self._apply_outcome(is_committed)
+            if ending is Ending.VOTED:
+                self._apply_vote()
+            else:
+                self._apply_outcome(ending is Ending.COMMITTED)
         finally:
             if self.wants_close:
                 session.close()
-            self._on_end(is_committed)
+            self._on_end(ending is not Ending.ABORTED)
+
+    def _apply_vote(self) -> None:
+        session = self.session
+        commit = partial(self._apply_outcome, is_committed=True)
+        sqlalchemy_compat.call_muted(session, "after_commit", commit)
+        if session.dispatch.after_commit:
+            _voted.add(session)
+            event.listen(session, "after_transaction_create", _watch_after_vote)
 
     def _apply_outcome(self, is_committed: bool) -> None:
         if not is_committed:
@@ -202,6 +219,22 @@ class SessionGuard(Guard):
             Session.commit(self.session)
         else:
             commit_without_expiry(self.session)
+
+
+def _watch_after_vote(session: Session, root: SessionTransaction) -> None:
+    if session in _voted:
+        _voted.remove(session)
+        vars(root).setdefault("commit", partial(_commit_after_vote, root))
+
+
+def _commit_after_vote(root: SessionTransaction, **options: Any) -> None:
+    """Keep an empty commit, as in a dependency's exit, from announcing the undecided work."""
+    session = root.session
+    commit = partial(SessionTransaction.commit, root, **options)
+    if session.new or session.dirty or session.deleted or sqlalchemy_compat.list_connections(root):
+        commit()
+    else:
+        sqlalchemy_compat.call_muted(session, "after_commit", commit)
 
 
 def _has_pending_expression(session: Session) -> bool:
