@@ -10,6 +10,7 @@ outcome. An abort also undoes the effects of the session's commits on its object
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
@@ -20,6 +21,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, ORMExecuteState, Session, SessionTransaction
 
 from syncpoint.adapter import TransactionError
+from syncpoint.coordinator.runtime.log_setup import log_transaction
 
 from . import sqlalchemy_compat
 from .connection_guard import ConnectionGuard
@@ -39,6 +41,8 @@ from .handover import SessionCheckpoint
 from .session_guard import SessionGuard
 from .shared_connection import end_locally, refuse
 
+logger = logging.getLogger("syncpoint.transactional")
+
 _CONCURRENT_USE = "isce"
 """SQLAlchemy's error code for a session that is in the middle of another operation."""
 
@@ -47,6 +51,7 @@ class AutoSessionGuard(SessionGuard):
     """A session under `auto_enlist="strict"`. `join` enlists one of its connections."""
 
     mode = EnlistMode.STRICT
+    _is_preparing = False
 
     def __init__(
         self,
@@ -96,6 +101,8 @@ class AutoSessionGuard(SessionGuard):
 
     def _commit(self, root: SessionTransaction, **options: Any) -> None:
         session = self.session
+        if self._has_discarded:
+            _reject_late_commit(self.transaction)
         if root is not session.get_transaction():
             SessionTransaction.commit(root)  # raises SQLAlchemy's error
         for connection in sqlalchemy_compat.list_connections(root):
@@ -184,9 +191,15 @@ class AutoSessionGuard(SessionGuard):
     def _undo(self, root: SessionTransaction, **options: Any) -> None:
         """Roll back. The handles abort the global transaction if they have sent writes."""
         try:
+            if self._is_about_to_flush:
+                self._abort_interrupted_flush()
             self._check_rollback()
         finally:
             end_locally(partial(SessionTransaction.rollback, root, **options))
+
+    @property
+    def _is_about_to_flush(self) -> bool:
+        return self._is_preparing and self.has_unflushed_changes
 
     def _check_rollback(self) -> None:
         if self.is_explicit:
@@ -195,6 +208,8 @@ class AutoSessionGuard(SessionGuard):
     def _close(self, close: Callable[[], None]) -> None:
         session = self.session
         try:
+            if self._is_about_to_flush or sqlalchemy_compat.is_flushing(session):
+                self._abort_interrupted_flush()
             for guard in self._list_connection_guards():
                 guard.handle.abandon_stream()
             if self.is_explicit and session.in_transaction() and session.is_active:
@@ -262,7 +277,11 @@ class AutoSessionGuard(SessionGuard):
             self._has_discarded = self.has_unflushed_changes
             discard_changes(session)  # the connections' guards abort if there are flushed ones
         elif not self._has_committed or self._has_writes or self.has_unflushed_changes:
-            super()._prepare_root()
+            self._is_preparing = True
+            try:
+                super()._prepare_root()
+            finally:
+                self._is_preparing = False
             for guard in self._list_connection_guards():
                 guard.reject_running_writer()
                 guard.handle.forget_work()
@@ -309,7 +328,8 @@ class AutoSessionGuard(SessionGuard):
             muted = partial(sqlalchemy_compat.call_muted, session, "after_commit", commit)
             sqlalchemy_compat.call_muted(session, "after_transaction_end", muted)
             if self._has_discarded:
-                vars(Session.begin(session))["commit"] = _reject_late_commit
+                reject = partial(_reject_late_commit, self.transaction)
+                vars(Session.begin(session))["commit"] = reject
         elif session.in_transaction():
             super()._apply_outcome(is_committed=True)
             return
@@ -325,7 +345,16 @@ class AutoSessionGuard(SessionGuard):
                     defer_expiry(session, session.identity_map.all_states())
 
 
-def _reject_late_commit(**_: object) -> NoReturn:
+def _reject_late_commit(transaction: Any, **_: object) -> NoReturn:
+    if transaction._hooks.is_called:
+        message = (
+            "the session's changes were discarded, because its commit() came after the called "
+            "service's response, and the caller may commit without them: call commit() in the "
+            "endpoint, or declare the dependency with Depends(..., scope='function')"
+        )
+        # The exception cannot reach the caller.
+        log_transaction(logger, logging.ERROR, transaction.id, "late-commit", message)
+        raise TransactionError(message)
     raise TransactionError(
         "the session's changes were discarded, because its transactional function returned "
         "without commit() under auto_enlist='strict': call commit() inside the function, or "

@@ -24,6 +24,7 @@ from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects
 from .guard import BeginBlock, Ending, EnlistMode, Guard, Scope, SessionOver, guards
 from .nested_blocks import watch_open_blocks
 from .shared_connection import (
+    doom,
     refuse,
 )
 
@@ -161,11 +162,22 @@ class SessionGuard(Guard):
 
     def _prepare_commit(self) -> None:
         """Run SQLAlchemy's part of a commit. The session sends no statement afterwards."""
+        if sqlalchemy_compat.is_flushing(self.session):
+            self._abort_interrupted_flush()
+            return
         if not self.session.is_active:
             self.abort()  # usually a failed flush has given the reason already
             return
         self._prepare_root()
         self.override(self.session, get_bind=self._reject_late_statement)
+
+    def _abort_interrupted_flush(self) -> None:
+        """Abort, since a flush writes NULL or nothing for objects that have left the session."""
+        fix = "wait for that task or thread first"
+        if self.transaction._hooks.is_called:  # type: ignore[attr-defined]
+            fix = f"add TransactionMiddleware before other middleware, to be innermost, or {fix}"
+        reason = f"a session ended while another task or thread was flushing it: {fix}"
+        doom(self.transaction, reason, None)
 
     def _prepare_root(self) -> None:
         self._root = self.session.get_transaction() or Session.begin(self.session)
