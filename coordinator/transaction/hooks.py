@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import cached_property
 from typing import Any, Protocol
 
@@ -58,6 +58,8 @@ class TransactionHooks:
     """The waits for the application's pools at the deadline, for the timeout's message."""
     sqlalchemy_scope: Any = None
     """The `Scope` of the transaction's SQLAlchemy objects, while it has any."""
+    aborted_objects: Collection[object] = ()
+    """After an abort, a weak set of the SQLAlchemy objects that were passed to `enlist`."""
 
     def __init__(self) -> None:
         self.joined_blocks: set[JoinedBlock] = set()

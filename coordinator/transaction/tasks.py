@@ -6,7 +6,8 @@ in it. After an abort, further work must fail if it would complete the aborted w
 - by default, inside a function that has joined, and in a task or thread that has written;
 - with the setting `own_tasks`, in every task or thread that the transaction has started.
 
-Any other work commits on its own, with a warning.
+Any other work commits on its own, with a warning. With `own_tasks`, a task or thread that has
+written waits for the outcome of a commit in progress before it writes again.
 """
 
 from __future__ import annotations
@@ -113,6 +114,33 @@ def record_write(transaction: GlobalTransaction) -> None:
         _warn_if_commit_fails(transaction)
 
 
+def needs_outcome(transaction: GlobalTransaction) -> bool:
+    """Return True if the caller, which has outlived the body, may write only after a commit."""
+    if not transaction._engine.settings.own_tasks or transaction._has_failed:
+        return False
+    writer = _writer.get()  # a subtask counts too, because SQLAlchemy may flush in one
+    if writer is None or writer[0] is not transaction:
+        return False
+    return not (_has_committed(transaction) or _is_released(transaction))
+
+
+def require_commit(transaction: GlobalTransaction) -> None:
+    """Raise `TransactionError` unless the caller's earlier writes are known to have committed."""
+    if not _has_committed(transaction):
+        raise TransactionError(
+            f"the transaction of {_describe(transaction)} has aborted or has no known outcome yet, "
+            f"and this task or thread had written in it, so its write is refused. {REMEDIES}"
+        )
+
+
+def _has_committed(transaction: GlobalTransaction) -> bool:
+    """Return True after a commit, or after the yes vote of a called service."""
+    if transaction._has_failed or transaction.outcome is Outcome.ABORTED:
+        return False
+    has_voted = transaction._is_callee and transaction._has_ended
+    return has_voted or transaction.outcome is Outcome.COMMITTED
+
+
 def _warn_if_commit_fails(transaction: GlobalTransaction) -> None:
     """Report a write that could neither join the transaction nor wait for its outcome."""
     if transaction in _written_during_commit or _is_released(transaction):
@@ -152,7 +180,7 @@ def record_suspension(transaction: GlobalTransaction) -> None:
 
 def reject_remaining_work(transaction: GlobalTransaction) -> None:
     """Raise `TransactionError` if the caller's work belongs to this aborted transaction."""
-    if _is_in_joined_block(transaction):
+    if is_joined := _is_in_joined_block(transaction):
         reason = "is in a function that had joined it"
     elif _has_written(transaction):
         reason = "had written in it"
@@ -161,9 +189,28 @@ def reject_remaining_work(transaction: GlobalTransaction) -> None:
     else:
         return
     if not _is_released(transaction):
+        if not is_joined:  # that refusal ends with the function
+            _warn_of_refusal(transaction, reason)
         raise TransactionError(
             f"the transaction of {_describe(transaction)} has aborted, and this task or thread "
             f"{reason}, so its further work is refused. {REMEDIES}"
+        )
+
+
+def _warn_of_refusal(aborted: GlobalTransaction, reason: str) -> None:
+    """Report a permanent refusal, whose exceptions a worker's loop may discard."""
+    place = _find_place()
+    if _is_first_warning("refused", _get_name(aborted) or place):
+        log_transaction(
+            logger,
+            logging.WARNING,
+            aborted.id_in_logs,
+            "refused-after-abort",
+            "{function} has aborted, and the task or thread at {place} "
+            f"{reason}, so all of its further work is refused. Start a long-lived task outside "
+            "the transaction, or with asyncio.create_task(..., context=contextvars.Context())",
+            function=_describe(aborted),
+            place=place,
         )
 
 

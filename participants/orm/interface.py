@@ -245,11 +245,11 @@ def run_coroutine(transaction: Transaction, coroutine: Coroutine[Any, Any, _T]) 
     """Run a coroutine on the transaction's loop, from its thread or SQLAlchemy's greenlet."""
     if transaction.blocking:
         return transaction.run(coroutine)
-    return _load_await()(coroutine)
+    return load_await()(coroutine)
 
 
 @cache
-def _load_await() -> Callable[[Coroutine[Any, Any, _T]], _T]:
+def load_await() -> Callable[[Coroutine[Any, Any, _T]], _T]:
     from sqlalchemy import util
 
     return getattr(util, "await_", None) or util.await_only  # renamed in SQLAlchemy 2.1

@@ -53,6 +53,7 @@ from .expiry import expire_deferred
 from .guard import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
 from .handover import SessionHandover, apply_settings, hand_over_connection
 from .interface import ORMReader, SQLDatabase, Statement, admit
+from .late_work import watch_if_aborted
 from .participant_pool import ParticipantPool
 from .session_guard import SessionGuard
 from .shared_connection import MODES, doom, end_listeners_work, get_own_pool, is_autocommit, refuse
@@ -359,6 +360,9 @@ class SQLAlchemyIntegration:
             if not target.in_transaction():
                 target.begin()
             apply_settings(target, settings)  # a pooler may have changed the backend
+        if not guard.is_explicit:
+            watch = partial(watch_if_aborted, transaction, target)  # type: ignore[arg-type]
+            transaction.after_end(watch, first=True)
         guard.is_explicit = True
         if isinstance(guard, SessionGuard):
             scope.provided.setdefault(database, given)

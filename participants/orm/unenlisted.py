@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import InstanceState, Session
 
     # `listen` binds these names.
-    from . import auto_enlist, handover, sqlalchemy_compat
+    from . import auto_enlist, handover, late_work, sqlalchemy_compat
     from .guard import is_enlisted, participants
 
 LIBRARY_PACKAGES = frozenset(
@@ -122,11 +122,11 @@ def watch(database: _Database, engine: Any = None) -> None:
 
 def listen() -> bool:
     """Add the listeners, if the program uses SQLAlchemy. `auto_enlist` calls this early."""
-    global handover, sqlalchemy_compat, auto_enlist, is_enlisted, participants
+    global handover, late_work, sqlalchemy_compat, auto_enlist, is_enlisted, participants
     if "sqlalchemy" not in sys.modules:
         return False
     try:
-        from . import auto_enlist, connection_guard, handover, sqlalchemy_compat
+        from . import auto_enlist, connection_guard, handover, late_work, sqlalchemy_compat
         from .guard import is_enlisted, participants
     except ImportError:  # a program that passes only URLs may use SQLAlchemy 1.x
         return False
@@ -195,9 +195,11 @@ def _before_execute(
         # A batched INSERT ... RETURNING reports `many` with a single set of parameters.
         is_list = many and isinstance(parameters, list)
         history.record(statement, parameters if is_list else [parameters])
-    if is_enlisted(connection) or get_current() is None:
+    if is_enlisted(connection) or (transaction := get_current()) is None:
         return
-    if connection.dialect in participants:  # the transaction has ended
+    if transaction.is_left:
+        late_work.check_statement(transaction, connection, statement)
+    elif connection.dialect in participants:
         note_statement(statement, connection.dialect.name)
     candidates = _find_candidates()
     if not candidates or statement in _reads.get(connection.dialect, ()):
@@ -299,21 +301,23 @@ def _on_session_begin(session: Session, *_: object) -> None:
 
 def _on_change(state: InstanceState[Any], value: Any = None, *_: object, **__: object) -> Any:
     """Attribute the change of an object to the transaction in whose context it is made."""
-    if active_transaction() is not None:
+    if get_current() is not None:
         _note_change(state.session)
     return value
 
 
 def _on_remove(state: InstanceState[Any], value: Any, *_: object, **__: object) -> None:
-    if active_transaction() is not None:
+    if get_current() is not None:
         _note_change(state.session, removed=value)
 
 
 def _note_change(session: Session | None, *_: object, removed: object = None) -> None:
     """Like `_note_use`. The flush may run in another task, so the change itself is the write."""
     _note_use(session, removed=removed)
-    if (transaction := get_write_tracker()) is not None and is_enlisted(session):
-        record_write(transaction)
+    if (transaction := get_write_tracker()) is not None and session is not None:
+        late_work.check_session(session)
+        if is_enlisted(session) or is_enlisted(session.bind):
+            record_write(transaction)
 
 
 def _note_use(session: Session | None, *_: object, removed: object = None) -> None:

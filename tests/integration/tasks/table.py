@@ -93,6 +93,8 @@ class Table:
         self.cells = {}
         self.deliver = None
         """For the end "handler": passes a cell's name to `run_body` through Kafka, and waits."""
+        self.enlisted = None
+        """The `EnlistedWrites`, if each helper enlists an object before its first write."""
 
     def define(self, shop):
         self.shop = shop
@@ -207,6 +209,8 @@ class Table:
     async def _help(self, cell, *, is_late):
         write = self.shop.write_async
         try:
+            if self.enlisted:
+                write = write | await self.enlisted.enlist(cell.early or cell.late)
             if cell.early:
                 await write[cell.early](f"{cell.name}:early")
             if is_late:
@@ -251,6 +255,8 @@ class Table:
     def _help_in_thread(self, cell, *, is_late):
         write = self.shop.write_sync
         try:
+            if self.enlisted:
+                write = write | self.enlisted.enlist_blocking(cell.early or cell.late)
             if cell.early:
                 write[cell.early](f"{cell.name}:early")
             if is_late:

@@ -169,9 +169,8 @@ async def test_supports_does_not_hide_a_write_after_the_abort(shop, take_warning
     assert [warning.what for warning in take_warnings()] == ["task-outlived-abort"]
 
 
-@both_settings
 @pytest.mark.parametrize("fails", [False, True])
-async def test_write_during_the_commit_warns_if_that_fails(own_tasks, fails, shop, take_warnings):
+async def test_write_during_the_commit_warns_if_that_fails(fails, shop, take_warnings):
     url = shop.urls["raw"]
     query(url, "ALTER TABLE note ADD UNIQUE (text) DEFERRABLE INITIALLY DEFERRED")
 
@@ -198,6 +197,55 @@ async def test_write_during_the_commit_warns_if_that_fails(own_tasks, fails, sho
             await task
     assert await shop.count() == Counter(same=1, during=1, before=not fails, after=not fails)
     assert [warning.what for warning in take_warnings()] == ["task-outlived-abort"] * fails
+
+
+@pytest.mark.parametrize("own_tasks", [True])
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("kind", ["session", "object", "thread"])
+async def test_own_tasks_delays_a_writer_until_the_outcome(kind, fails, shop, take_warnings):
+    url = shop.urls["raw"]
+    query(url, "ALTER TABLE note ADD UNIQUE (text) DEFERRABLE INITIALLY DEFERRED")
+    shop.write_async["thread"] = lambda text: asyncio.to_thread(shop.write_in_sync_session, text)
+
+    async def write_during_prepare(transaction):
+        await shop.write_in_session("before")
+        has_written.set()
+        await until(lambda: transaction.is_over)
+        callbacks = transaction._hooks.after_end
+        count = len(callbacks)
+        write = asyncio.create_task(shop.write_async[kind]("during"))
+        await until(lambda: write.done() or len(callbacks) > count)
+        await (rival.commit() if fails else rival.rollback())
+        await write
+
+    has_written = asyncio.Event()
+    async with await psycopg.AsyncConnection.connect(url) as rival:
+        await rival.execute(INSERT, ("same",))  # the check of the constraint waits for it
+        with suppress(TransactionAborted):
+            async with shop.coordinator.transaction() as transaction:
+                await shop.write_on_connection("same")
+                task = asyncio.create_task(write_during_prepare(transaction))
+                await has_written.wait()
+        with pytest.raises(TransactionError, match="had written") if fails else nullcontext():
+            await task
+    assert await shop.count() == Counter(same=1, before=not fails, during=not fails)
+    assert take_warnings() == []
+    assert shop.async_engine.pool.checkedout() == shop.sync_engine.pool.checkedout() == 0
+
+
+@both_settings
+@pytest.mark.usefixtures("take_warnings")
+async def test_refused_worker_is_logged_once_with_the_remedy(shop, caplog):
+    async def work():
+        for write in (shop.write_in_session, shop.add_object, shop.write_async["nested"]):
+            with pytest.raises(TransactionError, match="had written"):
+                await write("later")
+
+    await outlive(shop, work, before=lambda: shop.write_in_session("first"))
+    (warning,) = [r for r in caplog.records if getattr(r, "what", "") == "refused-after-abort"]
+    assert "request" in warning.function
+    assert "shop.py" in warning.place
+    assert "context=contextvars.Context()" in warning.message
 
 
 async def test_task_that_restarts_itself_does_not_keep_earlier_transactions(shop):

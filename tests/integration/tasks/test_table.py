@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
+from contextlib import suppress
 
 import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from syncpoint import TransactionError
 from syncpoint.coordinator.transaction import tasks
 from syncpoint.kafka import Consumer, Kafka
 from syncpoint.mysql import MySQL
+from tests.integration.tasks.enlisted import KINDS, open_enlisted
 from tests.integration.tasks.shop import INSERT, open_shop
 from tests.integration.tasks.table import (
     CANCELLING_WAYS,
@@ -18,6 +22,7 @@ from tests.integration.tasks.table import (
     TASK_WAYS,
     THREAD_WAYS,
     Cell,
+    Failure,
     Table,
     list_cells,
 )
@@ -122,6 +127,76 @@ async def test_table_on_mysql(ends, own_tasks, postgres_server, mysql_database, 
         shop.write_async |= {"mysql": write, "mysql connection": write_on_connection}
         assert await find_wrong_cells(table, cells, take_warnings, count) == []
     await engine.dispose()
+
+
+@pytest.mark.parametrize("own_tasks", long_except([False, True], False))
+@pytest.mark.parametrize("driver", long_except(["psycopg", "asyncpg"], "psycopg"))
+async def test_table_with_enlisted_objects(driver, own_tasks, postgres_server, take_warnings):
+    ways = ["gather", "gather decorated", "executor"]
+    cells = [each for kind in KINDS for each in list_cells(ways, ["raise"], kind)]
+    cells += list_cells(["create_task"], ["caught", "cancel", "retry", "called"], KINDS[0])
+    table = Table()
+    async with (
+        open_shop(postgres_server, own_tasks=own_tasks, define=table.define) as shop,
+        open_enlisted(shop.raw, shop.urls["raw"], driver) as table.enlisted,
+    ):
+        assert await find_wrong_cells(table, cells, take_warnings) == []
+
+
+async def test_planted_unwatched_object_is_detected(postgres_server, take_warnings, monkeypatch):
+    monkeypatch.setattr("syncpoint.participants.orm.sessions.watch_if_aborted", lambda *_: None)
+    cells = [Cell("gather", "raise", kind, kind) for kind in KINDS]
+    table = Table()
+    async with (
+        open_shop(postgres_server, own_tasks=True, define=table.define) as shop,
+        open_enlisted(shop.raw, shop.urls["raw"], "psycopg") as table.enlisted,
+    ):
+        assert len(await find_wrong_cells(table, cells, take_warnings)) == len(cells)
+
+
+async def test_enlisted_driver_connection_is_not_guarded(postgres_server, take_warnings):
+    same = Cell("gather", "raise", "driver", "driver")
+    other = Cell("gather", "raise", "driver", "session")
+    table = Table()
+    async with (
+        open_shop(postgres_server, own_tasks=True, define=table.define) as shop,
+        open_enlisted(shop.raw, shop.urls["raw"], "psycopg") as table.enlisted,
+    ):
+        assert await find_wrong_cells(table, [other], take_warnings) == []
+        await table.run(same)
+        assert same.get_stored(await shop.count()) == [0, 0, 1]
+
+
+@both_settings
+async def test_owner_reuses_an_object_that_a_task_may_not(own_tasks, postgres_server):
+    async def write_twice(write, has_written, has_ended):
+        await write("early")
+        has_written.set()
+        await has_ended.wait()
+        await write("late")
+
+    async with (
+        open_shop(postgres_server, own_tasks=own_tasks) as shop,
+        open_enlisted(shop.raw, shop.urls["raw"], "psycopg") as enlisted,
+    ):
+        kinds = ("enlisted session", "enlisted connection")
+        for kind in kinds:
+            has_written = asyncio.Event()
+            has_ended = asyncio.Event()
+            with suppress(Failure):
+                async with shop.coordinator.transaction():
+                    write = (await enlisted.enlist(kind))[kind]
+                    task = asyncio.create_task(write_twice(write, has_written, has_ended))
+                    await has_written.wait()
+                    raise Failure
+            await write("owner")
+            async with shop.coordinator.transaction():  # as a retry does
+                await shop.raw.enlist(write.args[0], flush_on_commit=True)
+                has_ended.set()
+                with pytest.raises(TransactionError, match="had written"):
+                    await task
+                await write("owner")
+        assert await shop.count() == {"owner": 2 * len(kinds)}
 
 
 @both_settings
