@@ -32,6 +32,7 @@ from ..runtime.scheduling import get_deadline_timer
 from ..sanitize import get_error_message
 from .context import claim_tasks
 from .retries import is_retryable
+from .tasks import claim_threads
 from .transaction import GRACE_SECONDS, GlobalTransaction
 
 if TYPE_CHECKING:
@@ -107,6 +108,10 @@ class CalleeTransaction(GlobalTransaction):
 
     handled_error: BaseException | None = None
     """The exception that the web framework has turned into a response, if it is known."""
+    is_interrupted = False
+    """True if the request ended without waiting for its endpoint, whose thread may still run."""
+    is_forwarded = False
+    """True if the call was for another service, which has passed its header on to this one."""
     _is_callee = True
     _unclaimed_downstream: tuple[BranchId, ...] | None = None
 
@@ -130,6 +135,7 @@ class CalleeTransaction(GlobalTransaction):
         driver.payloads = engine.payloads
         super().__init__(engine, driver, seconds, blocking=bool(blocking))
         self._is_mode_fixed = blocking is not None
+        self.is_asgi = blocking is None
         self._has_voted = False
         self._hooks.is_called = True
         self._deadlock.is_callee = True
@@ -219,6 +225,8 @@ class CalleeTransaction(GlobalTransaction):
     async def _end_call(self, error: BaseException | None, *, has_failed: bool) -> CalleeVotes:
         """Vote. If the call has failed, its remaining tasks are treated as after an abort."""
         self._has_failed = has_failed
+        if self.is_interrupted:
+            claim_threads(self)
         votes = await self.vote(error)
         if has_failed or votes.refusal:
             self._has_failed = True

@@ -4,6 +4,7 @@ They keep the transaction in their context, as do unrelated tasks, such as a wor
 in it. After an abort, further work must fail if it would complete the aborted work:
 
 - by default, inside a function that has joined, and in a task or thread that has written;
+- in the threads that were running when a call from another service was interrupted;
 - with the setting `own_tasks`, in every task or thread that the transaction has started.
 
 Any other work commits on its own, with a warning. With `own_tasks`, a task or thread that has
@@ -51,7 +52,10 @@ _owner: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_owner", def
 """The aborted transaction that owns this task; see `claim_tasks`."""
 _released: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_released", default=None)
 """The transaction whose body ran in this context, if that cannot be reset."""
+_outlived: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_outlived", default=None)
+"""The interrupted call that this task has outlived; see `claim_threads`."""
 
+_interrupted: weakref.WeakSet[GlobalTransaction] = weakref.WeakSet()
 _unclaimed: dict[asyncio.AbstractEventLoop, set[GlobalTransaction]] = {}
 _warned: set[tuple[str, str]] = set()
 _written_during_commit: weakref.WeakSet[GlobalTransaction] = weakref.WeakSet()
@@ -186,6 +190,8 @@ def reject_remaining_work(transaction: GlobalTransaction) -> None:
         reason = "had written in it"
     elif transaction._engine.settings.own_tasks and _is_owned(transaction):
         reason = "was started in it"
+    elif _is_claimed_thread(transaction):
+        reason = "was running when the call timed out or was cancelled"
     else:
         return
     if not _is_released(transaction):
@@ -244,6 +250,27 @@ def claim_tasks(
         _unclaimed[loop] = set()
         loop.call_soon(mark_tasks)
     _unclaimed[loop].add(transaction)
+
+
+def claim_threads(transaction: GlobalTransaction) -> None:
+    """Refuse the further work of an interrupted call's running threads. Call this on the loop.
+
+    The endpoint's thread cannot be cancelled, and would commit the work that the caller retries. A
+    remaining task may be a worker for other requests, so the threads that it starts later are free.
+    """
+    _interrupted.add(transaction)
+    for task in asyncio.all_tasks() - {asyncio.current_task()}:
+        context = get_task_context(task)
+        if any(value is transaction for value in context.values()):
+            context.run(_outlived.set, transaction)
+
+
+def _is_claimed_thread(transaction: GlobalTransaction) -> bool:
+    return (
+        transaction in _interrupted
+        and _outlived.get() is not transaction
+        and running_loop() is None
+    )
 
 
 def release_context(transaction: GlobalTransaction) -> None:

@@ -74,6 +74,11 @@ class TransactionMiddleware:
             await self._handler.check_fences(_get_header(scope, _FENCE))
             if header is not None:
                 joined = self._handler.begin(header, _get_header(scope, b"traceparent"))
+                marked = self._handler.mark_forwarded(header).encode()
+                scope["headers"] = [
+                    (name, marked if name.lower() == _CALL else value)
+                    for name, value in scope["headers"]
+                ]
         except CallRejected as rejected:
             await _send_rejection(send, rejected)
             return
@@ -91,6 +96,7 @@ class TransactionMiddleware:
             async with asyncio.timeout_at(transaction.deadline) as response.timer:
                 await self._app(scope, receive, response.send)
             if not response.is_released:
+                transaction.is_interrupted = True  # as by Django, when the client disconnects
                 raise ConfigurationError("the application returned without a complete response")
         except BaseException as error:
             if not response.is_released:
@@ -160,8 +166,11 @@ class _BufferedASGIResponse:
         if error is not None:
             await self._send_failure(votes)
             raise error
-        headers = [*self._start.get("headers", ()), (_VOTES, votes.encode())]
-        await self._send({**self._start, "headers": headers})
+        headers = list(self._start.get("headers", ()))
+        relayed = (value.decode("latin-1") for name, value in headers if name.lower() == _VOTES)
+        status = self._handler.choose_status(self._transaction, status, votes, relayed)
+        headers.append((_VOTES, votes.encode()))
+        await self._send({**self._start, "status": status, "headers": headers})
         await self._send({"type": "http.response.body", "body": b"".join(self._body)})
 
     async def _run_before_commit(self) -> BaseException | None:
@@ -184,6 +193,7 @@ class _BufferedASGIResponse:
             return  # cancelled during prepare; without votes the caller cannot commit
         late = asyncio.get_running_loop().time() >= self._transaction.deadline
         if isinstance(error, TimeoutError) and late:
+            self._transaction.is_interrupted = True
             error = TransactionAborted("the deadline of the caller passed", retryable=True)
         await self._send_failure(await self._end(500, error))
 
@@ -191,6 +201,8 @@ class _BufferedASGIResponse:
         """End the call and return the votes. After-end hooks run as for any other transaction."""
         transaction = self._transaction
         release_context(transaction)  # the hooks and background tasks follow in this context
+        if status >= 400 and _is_interruption(status, error or transaction.handled_error):
+            transaction.is_interrupted = True
         try:
             votes = await self._handler.end(self._call, status, error)
             self.is_released = True
@@ -208,6 +220,15 @@ class _BufferedASGIResponse:
             (_VOTES, votes.encode()),
         ]
         await _send_response(self._send, 500, headers, b'{"error": "internal error"}')
+
+
+def _is_interruption(status: int, error: BaseException | None) -> bool:
+    """Return whether a call failed by a cancellation or a timeout, also of an inner middleware."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(_is_interruption(status, each) for each in error.exceptions)
+    if isinstance(error, TimeoutError):
+        error = error.__context__
+    return isinstance(error, asyncio.CancelledError) or status in (408, 504)
 
 
 def _get_header(scope: Any, name: bytes) -> str | None:

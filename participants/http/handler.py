@@ -16,6 +16,7 @@ import logging
 import sys
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Generic, TypeVar
 
 import msgspec
@@ -85,6 +86,11 @@ RESPONSE_TOO_LONG = (
 SELF_DEADLOCK_HINT = (
     ". The transaction itself may hold that lock, in another call: calls do not see each other's "
     "work, so let one call do all the work on a row, also where the called service calls back"
+)
+FORWARDED_CALL = (
+    "another service has forwarded the Syncpoint-Transaction header of its own request, so these "
+    "writes roll back unless their votes reach its caller: in that service, list this one in "
+    "Services and use its transport, or remove the header for independent work"
 )
 _LOCK_NOT_AVAILABLE = "55P03"  # SQLSTATE of a lock timeout
 
@@ -167,8 +173,34 @@ class CallHandler:
             engine, transaction_id, seconds, blocking=blocking, headers=headers
         )
         transaction._bind_to_step(call.shortened_by)
+        transaction.is_forwarded = call.forwarded
         self._running[call.call] = transaction_id, transaction
         return transaction, call.call
+
+    def mark_forwarded(self, header: str) -> str:
+        """Return the application's copy of an accepted header, which it may send on to others."""
+        call = self._signer.verify(header, CallMessage)
+        return self._signer.sign(msgspec.structs.replace(call, forwarded=True))
+
+    def choose_status(
+        self, transaction: CalleeTransaction, status: int, votes: str, relayed: Iterable[str]
+    ) -> int:
+        """Return the status to send. `relayed` has the votes headers of the endpoint's response.
+
+        A forwarded call that has written responds with 500, because a plain client discards its
+        votes. If the forwarding service does relay them, it restores the status.
+        """
+        if transaction.is_forwarded:
+            if self._signer.verify(votes, VotesMessage).status:
+                return _reject(500, FORWARDED_CALL).status
+        elif status == 500:
+            own = self._signer.verify(votes, VotesMessage)
+            for text in relayed:
+                with suppress(InvalidMessage):
+                    downstream = self._signer.verify(text, VotesMessage)
+                    if downstream.call == own.call and not own.refusal:
+                        return downstream.status or status
+        return status
 
     async def end(self, call: str, status: int, error: BaseException | None) -> str:
         """Prepare or roll back the call's work, and return the value of the votes header.
@@ -219,6 +251,8 @@ class CallHandler:
         if unclaimed is None:  # the lock may have belonged to a lost call
             votes = msgspec.structs.replace(votes, retryable=True)
         message = _votes_message(call, votes, cycle, unclaimed or (), outside=unknown is not None)
+        if transaction.is_forwarded and votes.branches:
+            message = msgspec.structs.replace(message, status=status)
         return self._signer.sign(message)
 
     async def second_phase(self, body: bytes, *, has_call_header: bool) -> str:

@@ -71,6 +71,8 @@ class CallMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     call: str
     seconds: float
     shortened_by: float = 0.0
+    forwarded: bool = False
+    """True in the copy that a called application sees. Releases up to 0.7.0 ignore this field."""
 
 
 class WireBranch(msgspec.Struct, frozen=True, array_like=True):
@@ -108,6 +110,8 @@ class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """If the transaction blocked itself: see `CalleeTransaction.find_unclaimed_branches`."""
     last: tuple[BranchId, ...] = ()
     """The branches to commit after the others. Releases up to 0.7.0 ignore this field."""
+    status: int = 0
+    """The endpoint's status, if `CallHandler.choose_status` replaces it with 500."""
 
 
 class SecondPhaseRequest(msgspec.Struct, frozen=True, omit_defaults=True):

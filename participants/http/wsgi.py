@@ -6,6 +6,7 @@ import json
 import traceback
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from http import HTTPStatus
+from http.client import responses
 from typing import Any, TypeVar
 
 from syncpoint.coordinator.coordinator import Coordinator
@@ -82,6 +83,7 @@ class WSGITransactionMiddleware:
         except CallRejected as rejected:
             headers = [(REFUSED_HEADER, str(rejected).encode("ascii", "replace").decode())]
             return _respond_with_error(start_response, rejected.status, headers, str(rejected))
+        environ[_CALL] = self._handler.mark_forwarded(header)
         return self._run_in_transaction(transaction, call, environ, start_response)
 
     def _admit(self, check: Coroutine[Any, Any, _T]) -> _T:
@@ -117,7 +119,11 @@ class WSGITransactionMiddleware:
             )
         finally:
             reset_current(token)
-        votes = self._end(transaction, call, response.code, None)
+        code = response.code
+        votes = self._end(transaction, call, code, None)
+        relayed = (value for name, value in response.headers if name.title() == VOTES_HEADER)
+        if (status := self._handler.choose_status(transaction, code, votes, relayed)) != code:
+            response.status = f"{status} {responses.get(status, 'Unknown')}"
         start_response(response.status, [*response.headers, (VOTES_HEADER, votes)])
         return [body]
 

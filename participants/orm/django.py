@@ -314,6 +314,12 @@ class _ConnectionHooks:
         if inherited is not None and alias in _find_participants(inherited):
             context.check_remaining_work()
         if transaction is not None and alias in _find_participants(transaction):
+            if isinstance(transaction, CalleeTransaction) and transaction.is_asgi:
+                raise TransactionError(
+                    f"Django's connection {alias!r} cannot join a call from another service under "
+                    "ASGI: serve this view with WSGI, and wrap get_wsgi_application() in "
+                    "WSGITransactionMiddleware"
+                )
             raise TransactionError(
                 f"Django's connection {alias!r} cannot join a transaction of another thread or of "
                 "an event loop: use the ORM in the thread of a synchronous transactional function. "

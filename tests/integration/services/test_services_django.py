@@ -80,6 +80,25 @@ async def test_error_page_reports_a_temporary_error(kind, tmp_path, database):
                 assert aborted.value.retryable is (error == "disk_full")
 
 
+@pytest.mark.parametrize(
+    ("kind", "text", "balance"),
+    [("asgi", "serve this view with WSGI", 130), ("wsgi", "given", 160)],
+)
+async def test_orm_joins_call_only_under_wsgi(kind, text, balance, tmp_path, database, monkeypatch):
+    monkeypatch.setenv("USE_ORM", "1")
+    log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
+    async with django(kind, log, database) as url:
+        services = Services("services", url, secret=SECRET)
+        coordinator = Coordinator(log, cluster="shop", participants=[services], settings=SETTINGS)
+        client = httpx.AsyncClient(transport=services.transport(), timeout=60)
+        async with coordinator, client:
+            assert (await client.get(f"{url}/give_orm")).text == "given"  # a direct request
+            async with coordinator.transaction():
+                assert text in (await client.get(f"{url}/give_orm")).text
+            await until(lambda: gids(database) == [])
+    assert query(database, BALANCE) == [(balance,)]
+
+
 async def test_only_thread_gets_row_of_committed_branch(tmp_path, database):
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
     async with django("serial", log, database) as url:

@@ -14,21 +14,42 @@ import uvicorn
 from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
+from django.db import connection
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
+from psycopg.conninfo import conninfo_to_dict
 from werkzeug.serving import make_server
 
-from syncpoint import Coordinator
+from syncpoint import Coordinator, TransactionError
+from syncpoint.django import participant
 from syncpoint.http import TransactionMiddleware, WSGITransactionMiddleware
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import SECRET, SETTINGS
 
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="k", DEBUG=False)
+options = conninfo_to_dict(os.environ["LEDGER_URL"])
+database = {
+    "ENGINE": "django.db.backends.postgresql",
+    "NAME": options["dbname"],
+    **{key.upper(): options.get(key, "") for key in ("host", "port", "user", "password")},
+}
+settings.configure(
+    DATABASES={"default": database},
+    ROOT_URLCONF=__name__,
+    ALLOWED_HOSTS=["*"],
+    SECRET_KEY="k",
+    DEBUG=False,
+)
 django.setup()
 
-ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
+if os.environ.get("USE_ORM"):
+    ledger = participant("default", name="ledger")
+else:
+    ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(
-    os.environ["SYNCPOINT_LOG"], cluster="shop", participants=[ledger], settings=SETTINGS
+    os.environ["SYNCPOINT_LOG"],
+    cluster="shop",
+    participants=[ledger],
+    settings=SETTINGS,
 )
 
 
@@ -55,7 +76,21 @@ def fail(request: HttpRequest) -> HttpResponse:
     return HttpResponse()
 
 
-urlpatterns = [path("give", give), path("give_async", give_async), path("fail", fail)]
+@coordinator.transactional
+def give_orm(request: HttpRequest) -> HttpResponse:
+    try:
+        connection.cursor().execute("UPDATE account SET balance = balance + 30")
+    except TransactionError as error:
+        return HttpResponse(str(error))
+    return HttpResponse("given")
+
+
+urlpatterns = [
+    path("give_orm", give_orm),
+    path("give", give),
+    path("give_async", give_async),
+    path("fail", fail),
+]
 
 
 async def serve_asgi(port: int) -> None:
