@@ -5,8 +5,8 @@
     python -m tests.dependencies oldest [pytest arguments]
 
 `latest` installs the newest versions that `pyproject.toml` allows. `oldest` installs the lower
-bound of every dependency that users get; test tools keep their pinned versions. Each
-command uses a new temporary environment and leaves `.venv` unchanged.
+bound of every dependency that users get, and of the web frameworks; test tools keep their pinned
+versions. Each command uses a new temporary environment and leaves `.venv` unchanged.
 """
 
 from __future__ import annotations
@@ -29,6 +29,9 @@ HEADER = "# Versions for development and CI. `make constraints` rewrites this fi
 
 COUPLED_TOOLS = ("fastapi", "opentelemetry-sdk")
 """Test tools whose pinned versions do not run on the lower bounds, so `oldest` lowers them too."""
+
+FRAMEWORKS = ("django", "fastapi", "flask")
+"""Users install these themselves. Their bounds in the `dev` extra are the supported minimums."""
 
 DRIVER_TESTS = (
     "tests/integration/postgres",
@@ -81,7 +84,8 @@ def _install(python: Path, *arguments: str) -> None:
 def _downgrade_to_lower_bounds(python: Path) -> None:
     """Install the lower bounds, even where a development tool declares a higher one."""
     requirements = declared_requirements(development=False)
-    requirements += [r for r in declared_requirements(development=True) if r.name in COUPLED_TOOLS]
+    lowered = {*COUPLED_TOOLS, *FRAMEWORKS}
+    requirements += [r for r in declared_requirements(development=True) if r.name in lowered]
     pins = lower_bound_pins(requirements)
     _install(python, "--no-warn-conflicts", *map(str, requirements), *pins)
 
@@ -117,6 +121,7 @@ def main() -> int:
             CONSTRAINTS.write_text(HEADER + "".join(lines))
             return 0
         names = sorted(canonicalize_name(r.name) for r in declared_requirements(development=False))
+        names += FRAMEWORKS
         print("Testing with", ", ".join(f"{name} {versions[name]}" for name in names), flush=True)
         pytest = [
             python,
