@@ -224,9 +224,9 @@ class CalleeTransaction(GlobalTransaction):
 
     async def _end_call(self, error: BaseException | None, *, has_failed: bool) -> CalleeVotes:
         """Vote. If the call has failed, its remaining tasks are treated as after an abort."""
-        self._has_failed = has_failed
         if self.is_interrupted:
-            claim_threads(self)
+            await claim_threads(self)
+        self._has_failed = has_failed
         votes = await self.vote(error)
         if has_failed or votes.refusal:
             self._has_failed = True

@@ -57,6 +57,7 @@ _outlived: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_outlived
 
 _interrupted: weakref.WeakSet[GlobalTransaction] = weakref.WeakSet()
 _unclaimed: dict[asyncio.AbstractEventLoop, set[GlobalTransaction]] = {}
+_newly_interrupted: dict[asyncio.AbstractEventLoop, dict[int, GlobalTransaction]] = {}
 _warned: set[tuple[str, str]] = set()
 _written_during_commit: weakref.WeakSet[GlobalTransaction] = weakref.WeakSet()
 
@@ -252,17 +253,27 @@ def claim_tasks(
     _unclaimed[loop].add(transaction)
 
 
-def claim_threads(transaction: GlobalTransaction) -> None:
-    """Refuse the further work of an interrupted call's running threads. Call this on the loop.
+async def claim_threads(transaction: GlobalTransaction) -> None:
+    """Refuse the further work of an interrupted call's running threads.
 
     The endpoint's thread cannot be cancelled, and would commit the work that the caller retries. A
     remaining task may be a worker for other requests, so the threads that it starts later are free.
     """
-    _interrupted.add(transaction)
-    for task in asyncio.all_tasks() - {asyncio.current_task()}:
-        context = get_task_context(task)
-        if any(value is transaction for value in context.values()):
-            context.run(_outlived.set, transaction)
+    loop = transaction.loop
+
+    def mark_tasks() -> None:
+        calls = _newly_interrupted.pop(loop)
+        _interrupted.update(calls.values())
+        for task in asyncio.all_tasks(loop):
+            context = get_task_context(task)
+            for key in calls.keys() & map(id, context.values()):  # a value may be unhashable
+                context.run(_outlived.set, calls[key])
+
+    if loop not in _newly_interrupted:  # simultaneous timeouts share one pass over the tasks
+        _newly_interrupted[loop] = {}
+        loop.call_soon(mark_tasks)
+    _newly_interrupted[loop][id(transaction)] = transaction
+    await asyncio.sleep(0)  # resumes after `mark_tasks`
 
 
 def _is_claimed_thread(transaction: GlobalTransaction) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -14,7 +15,8 @@ from sqlalchemy import NullPool, create_engine, make_url, text
 from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator, TransactionError
-from syncpoint.http import TransactionMiddleware
+from syncpoint.coordinator.transaction import tasks
+from syncpoint.http import Services, TransactionMiddleware
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import SECRET, SETTINGS, Shop, serving
 from tests.support.waiting import PATIENCE, until
@@ -91,3 +93,28 @@ async def test_endpoint_thread_stays_in_interrupted_call(ending, is_decorated, t
             await workers[0]
             assert await shop.settled() == (101, 101)
             assert isinstance(late_write.exception(), TransactionError)
+
+
+async def test_simultaneous_interruptions_take_linear_work(tmp_path, monkeypatch):
+    calls = 40
+    all_arrived = asyncio.Barrier(calls)
+    inspect_task = Mock(wraps=tasks.get_task_context)
+    monkeypatch.setattr(tasks, "get_task_context", inspect_task)
+
+    async def app(scope, receive, send):
+        await all_arrived.wait()
+        await Response(status_code=504)(scope, receive, send)
+
+    async def call():
+        async with caller.transaction():
+            return (await client.post(address)).status_code
+
+    log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
+    callee = Coordinator(log, cluster="shop", participants=[])
+    service = TransactionMiddleware(app, coordinator=callee, secret=SECRET)
+    async with callee, serving(service) as address:
+        services = Services("services", address, secret=SECRET)
+        caller = Coordinator(log, cluster="shop", participants=[services])
+        async with caller, httpx.AsyncClient(transport=services.transport()) as client:
+            assert await asyncio.gather(*(call() for _ in range(calls))) == [504] * calls
+    assert 0 < inspect_task.call_count < 10 * calls
