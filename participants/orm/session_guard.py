@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from typing import Any
-from weakref import WeakSet
 
 from sqlalchemy import ClauseElement, Connection, Dialect, Engine, event, inspect
-from sqlalchemy.orm import Mapper, Session, SessionTransaction, object_mapper
+from sqlalchemy.orm import Mapper, Session, object_mapper
 
 from syncpoint.adapter import (
     TransactionError,
@@ -27,9 +26,7 @@ from .shared_connection import (
     doom,
     refuse,
 )
-
-_voted: WeakSet[Session] = WeakSet()
-"""The sessions with `after_commit` listeners that have not begun again since a yes vote."""
+from .voted_sessions import forget_vote, watch_after_vote
 
 
 class SessionGuard(Guard):
@@ -209,8 +206,11 @@ class SessionGuard(Guard):
             self._restore()
             if ending is Ending.VOTED:
                 self._apply_vote()
+            elif ending is Ending.COMMITTED:
+                self._apply_outcome(is_committed=True)
             else:
-                self._apply_outcome(ending is Ending.COMMITTED)
+                forget_vote(session)
+                self._apply_outcome(is_committed=False)
         finally:
             if self.wants_close:
                 session.close()
@@ -220,9 +220,7 @@ class SessionGuard(Guard):
         session = self.session
         commit = partial(self._apply_outcome, is_committed=True)
         sqlalchemy_compat.call_muted(session, "after_commit", commit)
-        if session.dispatch.after_commit:
-            _voted.add(session)
-            event.listen(session, "after_transaction_create", _watch_after_vote)
+        watch_after_vote(session)
 
     def _apply_outcome(self, is_committed: bool) -> None:
         if not is_committed:
@@ -231,22 +229,6 @@ class SessionGuard(Guard):
             Session.commit(self.session)
         else:
             commit_without_expiry(self.session)
-
-
-def _watch_after_vote(session: Session, root: SessionTransaction) -> None:
-    if session in _voted:
-        _voted.remove(session)
-        vars(root).setdefault("commit", partial(_commit_after_vote, root))
-
-
-def _commit_after_vote(root: SessionTransaction, **options: Any) -> None:
-    """Keep an empty commit, as in a dependency's exit, from announcing the undecided work."""
-    session = root.session
-    commit = partial(SessionTransaction.commit, root, **options)
-    if session.new or session.dirty or session.deleted or sqlalchemy_compat.list_connections(root):
-        commit()
-    else:
-        sqlalchemy_compat.call_muted(session, "after_commit", commit)
 
 
 def _has_pending_expression(session: Session) -> bool:

@@ -216,3 +216,26 @@ async def test_late_commit_during_the_vote_is_logged(service, caplog):
         async with service.coordinator, service.call():
             pass
     assert "scope='function'" in caplog.text
+
+
+@on("asyncpg")
+@pytest.mark.parametrize("way", ["strict", "enlist"])
+async def test_rollback_after_a_yes_vote_is_reported_only_with_writes(service):
+    def follow_up():
+        session = service.session
+        session.commit()
+        session.get(Note, 2)
+        session.rollback()
+        service.events.append("write")
+        session.connection().exec_driver_sql("INSERT INTO note VALUES (2, '')")
+        session.rollback()
+
+    @service.api.post("/")
+    async def endpoint(tasks: BackgroundTasks):
+        await service.app.outside(service.store_note)
+        tasks.add_task(service.app.outside, follow_up)
+
+    async with service.coordinator, service.call():
+        pass
+    assert service.events == ["write", "after_rollback", "after_soft_rollback"]
+    assert service.app.stored == [1]
