@@ -214,10 +214,11 @@ def _warn_of_refusal(aborted: GlobalTransaction, reason: str) -> None:
             aborted.id_in_logs,
             "refused-after-abort",
             "{function} has aborted, and the task or thread at {place} "
-            f"{reason}, so all of its further work is refused. Start a long-lived task outside "
+            "{reason}, so all of its further work is refused. Start a long-lived task outside "
             "the transaction, or with asyncio.create_task(..., context=contextvars.Context())",
             function=_describe(aborted),
             place=place,
+            reason=reason,
         )
 
 
