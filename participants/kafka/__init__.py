@@ -6,9 +6,8 @@ from syncpoint.coordinator.errors import requires_extra
 
 with requires_extra("kafka"):
     from .client.cluster import KafkaUnavailable
-    from .consumer import Consumer
+    from .consumer import Consumer, PositionLost
     from .participant import Kafka
-    from .positions import PositionLost
     from .relay import Relay
 
 __all__ = ["Consumer", "Kafka", "KafkaUnavailable", "PositionLost", "Relay"]

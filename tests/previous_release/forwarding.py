@@ -24,6 +24,7 @@ RENAMED = {
 
 MOVED_CONSTANTS = {
     "syncpoint.coordinator.engine.recovery": "syncpoint.coordinator.engine.recovery.sweeps",
+    "syncpoint.participants.kafka.relay": "syncpoint.participants.kafka.relay.rounds",
     "syncpoint.saga.worker.steps.step_context": "syncpoint.saga.worker.steps.held_entry",
 }
 """For a module that was split, the part that has the constants that a release's tests patch."""

@@ -11,9 +11,9 @@ from tests.repository.sources import PACKAGES, parse_file, python_files, relativ
 
 SUPERVISED_OTHERWISE = {
     "coordinator/stores/zookeeper/client.py:_receive_loop": "a failure replaces the connection",
-    "participants/kafka/consumer.py:run": "the application awaits it, and gets its errors",
-    "participants/kafka/consumer.py:_consume_assignments": "`Consumer.run` gets its errors",
-    "participants/kafka/consumer.py:_stay_in_group": "`Consumer.run` gets its errors",
+    "participants/kafka/consumer/member.py:run": "the application awaits it, and gets its errors",
+    "participants/kafka/consumer/member.py:_consume_assignments": "`Consumer.run` gets its errors",
+    "participants/kafka/consumer/member.py:_stay_in_group": "`Consumer.run` gets its errors",
     "participants/lra/client.py:run": "it ends with its generator",
 }
 """The permitted endless loops, with the reason. An unnecessary entry fails the test."""

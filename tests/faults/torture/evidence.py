@@ -15,7 +15,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import LogId, Xid, id_floor
-from syncpoint.participants.kafka.positions import fetch_positions
+from syncpoint.participants.kafka.consumer.offsets import fetch_positions
 from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from tests.faults.timing import pace
 from tests.faults.torture.environment import PARTITIONS, TortureEnvironment

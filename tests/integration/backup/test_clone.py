@@ -22,7 +22,7 @@ from syncpoint.coordinator.model import Xid
 from syncpoint.coordinator.stores.postgresql import backup_sentinels
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.relay_batches import BatchPublisher
+from syncpoint.participants.kafka.relay.batches import BatchPublisher
 from syncpoint.participants.kafka.twophase.transactional_ids import IdAssignment
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import Memory

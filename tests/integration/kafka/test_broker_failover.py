@@ -22,10 +22,10 @@ from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client.cluster import KafkaUnavailable
 from syncpoint.participants.kafka.client.requests import KafkaErrorCode, KafkaRequest
 from syncpoint.participants.kafka.config import KafkaConnectionConfig, KafkaMode
+from syncpoint.participants.kafka.consumer.offsets import Position, fetch_positions
 from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Broker, Brokers
 from syncpoint.participants.kafka.embedded.admin import CREATE_TOPICS
-from syncpoint.participants.kafka.positions import Position, fetch_positions
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
 from tests.integration.kafka.admin_commands import run_admin_commands
 from tests.integration.kafka.transaction_states import (

@@ -26,8 +26,8 @@ from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.kafka import Consumer, Kafka
 from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.client.failures import GroupMembershipLost
+from syncpoint.participants.kafka.consumer.offsets import fetch_positions
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.positions import fetch_positions
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.kafka.billing import (

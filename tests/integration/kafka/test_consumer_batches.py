@@ -26,8 +26,8 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.metrics import Metrics
 from syncpoint.coordinator.model import Outcome
 from syncpoint.kafka import Consumer, Kafka
+from syncpoint.participants.kafka.consumer.offsets import fetch_positions
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.positions import fetch_positions
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.deadlines import expire

@@ -15,8 +15,8 @@ from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, RecordsToDelete
 
 from syncpoint import Coordinator
 from syncpoint.kafka import Consumer, Kafka, PositionLost
+from syncpoint.participants.kafka.consumer.offsets import Position, fetch_positions
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.positions import Position, fetch_positions
 from tests.support.participants.kafka.billing import QUICK, notes, publish, running
 from tests.support.servers.kafka import NewBrokers, new_topic, read_committed
 from tests.support.servers.kafka_versions import LATEST, MODE, VERSION

@@ -16,7 +16,7 @@ from syncpoint.coordinator.engine import driver
 from syncpoint.coordinator.model import id_floor
 from syncpoint.http import Services, TransactionMiddleware
 from syncpoint.kafka import Consumer, Kafka
-from syncpoint.participants.kafka.consumer_waits import PartitionWaits
+from syncpoint.participants.kafka.consumer.waits import PartitionWaits
 from syncpoint.participants.kafka.producer.producer import TRANSACTION_HEADER
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import serving

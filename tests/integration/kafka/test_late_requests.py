@@ -10,11 +10,11 @@ from itertools import count, product
 import pytest
 
 from syncpoint import OutcomeUnknown, TransactionAborted
-from syncpoint.participants.kafka import relay
 from syncpoint.participants.kafka.client.pool import RequestRetryBudget
 from syncpoint.participants.kafka.client.requests import KafkaErrorCode
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.producer.state import ProducerState
+from syncpoint.participants.kafka.relay import rounds
 from syncpoint.participants.kafka.twophase import transactional_ids
 from tests.integration.kafka.proxied_services import (
     ConsumingService,
@@ -210,7 +210,7 @@ async def test_late_offset_does_not_overwrite_later_one_of_same_transaction(
 async def test_single_pass_gives_up_without_holding_a_row(
     service: SinglePassService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "RequestRetryBudget", lambda _: RequestRetryBudget(0))
+    monkeypatch.setattr(rounds, "RequestRetryBudget", lambda _: RequestRetryBudget(0))
     service.inject("AddPartitionsToTxn", WITHHOLD)
     with pytest.raises(TransactionAborted, match="AddPartitionsToTxn") as raised:
         await service.place()

@@ -7,8 +7,8 @@ from math import inf
 import psycopg
 import pytest
 
-from syncpoint.participants.kafka import outbox_floor, relay
 from syncpoint.participants.kafka.outbox import fetch_rows
+from syncpoint.participants.kafka.relay import outbox_floor, rounds
 from tests.support.marks import long
 from tests.support.participants.kafka.outbox import (
     TABLE,
@@ -70,7 +70,7 @@ def poll(outbox, monkeypatch):
         assert await outbox.relay.once() == 0
         return sum(buffers)
 
-    for module in (relay, outbox_floor):
+    for module in (rounds, outbox_floor):
         monkeypatch.setattr(module, "fetch_rows", count_buffers)
     return poll
 

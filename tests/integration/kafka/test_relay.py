@@ -11,9 +11,9 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.kafka import Kafka, KafkaUnavailable, Relay
-from syncpoint.participants.kafka import relay
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.outbox import LOCK, PEEK
+from syncpoint.participants.kafka.relay import rounds
 from tests.support.participants.kafka.outbox import (
     QUICK,
     TABLE,
@@ -69,7 +69,7 @@ async def test_relay_keeps_order_per_key(shop: Shop, broker: Brokers) -> None:
 async def test_relay_round_is_limited_by_bytes(
     shop: Shop, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "MAX_BYTES", 10)
+    monkeypatch.setattr(rounds, "MAX_BYTES", 10)
     for size in (30, 4, 4, 4, 4):
         async with shop.coordinator.transaction():
             await shop.events.send(topic, bytes(size), b"")
@@ -149,7 +149,7 @@ async def test_unpublishable_row_blocks_only_its_topic(
     shop: Shop, topic: str, broker: Brokers, monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
-    monkeypatch.setattr(relay, "INITIAL_ROW_BACKOFF", 60.0)
+    monkeypatch.setattr(rounds, "INITIAL_ROW_BACKOFF", 60.0)
     narrow = new_topic(broker, max_message_bytes=1000)
     async with shop.coordinator.transaction():
         await shop.events.send(narrow, b"0", b"key")
@@ -176,8 +176,8 @@ async def test_unpublishable_row_blocks_only_its_topic(
 async def test_blocked_row_is_retried_until_fixed(
     shop: Shop, topic: str, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "INITIAL_ROW_BACKOFF", 0.05)
-    monkeypatch.setattr(relay, "MAX_ROW_BACKOFF", 0.05)
+    monkeypatch.setattr(rounds, "INITIAL_ROW_BACKOFF", 0.05)
+    monkeypatch.setattr(rounds, "MAX_ROW_BACKOFF", 0.05)
     missing = f"{topic}-too"
     await shop.send(missing, [("key", 1), ("key", 2)])
     worker = shop.relay()
@@ -196,7 +196,7 @@ async def test_blocked_row_is_retried_until_fixed(
 async def test_blocked_row_is_retried_without_other_rows(
     shop: Shop, topic: str, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "INITIAL_ROW_BACKOFF", 0.0)
+    monkeypatch.setattr(rounds, "INITIAL_ROW_BACKOFF", 0.0)
     narrow = new_topic(broker, max_message_bytes=1000)
     await shop.send(narrow, [("long" * 1000, 0), ("key", 1)])
     worker = shop.relay()
@@ -213,7 +213,7 @@ async def test_blocked_row_is_retried_without_other_rows(
 async def test_single_pass_waits_for_briefly_unwritable_partition(
     shop: Shop, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "PARTITION_RETRY_SECONDS", 0.0)
+    monkeypatch.setattr(rounds, "PARTITION_RETRY_SECONDS", 0.0)
     cluster = await shop.events.cluster()
     send_request = cluster.request
     faults = [KafkaUnavailable("the leader is not ready")]

@@ -8,8 +8,9 @@ from math import inf
 import psycopg
 import pytest
 
-from syncpoint.participants.kafka import outbox_floor, relay, relay_waits
 from syncpoint.participants.kafka.outbox_table import ORDERED_DEFINITION
+from syncpoint.participants.kafka.relay import outbox_floor, rounds
+from syncpoint.participants.kafka.relay import waits as relay_waits
 from syncpoint.participants.postgres.sql.statements import CHECK_BUILT_IN_CONSTRAINTS
 from syncpoint.testing import crash_at
 from tests.support.marks import long
@@ -29,7 +30,7 @@ from tests.support.waiting import PATIENCE, until
 
 @pytest.fixture(autouse=True)
 def no_patience(monkeypatch):
-    monkeypatch.setattr(relay, "SINGLE_PASS_WAIT_SECONDS", 0)
+    monkeypatch.setattr(rounds, "SINGLE_PASS_WAIT_SECONDS", 0)
 
 
 @pytest.fixture
@@ -147,7 +148,7 @@ async def test_running_relay_notices_migration_and_logs_long_wait(
 
 
 async def test_single_pass_waits_briefly_for_writer(shop, write, monkeypatch):
-    monkeypatch.setattr(relay, "SINGLE_PASS_WAIT_SECONDS", PATIENCE)
+    monkeypatch.setattr(rounds, "SINGLE_PASS_WAIT_SECONDS", PATIENCE)
     write(1, prepare="slow")
     write(2)
     worker = shop.relay()

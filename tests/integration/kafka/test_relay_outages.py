@@ -10,7 +10,7 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from aiokafka.errors import UnknownTopicOrPartitionError
 
 from syncpoint.kafka import Relay
-from syncpoint.participants.kafka import topic_health
+from syncpoint.participants.kafka.relay import topic_health
 from tests.support.participants.kafka.outbox import (
     Shop,
     check_exactly_once,

@@ -11,7 +11,7 @@ from aiokafka.errors import GroupAuthorizationFailedError
 
 from syncpoint import Coordinator, TransactionAborted
 from syncpoint.kafka import Consumer, Kafka
-from syncpoint.participants.kafka import relay
+from syncpoint.participants.kafka.relay import rounds
 from tests.support.participants.kafka.outbox import (
     Shop,
     check_exactly_once,
@@ -62,7 +62,7 @@ async def admin(secured):
 
 @pytest.fixture
 async def shop(secured, admin, database, monkeypatch):
-    monkeypatch.setattr(relay, "MAX_ROW_BACKOFF", 1.0)
+    monkeypatch.setattr(rounds, "MAX_ROW_BACKOFF", 1.0)
     shop = Shop(create_outbox_table(database), secured.sasl, **LOGIN)
     async with shop.coordinator:
         yield shop
@@ -134,7 +134,7 @@ async def test_topic_deleted_during_round_blocks_no_other(secured, admin, shop):
     await shop.send(healthy, SENT)
     to_delete = [deleted]
 
-    class InterruptedRelay(relay.Relay):
+    class InterruptedRelay(rounds.Relay):
         async def _send(self, row):
             await super()._send(row)
             if to_delete:

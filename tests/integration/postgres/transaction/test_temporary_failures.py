@@ -19,7 +19,7 @@ from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.coordinator.transaction.retries import is_retryable
 from syncpoint.http import WSGITransactionMiddleware
-from syncpoint.participants.kafka.consumer import _should_retry
+from syncpoint.participants.kafka.consumer.member import _should_retry
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long_except
 from tests.support.participants.http.services import SECRET, Payments, Shop, open_shop, serving_wsgi

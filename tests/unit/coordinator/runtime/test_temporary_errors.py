@@ -19,7 +19,7 @@ from syncpoint.coordinator.runtime.outages import mark_service_outage
 from syncpoint.coordinator.runtime.temporary_errors import is_lasting_in_postgresql
 from syncpoint.coordinator.transaction.retries import is_retryable
 from syncpoint.participants.kafka.client.failures import is_temporary
-from syncpoint.participants.kafka.consumer import _should_retry
+from syncpoint.participants.kafka.consumer.member import _should_retry
 from syncpoint.participants.postgres.sql.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from tests.support.virtual_time import virtual_clock

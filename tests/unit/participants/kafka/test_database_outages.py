@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy.exc
 
 from syncpoint import ConfigurationError
-from syncpoint.participants.kafka.consumer import _should_retry
+from syncpoint.participants.kafka.consumer.member import _should_retry
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.kafka import Kafka, Relay
-from syncpoint.participants.kafka.relay import RoundPace
+from syncpoint.participants.kafka.relay.rounds import RoundPace
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.virtual_time import virtual_clock

@@ -30,9 +30,9 @@ from syncpoint.coordinator.log.base import DecisionRecord, Log
 from syncpoint.coordinator.model import TransactionId, Xid
 from syncpoint.coordinator.runtime.log_setup import emit
 
-from .outbox import SELECT_BY_ID, Outbox, OutboxRow, fetch_rows, parse_rows
-from .outbox_insert import encode_transaction
-from .outbox_table import SEQUENCE, TABLE
+from ..outbox import SELECT_BY_ID, Outbox, OutboxRow, fetch_rows, parse_rows
+from ..outbox_insert import encode_transaction
+from ..outbox_table import SEQUENCE, TABLE
 
 logger = logging.getLogger("syncpoint.relay")
 

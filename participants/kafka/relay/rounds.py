@@ -34,10 +34,10 @@ from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, r
 from syncpoint.coordinator.runtime.scheduling import run_background_job
 from syncpoint.coordinator.transaction.context import required
 
-from .client.failures import is_record_error, topic_error
-from .client.pool import RequestRetryBudget
-from .config import SINGLE_USE_ROUND_INTERVAL
-from .outbox import (
+from ..client.failures import is_record_error, topic_error
+from ..client.pool import RequestRetryBudget
+from ..config import SINGLE_USE_ROUND_INTERVAL
+from ..outbox import (
     DELETE_BY_ID,
     LOCK,
     OTHER_TABLES_FIX,
@@ -48,13 +48,13 @@ from .outbox import (
     fetch_rows,
     parse_rows,
 )
-from .outbox_floor import OutboxFloor
-from .participant import Kafka
-from .relay_batches import (
+from ..participant import Kafka
+from .batches import (
     BatchPublisher,
 )
-from .relay_waits import TopicWaits
+from .outbox_floor import OutboxFloor
 from .topic_health import TopicHealth, TopicInspector
+from .waits import TopicWaits
 
 logger = logging.getLogger("syncpoint.relay")
 

@@ -22,9 +22,9 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import DecisionRecord, RecordUnreadable, scan_all_records
 from syncpoint.coordinator.model import Branch, TransactionId, parse_transaction_id
 
-from .producer.producer import TRANSACTION_HEADER
-from .producer.state import UNKNOWN_OFFSET
-from .twophase.completion import KafkaBranchToken, WrittenRange
+from ..producer.producer import TRANSACTION_HEADER
+from ..producer.state import UNKNOWN_OFFSET
+from ..twophase.completion import KafkaBranchToken, WrittenRange
 
 COMMIT_WAIT_SECONDS = 0.05
 """How long a fetch waits for all of its senders, so that healthy commits do not split a batch."""

@@ -15,10 +15,10 @@ import msgspec
 
 from syncpoint.coordinator.errors import TransactionError, one_line
 
-from .client import requests
-from .client.cluster import KafkaCluster
-from .outbox import OutboxRow
-from .producer.records import ProducerOptions, call_partitioner, partition_for_key
+from ..client import requests
+from ..client.cluster import KafkaCluster
+from ..outbox import OutboxRow
+from ..producer.records import ProducerOptions, call_partitioner, partition_for_key
 
 
 class TopicHealth(msgspec.Struct, frozen=True):

@@ -22,7 +22,7 @@ from syncpoint.coordinator.errors import (
     TransactionError,
 )
 
-from .outbox import (
+from ..outbox import (
     SELECT_BY_ID,
     TABLE,
     Outbox,

@@ -24,7 +24,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from .outbox import TABLE, UNBLOCKED_ROWS, fetch_rows
+from ..outbox import TABLE, UNBLOCKED_ROWS, fetch_rows
 
 MIN_ID = -(2**63)
 MIN_STEP = 1000

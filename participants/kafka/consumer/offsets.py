@@ -1,0 +1,202 @@
+"""Look up a consumer group's position in a partition, and check that it is still valid.
+
+`Consumer` uses this to avoid skipping or repeating records unnoticed, for example after a topic was
+recreated or the group's offset expired.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Collection, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from aiokafka import TopicPartition
+
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+)
+from syncpoint.coordinator.log.base import Log
+
+from ..client import requests
+from ..client.cluster import KafkaCluster, RequestRefused
+from ..client.failures import KafkaUnavailable, raise_for_code
+from ..client.requests import KafkaErrorCode
+
+
+class PositionLost(ConfigurationError):
+    """A `Consumer` cannot continue in a partition without possibly skipping or repeating records.
+
+    The topic was recreated or truncated, retention deleted unhandled records, or the group's
+    offset expired or was copied from another topic. Set the group's offsets, or pass `reset`.
+    """
+
+
+class Position(NamedTuple):
+    """A group's next offset, and the topic id and leader epoch for which it is valid.
+
+    `initial_partitions` is the topic's partition count when the group started.
+
+    An offset is only valid for one topic id, and for the records that survived later leader
+    elections (KIP-320). Each committed offset therefore carries the topic id and leader epoch as
+    its metadata. An offset without them, such as one that an operator has set, is trusted if it is
+    in range.
+    """
+
+    offset: int
+    topic_id: str = ""
+    epoch: int = -1
+    initial_partitions: int = 0
+
+    @classmethod
+    def decode(cls, offset: int, metadata: str | None) -> Position:
+        match = re.fullmatch(r"syncpoint:(\w+):(\d+):(\d+)", metadata or "")
+        return cls(offset, match[1], int(match[2]), int(match[3])) if match else cls(offset)
+
+    def encode(self) -> tuple[int, str]:
+        return self.offset, f"syncpoint:{self.topic_id}:{self.epoch}:{self.initial_partitions}"
+
+
+class PartitionState(NamedTuple):
+    """A partition as described by its leader. `partitions` is the topic's partition count."""
+
+    leader: int
+    topic_id: str
+    epoch: int
+    partitions: int
+
+
+async def fetch_positions(
+    cluster: KafkaCluster, group: str, topic: str, numbers: Sequence[int], *, stable: bool
+) -> dict[int, Position]:
+    """Return the committed positions by partition number, omitting partitions without one.
+
+    With `stable`, raises `KafkaUnavailable` while an open transaction may change one (KIP-447).
+    """
+    request = requests.fetch_offsets(group, {topic: numbers}, stable=stable)
+    response = await cluster.request_group_coordinator(group, request)
+    rows = [row for _, partitions in response.topics for row in partitions]
+    for code in (response.error_code, *(row.error_code for row in rows)):
+        raise_for_code(code, f"the offsets of group {group}")
+    return {n: Position.decode(offset, text) for n, offset, _, text, _ in rows if offset >= 0}
+
+
+async def fetch_state(cluster: KafkaCluster, partition: TopicPartition) -> PartitionState:
+    """Ask a partition's leader, because the metadata of other brokers may be behind."""
+    topic, number = partition
+    try:
+        leader = (await cluster.topic(topic)).leaders.get(number, -1)
+    except RequestRefused as error:
+        raise_for_code(error.code, f"the partitions of {topic}")
+        raise
+    (found,) = (await cluster.request(leader, requests.topic_identity(topic))).topics
+    for row in found.partitions:
+        if (row.partition_index, row.leader_id) == (number, leader):
+            topic_id = found.topic_id.hex()
+            return PartitionState(leader, topic_id, row.leader_epoch, len(found.partitions))
+    raise KafkaUnavailable(f"broker {leader} does not lead {topic}/{number}")
+
+
+async def find_position(
+    cluster: KafkaCluster,
+    history: GroupHistory,
+    partition: TopicPartition,
+    start: str,
+    reset: str | None,
+) -> tuple[Position | None, Position, str]:
+    """Return the committed position, the one at which to continue, and the reason for a reset.
+
+    Raises `PositionLost` if a reset is needed and `reset` is None.
+    """
+    topic, number = partition
+    fetch = partial(fetch_positions, cluster, history.group, topic)
+    count, consumed = await history.read()
+    stored = (await fetch([number], stable=True)).get(number)
+    state = await fetch_state(cluster, partition)
+
+    async def fetch_offset(request: requests.KafkaRequest) -> int:
+        row = (await cluster.request(state.leader, request)).topics[0].partitions[0]
+        raise_for_code(row.error_code, f"the offsets of {topic}/{number}")
+        return int(row.offset)
+
+    epoch = stored.epoch if stored and stored.topic_id else state.epoch
+    list_offsets = partial(requests.list_offsets, {topic: [number]}, committed=True)
+    first = await fetch_offset(list_offsets(requests.EARLIEST))
+    last = await fetch_offset(list_offsets(requests.LATEST))
+    # After the other two, because it fails if a leader was elected meanwhile.
+    epoch_end = await fetch_offset(requests.epoch_end(topic, number, epoch, state.epoch))
+    if count is None:
+        others = (await fetch(range(state.partitions), stable=False)).values()
+        count = min((p.initial_partitions for p in others if p.topic_id), default=state.partitions)
+    if stored:
+        loss, offset = _find_loss(stored, state, first, epoch_end)
+    elif number in consumed:
+        loss = "its offset expired or was deleted, or the topic was recreated"
+        offset = first
+    else:
+        loss = ""
+        offset = last if start == "latest" and number < count else first
+    if stored == Position(first - 1) and number not in consumed:
+        # Up to 0.3.0, a consumer that had caught up left its offset at the last marker.
+        loss += ", but that is probably only a transaction marker"
+    elif loss and reset is None:
+        raise PositionLost(
+            f"group {history.group} cannot continue in {topic}/{number}: {loss}. Fix: set its "
+            "offsets with `kafka-consumer-groups.sh --reset-offsets`, or pass "
+            "reset='earliest' or reset='latest' to Consumer"
+        )
+    elif loss and reset == "latest":
+        offset = last
+    return stored, Position(offset, state.topic_id, state.epoch, count), loss
+
+
+def _find_loss(
+    stored: Position, state: PartitionState, first: int, epoch_end: int
+) -> tuple[str, int]:
+    """Return why a position is invalid, or "", and the first offset that may be unhandled."""
+    offset = f"its offset {stored.offset}"
+    if stored.topic_id not in ("", state.topic_id):
+        return f"{offset} is from another topic: this one was recreated, or offsets copied", first
+    if stored.topic_id and stored.epoch < state.epoch and 0 <= epoch_end < stored.offset:
+        return f"{offset} was truncated from the log at {epoch_end}", max(first, epoch_end)
+    if stored.offset > epoch_end:
+        return f"{offset} is not in the log: the log was restored, or offsets copied", first
+    if stored.offset < first:
+        return f"the records from {offset} up to {first} were deleted, as by retention", first
+    return "", stored.offset
+
+
+class GroupHistory:
+    """A decision log entry: a topic's initial partition count, then the partitions consumed.
+
+    Brokers delete offsets with their topic and after `offsets.retention.minutes`. To tell that from
+    a new group, the decision log lists the partitions for which a group has committed.
+    """
+
+    def __init__(self, log: Log, participant: str, group: str, topic: str) -> None:
+        digest = hashlib.sha256(f"{topic}/{group}".encode()).hexdigest()[:32]
+        self.group = group
+        self._log = log
+        self._key = f"{participant}/groups/{digest}"
+        self._topic = topic
+        self._stored: str | None = None
+
+    async def read(self) -> tuple[int | None, Collection[int]]:
+        """Return the initial partition count, or None for a new group, and the partitions."""
+        self._stored = (await self._log.read_metadata()).get(self._key)
+        numbers = [int(word) for word in (self._stored or "").split()]
+        return numbers[0] if numbers else None, numbers[1:]
+
+    async def note_missing_topic(self, cluster: KafkaCluster) -> None:
+        """If a new group's topic does not exist yet, count all its partitions as added later."""
+        try:
+            await cluster.topic(self._topic)
+        except RequestRefused as error:
+            if error.code == KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+                await self._log.exchange(self._key, "0", None)
+
+    async def add(self, number: int, initial_partitions: int) -> None:
+        while str(number) not in (self._stored or "").split()[1:]:
+            value = f"{self._stored or initial_partitions} {number}"
+            self._stored = await self._log.exchange(self._key, value, self._stored) or None
