@@ -270,6 +270,22 @@ def produce(
     return KafkaRequest("Produce", codec.PRODUCE, transactional_id, timeout_ms, batches)
 
 
+def commit_plain_offsets(
+    group: str,
+    generation: int,
+    member: str,
+    instance: str | None,
+    offsets: Mapping[str, Iterable[tuple[int, int, str]]],
+) -> KafkaRequest:
+    """Build OffsetCommit, which is like `commit_offsets` without a transaction."""
+    topics = [
+        (topic, [(number, offset, -1, metadata) for number, offset, metadata in partitions])
+        for topic, partitions in offsets.items()
+    ]
+    fields = group, generation, member, instance, topics
+    return KafkaRequest("OffsetCommit", schemas.OFFSET_COMMIT, *fields)
+
+
 def fetch_offsets(group: str, partitions: _Partitions, *, stable: bool = False) -> KafkaRequest:
     """Build OffsetFetch. The response has -1 for partitions without a committed offset.
 

@@ -1,8 +1,18 @@
-"""Consume Kafka records with exactly-once effects."""
+"""Consume Kafka records with exactly-once effects.
+
+A handler's work and the group's position commit in one transaction. In reading order:
+
+- `member` joins the group, and starts a `partitions.PartitionConsumer` for each assigned partition.
+- `partitions` fetches, handles and retries records. It does not know the participant's mode.
+- `positions` is its interface to the position, and keeps that in Kafka. In mode `outbox`,
+  `position_rows` keeps it in the database instead. `offsets` checks that it is still valid.
+- `handlers` runs the application's code in a transaction, and `failures` classifies its errors.
+"""
 
 from __future__ import annotations
 
-from .member import Consumer, RecordHandler
+from .handlers import RecordHandler
+from .member import Consumer
 from .offsets import PositionLost
 
 __all__ = ["Consumer", "PositionLost", "RecordHandler"]

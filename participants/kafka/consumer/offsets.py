@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from enum import StrEnum
 from functools import partial
 from typing import NamedTuple
 
@@ -21,8 +22,15 @@ from syncpoint.coordinator.log.base import Log
 
 from ..client import requests
 from ..client.cluster import KafkaCluster, RequestRefused
-from ..client.failures import KafkaUnavailable, raise_for_code
+from ..client.failures import (
+    RETRIABLE_ERRORS,
+    KafkaUnavailable,
+    abort_error,
+    most_severe_code,
+    raise_for_code,
+)
 from ..client.requests import KafkaErrorCode
+from ..producer.offsets import GroupMembership
 
 
 class PositionLost(ConfigurationError):
@@ -31,6 +39,17 @@ class PositionLost(ConfigurationError):
     The topic was recreated or truncated, retention deleted unhandled records, or the group's
     offset expired or was copied from another topic. Set the group's offsets, or pass `reset`.
     """
+
+
+class CopyMark(StrEnum):
+    """The start of the metadata of an offset that is only a copy of a position's row."""
+
+    LIVE = "syncpoint"
+    """The copy may be behind. Releases up to 0.7.0 refuse it, as the offset of another topic."""
+    LIVE_WITH_RESET = "syncpoint-live"
+    """Like `LIVE`, but those releases trust it. With `reset`, they would jump to an end instead."""
+    FINAL = "syncpoint-final"
+    """The exact copy that a clean stop leaves."""
 
 
 class Position(NamedTuple):
@@ -48,9 +67,14 @@ class Position(NamedTuple):
     topic_id: str = ""
     epoch: int = -1
     initial_partitions: int = 0
+    copy: CopyMark | None = None
 
     @classmethod
     def decode(cls, offset: int, metadata: str | None) -> Position:
+        if copy := re.fullmatch(r"(syncpoint(?:-live|-final)?):row(\d+):0:(\d+)", metadata or ""):
+            if int(copy[2]) != offset:  # a tool has moved the offset, and kept its metadata
+                return cls(offset)
+            return cls(offset, initial_partitions=int(copy[3]), copy=CopyMark(copy[1]))
         match = re.fullmatch(r"syncpoint:(\w+):(\d+):(\d+)", metadata or "")
         return cls(offset, match[1], int(match[2]), int(match[3])) if match else cls(offset)
 
@@ -82,6 +106,27 @@ async def fetch_positions(
     return {n: Position.decode(offset, text) for n, offset, _, text, _ in rows if offset >= 0}
 
 
+async def commit_copies(
+    cluster: KafkaCluster,
+    group: GroupMembership,
+    positions: Mapping[TopicPartition, Position],
+    mark: CopyMark,
+) -> None:
+    """Commit marked copies of positions. Kafka refuses them from a former member of the group."""
+    topics: dict[str, list[tuple[int, int, str]]] = {}
+    for (topic, number), position in positions.items():
+        metadata = f"{mark}:row{position.offset}:0:{position.initial_partitions}"
+        topics.setdefault(topic, []).append((number, position.offset, metadata))
+    request = requests.commit_plain_offsets(
+        group.name, group.generation, group.member, group.instance, topics
+    )
+    response = await cluster.request_group_coordinator(group.name, request)
+    code = most_severe_code(requests.error_codes(response))
+    if code and code not in RETRIABLE_ERRORS:
+        raise abort_error(f"group {group.name}", code)
+    raise_for_code(code, f"the offsets of group {group.name}")
+
+
 async def fetch_state(cluster: KafkaCluster, partition: TopicPartition) -> PartitionState:
     """Ask a partition's leader, because the metadata of other brokers may be behind."""
     topic, number = partition
@@ -104,15 +149,20 @@ async def find_position(
     partition: TopicPartition,
     start: str,
     reset: str | None,
+    choose: Callable[[Position | None], tuple[Position | None, str]],
 ) -> tuple[Position | None, Position, str]:
     """Return the committed position, the one at which to continue, and the reason for a reset.
+
+    `choose` gets Kafka's committed position. It returns the position that counts, and any reason
+    not to trust that.
 
     Raises `PositionLost` if a reset is needed and `reset` is None.
     """
     topic, number = partition
     fetch = partial(fetch_positions, cluster, history.group, topic)
     count, consumed = await history.read()
-    stored = (await fetch([number], stable=True)).get(number)
+    committed = (await fetch([number], stable=True)).get(number)
+    stored, doubt = choose(committed)
     state = await fetch_state(cluster, partition)
 
     async def fetch_offset(request: requests.KafkaRequest) -> int:
@@ -128,11 +178,13 @@ async def find_position(
     epoch_end = await fetch_offset(requests.epoch_end(topic, number, epoch, state.epoch))
     if count is None:
         others = (await fetch(range(state.partitions), stable=False)).values()
-        count = min((p.initial_partitions for p in others if p.topic_id), default=state.partitions)
+        counts = (other.initial_partitions for other in others if other.topic_id or other.copy)
+        count = min(counts, default=state.partitions)
     if stored:
         loss, offset = _find_loss(stored, state, first, epoch_end)
-    elif number in consumed:
-        loss = "its offset expired or was deleted, or the topic was recreated"
+        loss = loss or doubt
+    elif doubt or number in consumed:
+        loss = doubt or "its offset expired or was deleted, or the topic was recreated"
         offset = first
     else:
         loss = ""
@@ -148,7 +200,7 @@ async def find_position(
         )
     elif loss and reset == "latest":
         offset = last
-    return stored, Position(offset, state.topic_id, state.epoch, count), loss
+    return committed, Position(offset, state.topic_id, state.epoch, count), loss
 
 
 def _find_loss(

@@ -16,7 +16,7 @@ from aiokafka.errors import KafkaConnectionError
 
 from syncpoint.adapter import require_transaction
 from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted
-from syncpoint.participants.kafka.consumer import member
+from syncpoint.participants.kafka.consumer import partitions
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.participants.kafka.billing import Billing, notes, publish, running
 from tests.support.servers.kafka import new_topic, read_committed
@@ -94,7 +94,7 @@ async def test_handler_exception_stops_all_topics(broker, billing, error):
 
 
 async def test_lasting_failure_keeps_warning(broker, topic, billing, caplog, monkeypatch):
-    monkeypatch.setattr(member, "backoff_delay", lambda failures: 0.0)
+    monkeypatch.setattr(partitions, "backoff_delay", lambda failures: 0.0)
     await publish(broker.bootstrap_servers, topic, ["000"])
     attempts = []
 

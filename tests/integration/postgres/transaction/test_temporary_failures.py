@@ -19,7 +19,7 @@ from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.coordinator.transaction.retries import is_retryable
 from syncpoint.http import WSGITransactionMiddleware
-from syncpoint.participants.kafka.consumer.member import _should_retry
+from syncpoint.participants.kafka.consumer.failures import should_retry
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long_except
 from tests.support.participants.http.services import SECRET, Payments, Shop, open_shop, serving_wsgi
@@ -109,7 +109,7 @@ async def test_read_only_server_is_told_from_read_only_transaction(client, url, 
             await client.transfer(bank, "SET TRANSACTION READ ONLY", TAKE)
         with read_only(url), pytest.raises(own.type) as refused:
             await client.transfer(bank, TAKE)
-        for retries in is_retryable, _should_retry:
+        for retries in is_retryable, should_retry:
             assert retries(refused.value) and not retries(own.value)
         await client.transfer(bank, TAKE)
     assert bank.balances() == (99, 101)

@@ -19,7 +19,7 @@ from syncpoint.coordinator.runtime.outages import mark_service_outage
 from syncpoint.coordinator.runtime.temporary_errors import is_lasting_in_postgresql
 from syncpoint.coordinator.transaction.retries import is_retryable
 from syncpoint.participants.kafka.client.failures import is_temporary
-from syncpoint.participants.kafka.consumer.member import _should_retry
+from syncpoint.participants.kafka.consumer.failures import should_retry
 from syncpoint.participants.postgres.sql.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from tests.support.virtual_time import virtual_clock
@@ -49,7 +49,7 @@ ALL_SQLSTATES = {
 CALLERS = {
     "transaction": is_retryable,
     "relay": is_temporary,
-    "consumer": _should_retry,
+    "consumer": should_retry,
     "participant": PostgreSQL("accounts", "postgresql://localhost/bank").barriers.is_outage,
 }
 
@@ -116,7 +116,7 @@ def test_use_of_a_lost_connection_does_not_use_up_attempts(error):
 
 def test_no_other_mysql_error_is_retried():
     numbers = (*range(4300), 9001)
-    assert {n for n in numbers if _should_retry(pymysql.OperationalError(n, ""))} == set(MYSQL)
+    assert {n for n in numbers if should_retry(pymysql.OperationalError(n, ""))} == set(MYSQL)
 
 
 @pytest.mark.parametrize("wrapper", WRAPPERS)

@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy.exc
 
 from syncpoint import ConfigurationError
-from syncpoint.participants.kafka.consumer.member import _should_retry
+from syncpoint.participants.kafka.consumer.failures import should_retry
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ from syncpoint.participants.kafka.consumer.member import _should_retry
     ],
 )
 def test_database_outage_is_recognized(error, expected):
-    assert _should_retry(error) is expected
+    assert should_retry(error) is expected
 
 
 @pytest.mark.parametrize("link", ["__cause__", "__context__"])
@@ -49,4 +49,4 @@ def test_database_outage_is_recognized(error, expected):
 def test_only_a_library_wraps_an_outage(error_class, link, expected):
     error = error_class("failed")
     setattr(error, link, psycopg.errors.AdminShutdown())
-    assert _should_retry(error) is expected
+    assert should_retry(error) is expected

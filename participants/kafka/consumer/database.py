@@ -1,0 +1,118 @@
+"""Run a consumer's statements in the database of an outbox."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from syncpoint.coordinator import Coordinator
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, one_line
+from syncpoint.coordinator.runtime.log_setup import get_sqlstate
+from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from ..consumer_tables import TABLES
+from ..outbox import Outbox, fetch_rows
+from .positions import PositionChanged
+
+_INSUFFICIENT_PRIVILEGE = "42501"
+_UNDEFINED_TABLE = "42P01"
+_LOCK_NOT_AVAILABLE = "55P03"
+_QUERY_CANCELED = "57014"
+
+_SET_UP = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '200ms'"
+_LOCATE = """
+SELECT relnamespace::regnamespace::text, current_setting('role')
+  FROM pg_class WHERE oid = 'syncpoint_position'::regclass"""
+_SWITCH_ROLE = """
+SELECT set_config('syncpoint.handler_role', current_setting('role'), true),
+       set_config('role', %s, true)"""
+_RESTORE_ROLE = "SELECT set_config('role', current_setting('syncpoint.handler_role'), true)"
+
+
+class ConsumerDatabase:
+    """Access to the tables of positions and dead letters. Call `query` before the first `write`."""
+
+    def __init__(self, coordinator: Coordinator, outbox: Outbox) -> None:
+        self._coordinator = coordinator
+        self._outbox = outbox
+        self._schema = ""
+        self._role = ""
+        self.switches_role = False
+        """True if `write` leaves the handler's role, which costs two more statements."""
+
+    async def query(self, statement: str, *values: object) -> list[Any]:
+        """Run a statement in a transaction of its own, without waiting long for a row."""
+        async with self._coordinator.transaction(propagation="requires_new"):
+            connection = await self._outbox._connect()
+            with self._translate_errors():
+                await connection.execute(_SET_UP, prepare=False)
+                if not self._schema:  # a handler may change both the search path and the role
+                    ((self._schema, self._role),) = await fetch_rows(connection, _LOCATE, ())
+                return await fetch_rows(connection, statement, values)
+
+    async def write(self, transaction: GlobalTransaction, statement: str, *values: object) -> int:
+        """Run a statement after `finish_work`, and return the number of rows that it changed.
+
+        `{schema}` in the statement is the tables' schema. In a synchronous transaction, this blocks
+        instead of suspending.
+        """
+        statement = statement.format(schema=self._schema)
+        with self._translate_errors():
+            if self.switches_role:
+                await self._execute(transaction, _SWITCH_ROLE, [self._role])
+                count = await self._execute(transaction, statement, values)
+                await self._execute(transaction, _RESTORE_ROLE, [])  # for deferred triggers
+                return count
+            try:
+                return await self._execute(transaction, statement, values)
+            except Exception as error:
+                if get_sqlstate(error) != _INSUFFICIENT_PRIVILEGE:
+                    raise
+                self.switches_role = True
+                reason = "the handler's role may not write the position, so retries switch roles"
+                raise TransactionAborted(reason, retryable=True) from None
+
+    def has_other_branch(self, transaction: GlobalTransaction) -> bool:
+        """Return True if some of the transaction's rows may become visible after these."""
+        name = self._outbox.database.name
+        branches = transaction._driver.core.branches
+        return transaction._hooks.has_called or any(each.participant != name for each in branches)
+
+    async def _execute(
+        self, transaction: GlobalTransaction, statement: str, values: Sequence[Any]
+    ) -> int:
+        if transaction.blocking:
+            result = self._outbox._blocking_executor().execute(statement, values)
+        else:
+            executor = await self._outbox.database._outbox_drivers.executor()
+            result = await executor.execute(statement, values)
+        return result if isinstance(result, int) else int(result.rowcount)
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            state = get_sqlstate(error)
+            if state in (_LOCK_NOT_AVAILABLE, _QUERY_CANCELED):
+                raise PositionChanged("an unfinished transaction has locked its row") from None
+            if state in (_UNDEFINED_TABLE, _INSUFFICIENT_PRIVILEGE):
+                raise ConfigurationError(
+                    f"a consumer needs {' and '.join(TABLES)} in {self._outbox.database.name}: "
+                    f"{one_line(str(error).splitlines()[0])}. Fix: add a migration that runs "
+                    f"schema_statements() again, or {ADMIN_FIX}"
+                ) from error
+            raise
+
+
+async def finish_work(transaction: GlobalTransaction) -> None:
+    """Run the `before_commit` callbacks now, because one may still roll back to a savepoint."""
+    if transaction._abort_cause is None:
+        if transaction.blocking:
+            transaction._hooks.run_before_commit_blocking()
+        else:
+            await transaction._hooks.run_before_commit()
+    if transaction._abort_cause is not None:
+        raise transaction._abort_cause

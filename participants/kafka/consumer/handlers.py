@@ -1,0 +1,147 @@
+"""Run an application's handlers in a transaction, on the event loop or in a thread.
+
+A transaction's `Work` is a coroutine function in both cases. In a synchronous transaction it blocks
+instead of suspending, so its thread runs it to the end without an event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import inspect
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from aiokafka.structs import ConsumerRecord
+
+from syncpoint.adapter import run_in_thread
+from syncpoint.coordinator import tracing
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from .positions import TRANSACTION_NAME, ConsumerGroup
+
+SLOW_HANDLER_SECONDS = 0.02
+PAUSE_SECONDS = 0.001
+"""The pause after a slow handler in a batch."""
+
+RecordHandler = Callable[[ConsumerRecord], object]
+ErrorHandler = Callable[[ConsumerRecord, Exception], object]
+Work = Callable[[GlobalTransaction], Awaitable[None]]
+
+
+class HandlerRunner:
+    """Starts a consumer's transactions, and calls its deserializers and handlers in them."""
+
+    def __init__(
+        self,
+        group: ConsumerGroup,
+        deserializers: Mapping[str, Callable[[Any], object]],
+        on_deserialization_error: ErrorHandler | None,
+        *,
+        blocking: bool,
+    ) -> None:
+        self.blocking = blocking
+        self.transaction_name = TRANSACTION_NAME
+        self._coordinator = group.coordinator
+        self._group = group.name
+        self._timeout = group.timeout
+        self._deserializers = deserializers
+        self._on_deserialization_error = on_deserialization_error
+
+    async def transact(self, work: Work) -> GlobalTransaction:
+        """Run `work` in a transaction, and return that after its commit."""
+        if self.blocking:
+            return await self._transact_in_thread(work)
+        block = self._coordinator.transaction(timeout=self._timeout, name=self.transaction_name)
+        async with block as transaction:
+            await work(transaction)
+        return transaction
+
+    async def _transact_in_thread(self, work: Work) -> GlobalTransaction:
+        abandoned = threading.Event()
+
+        async def work_unless_abandoned(transaction: GlobalTransaction) -> None:
+            await work(transaction)
+            if abandoned.is_set():  # a thread cannot be cancelled
+                transaction.abort("the consumer was cancelled")
+
+        transact = partial(self.transact_blocking, work_unless_abandoned)
+        try:
+            return await run_in_thread(partial(copy_context().run, transact))
+        finally:
+            abandoned.set()
+
+    def transact_blocking(self, work: Work) -> GlobalTransaction:
+        """Like `transact`, in a synchronous transaction of the calling thread."""
+        blocking = self._coordinator.blocking
+        with blocking.transaction(timeout=self._timeout, name=self.transaction_name) as transaction:
+            for _ in work(transaction).__await__():
+                raise AssertionError("the work of a synchronous transaction must not suspend")
+        return transaction
+
+    async def dispatch_batch(
+        self,
+        handle: RecordHandler,
+        records: Sequence[ConsumerRecord],
+        revoked: asyncio.Event,
+        transaction: GlobalTransaction,
+    ) -> None:
+        """Dispatch the records in order, unless the transaction is certain or likely to abort."""
+        clock = transaction.loop.time
+        seconds = 0.0
+        for record in records:
+            if not self.blocking:
+                # A handler need not yield, and a heartbeat takes several iterations of the loop.
+                await asyncio.sleep(PAUSE_SECONDS if seconds > SLOW_HANDLER_SECONDS else 0)
+            if transaction._abort_cause is not None:
+                raise transaction._abort_cause
+            if revoked.is_set():  # the next owner may be waiting for this batch's locks
+                raise TransactionAborted("the partition was revoked", retryable=True)
+            started = clock()
+            with tracing.trace_batched_record(self._group, record, transaction._driver):
+                await self.dispatch(handle, record)
+                scope = transaction._hooks.sqlalchemy_scope
+                if scope and record is not records[-1] and not transaction._is_doomed:
+                    flushing = scope.run(scope.flush_sessions)
+                    if not self.blocking:
+                        await flushing
+            seconds = clock() - started
+
+    async def dispatch(self, handle: RecordHandler, record: ConsumerRecord) -> None:
+        """Deserialize a record and run its handler, or the handler for deserialization errors."""
+        fields = {}
+        try:
+            for field, deserialize in self._deserializers.items():
+                fields[field] = deserialize(getattr(record, field))
+        except Exception as error:
+            error.add_note(
+                f"Group {self._group} cannot deserialize the {field} at offset {record.offset} of "
+                f"topic {record.topic}, partition {record.partition}. To skip or forward such "
+                "records, use Consumer(on_deserialization_error=...)"
+            )
+            if self._on_deserialization_error is None:
+                raise
+            await self.call(self._on_deserialization_error, record, error)
+        else:
+            await self.call(handle, dataclasses.replace(record, **fields) if fields else record)
+
+    async def call(self, handler: Callable[..., object], *arguments: object) -> None:
+        """Run one of the application's functions. Raises if it is of the wrong kind."""
+        result = handler(*arguments)
+        if self.blocking:
+            if isinstance(result, Awaitable | Generator | AsyncIterator):
+                raise ConfigurationError(  # or every record would be skipped
+                    f"the synchronous handler {handler!r} returned work that has not run: if it is "
+                    "asynchronous, pass blocking=False"
+                )
+        elif inspect.isawaitable(result):
+            await result
+        else:
+            raise ConfigurationError(
+                f"the record handler {handler!r} is not a coroutine function: write `async def`, "
+                "or pass blocking=True"
+            )

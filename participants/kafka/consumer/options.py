@@ -1,0 +1,123 @@
+"""Validate the arguments of `Consumer`, and derive the options of its aiokafka client. No I/O."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Collection, Iterable
+from typing import Any
+
+from aiokafka import AIOKafkaConsumer
+
+from syncpoint.coordinator.errors import ConfigurationError, did_you_mean
+from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS
+
+from ..participant import Kafka
+
+MAX_POLL_RECORDS = 100
+METADATA_MAX_AGE_MS = 5000
+
+
+def validate_group(group: object, start: object, reset: object) -> None:
+    """Check a group's name, and its options for a missing position."""
+    if not isinstance(group, str) or not group:
+        raise ConfigurationError(f"group must be the name of a consumer group, not {group!r}")
+    if start not in ("earliest", "latest"):
+        raise ConfigurationError(f"start must be 'earliest' or 'latest', not {start!r}")
+    if reset not in (None, "earliest", "latest"):
+        raise ConfigurationError(f"reset must be None, 'earliest' or 'latest', not {reset!r}")
+
+
+def validate_count(name: str, value: object) -> int:
+    """Return a positive integer."""
+    if type(value) is not int or value < 1:
+        raise ConfigurationError(f"{name} must be an integer of at least 1, not {value!r}")
+    return value
+
+
+def validate_attempts(attempts: float | None, on_failure: object, events: Kafka) -> float | None:
+    """Return `attempts`, if a record that uses them up has a place to go."""
+    if on_failure is not None and not callable(on_failure):
+        raise ConfigurationError(f"on_failure must be a function, not {on_failure!r}")
+    if attempts in (None, math.inf):
+        if on_failure is not None:
+            raise ConfigurationError("on_failure runs after a record's last attempt: set attempts")
+        return attempts
+    if on_failure is None and events._outbox is None:
+        raise ConfigurationError(
+            f"mode {events.mode} has no table for dead letters, so attempts needs on_failure: pass "
+            "a function that stores or forwards the record, or use mode='outbox'"
+        )
+    return validate_count("attempts", attempts)
+
+
+def take_deserializers(options: dict[str, Any], on_error: object) -> dict[str, Any]:
+    """Remove the deserializers from the client's options, and return them by field.
+
+    aiokafka would deserialize while fetching, where an error has no record to belong to.
+    """
+    deserializers = {
+        field: deserializer
+        for field in ("key", "value")
+        if (deserializer := options.pop(f"{field}_deserializer", None)) is not None
+    }
+    for function in (*deserializers.values(), on_error):
+        if function is not None and not callable(function):
+            raise ConfigurationError(
+                f"deserializers and on_deserialization_error must be functions: {function!r}"
+            )
+    return deserializers
+
+
+def build_client_options(
+    events: Kafka, group: str, records_per_transaction: int, given: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the options of `AIOKafkaConsumer`."""
+    options = {
+        **events._connection_config.client_options,
+        "group_id": group,
+        "auto_offset_reset": "none",
+        "enable_auto_commit": False,
+        "isolation_level": "read_committed",
+    }
+    options |= _validate_options(given, options)
+    options.setdefault("connections_max_idle_ms", int(MAX_IDLE_SECONDS * 1000))
+    options.setdefault("max_poll_records", max(MAX_POLL_RECORDS, records_per_transaction))
+    # aiokafka's defaults would wait for a silent broker long after its partitions have moved.
+    options.setdefault("metadata_max_age_ms", METADATA_MAX_AGE_MS)
+    options.setdefault(
+        "request_timeout_ms",
+        _longest_broker_wait_ms(options) + int(events._connection_config.request_timeout * 1000),
+    )
+    return options
+
+
+def _longest_broker_wait_ms(options: dict[str, Any]) -> int:
+    """Return for how long a healthy broker may hold a JoinGroup or Fetch request."""
+    defaults = inspect.signature(AIOKafkaConsumer).parameters
+    names = "session_timeout_ms", "rebalance_timeout_ms", "fetch_max_wait_ms"
+    return max(int(options.get(name, defaults[name].default) or 0) for name in names)
+
+
+def validate_topics(topics: object) -> list[str]:
+    """Return the names of one topic or more."""
+    names = [topics] if isinstance(topics, str) else topics
+    names = list(names) if isinstance(names, Iterable) else []
+    if not names or not all(isinstance(name, str) and name for name in names):
+        raise ConfigurationError(f"topics is {topics!r:.120}: give the names of one topic or more")
+    return names
+
+
+def _validate_options(given: dict[str, Any], reserved: Collection[str]) -> dict[str, Any]:
+    known = set(inspect.signature(AIOKafkaConsumer).parameters) - {"topics", "loop"}
+    for name in given:
+        if name in reserved:
+            raise ConfigurationError(
+                f"{name} is set by the Consumer itself, from its own arguments and those of its "
+                "participant"
+            )
+        if name not in known:
+            raise ConfigurationError(
+                f"{name} is not an option of AIOKafkaConsumer: {did_you_mean(name, known)}"
+            )
+    return given

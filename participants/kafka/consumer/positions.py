@@ -1,0 +1,164 @@
+"""The interface to a group's positions, and its implementation in Kafka's own offsets."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from aiokafka import TopicPartition
+
+from syncpoint.coordinator import Coordinator
+from syncpoint.coordinator.errors import TransactionAborted
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from ..participant import Kafka
+from ..producer.offsets import GroupMembership
+from .offsets import CopyMark, GroupHistory, Position, find_position
+from .reports import ConsumerReporter
+from .waits import PartitionWaits
+
+TRANSACTION_NAME = "Consumer._commit"
+"""The name by which operators find a consumer's transactions, unless its handler is declared."""
+
+
+class PositionChanged(TransactionAborted):
+    """A position is not as this member left it, so the member must claim it again."""
+
+    def __init__(self, reason: str = "another member or a restore changed its position") -> None:
+        super().__init__(reason, retryable=True)
+
+
+@dataclasses.dataclass(frozen=True)
+class ConsumerGroup:
+    """A consumer group, with the arguments of `Consumer` that concern its positions."""
+
+    coordinator: Coordinator
+    kafka: Kafka
+    name: str
+    start: str
+    reset: str | None
+    timeout: float | None
+    reporter: ConsumerReporter
+
+    def history(self, topic: str) -> GroupHistory:
+        """Return the group's entry for a topic in the decision log."""
+        log = self.coordinator._require_engine().log
+        return GroupHistory(log, self.kafka.name, self.name, topic)
+
+
+@dataclasses.dataclass
+class PartitionAssignment:
+    """A member's ownership of one partition, during one generation of the group."""
+
+    partition: TopicPartition
+    membership: GroupMembership
+    waits: PartitionWaits
+    revoked: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    position: Position | None = None
+    """The latest position that is known to be committed."""
+    needs_claim: bool = True
+    """True while the position must be looked up before the next record."""
+    claim: int = 0
+    """The token with which a `PositionStore` fences the previous owners, if it needs one."""
+
+
+class PositionStore(Protocol):
+    """The place in which a group's positions commit together with its handler's work."""
+
+    waits_for_other_protocols: bool
+    """True if a member waits, instead of failing, until those with other assignors have left."""
+
+    def configure_client(self, options: dict[str, Any]) -> None:
+        """Adjust the options for `AIOKafkaConsumer`."""
+
+    async def claim(self, assignment: PartitionAssignment) -> Position:
+        """Take over a partition, and return its committed position. Raises `PositionLost`.
+
+        The commits whose rows the next record must see are added to the assignment's `waits`.
+        """
+
+    async def advance(
+        self, transaction: GlobalTransaction, assignment: PartitionAssignment, position: Position
+    ) -> None:
+        """Write the next position, after all other work of the transaction.
+
+        It cannot commit if the partition has a new owner. In a synchronous transaction, this
+        blocks instead of suspending.
+        """
+
+    async def note_failure(self, assignment: PartitionAssignment, offset: int, reason: str) -> None:
+        """Try to tell operators why a position does not advance. `reason` has no user data."""
+
+    async def maintain(self, get_assignments: Callable[[], Sequence[PartitionAssignment]]) -> None:
+        """Do any periodic work, until cancelled."""
+
+    async def release(self, assignments: Sequence[PartitionAssignment]) -> None:
+        """Give up the partitions of a member that is about to leave its group."""
+
+
+class KafkaPositions:
+    """The `PositionStore` of the modes `prepared` and `last_resource`.
+
+    It relies on two rules of KIP-447. An offset is committed with the generation in which the
+    partition was assigned, which fences a member that has since lost it. And a partition's new
+    owner waits until no open transaction can still change its offset.
+    """
+
+    waits_for_other_protocols = False
+
+    def __init__(self, group: ConsumerGroup) -> None:
+        self._group = group
+
+    def configure_client(self, options: dict[str, Any]) -> None:
+        """Leave the options as they are."""
+
+    async def claim(self, assignment: PartitionAssignment) -> Position:
+        """Wait for a stable offset, and commit it again if it has to change."""
+        group = self._group
+        partition = assignment.partition
+        history = group.history(partition.topic)
+        cluster = await group.kafka._connect_cluster()
+        committed, position, loss = await find_position(
+            cluster, history, partition, group.start, group.reset, _distrust_live_copy
+        )
+        if loss:
+            group.reporter.report_reset(partition, loss, position.offset)
+        if position != committed:
+            if assignment.revoked.is_set():
+                return position
+            block = group.coordinator.transaction(timeout=group.timeout, name=TRANSACTION_NAME)
+            async with block as transaction:
+                await self.advance(transaction, assignment, position)
+        await history.add(partition.partition, position.initial_partitions)
+        await assignment.waits.add_group_commits(group.name)
+        return position
+
+    async def advance(
+        self, transaction: GlobalTransaction, assignment: PartitionAssignment, position: Position
+    ) -> None:
+        """Add the offset to the transaction's Kafka branch."""
+        offsets = {assignment.partition: position.encode()}
+        if transaction.blocking:
+            self._group.kafka.blocking.send_offsets(offsets, assignment.membership)
+        else:
+            await self._group.kafka.send_offsets(offsets, assignment.membership)
+
+    async def note_failure(self, assignment: PartitionAssignment, offset: int, reason: str) -> None:
+        """Do nothing, since Kafka has no place for a failure."""
+
+    async def maintain(self, get_assignments: Callable[[], Sequence[PartitionAssignment]]) -> None:
+        """Return immediately."""
+
+    async def release(self, assignments: Sequence[PartitionAssignment]) -> None:
+        """Do nothing, since the offsets are exact."""
+
+
+def _distrust_live_copy(committed: Position | None) -> tuple[Position | None, str]:
+    if committed is None or committed.copy in (None, CopyMark.FINAL):
+        return committed, ""
+    return committed, (
+        "it was not stopped cleanly in mode outbox, so its offset may be behind its row in "
+        "syncpoint_position"
+    )
