@@ -6,6 +6,7 @@
     assert_atomic                      check that every transaction completed atomically
     rolled_back                        run a whole test in a transaction that is rolled back
     clean_log                          give the application an empty log for each test
+    deliver                            run a Kafka handler on one record, without a broker
     mock_step, mock_compensation       replace the code of a step, and keep its options
     retry_limit                        fail a test whose saga would retry forever
     saga_clock                         a fake clock, so that a two-day sleep takes milliseconds
@@ -28,6 +29,7 @@ from ..participant import Participant
 from .assertions import assert_atomic, assert_atomic_blocking
 from .clock import SagaClock, saga_clock
 from .crash import POINTS, Crash, Crashed, crash_at
+from .delivery import deliver
 from .faults import (
     AnswerLost,
     Fault,
@@ -73,6 +75,7 @@ __all__ = [
     "clean_log",
     "coordinator",
     "crash_at",
+    "deliver",
     "lose_answer",
     "lose_response",
     "mock_compensation",

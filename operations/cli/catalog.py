@@ -32,7 +32,7 @@ COMMANDS = {
     ),
     "worker": _Entry(
         "syncpoint._operations.cli.daemons:app",
-        "Run enqueued, scheduled and abandoned sagas, until Ctrl-C or SIGTERM.",
+        "Run sagas and Kafka consumers, until Ctrl-C or SIGTERM.",
     ),
     "recover": _Entry(
         "syncpoint._operations.cli.recovery:app", "Recover in-doubt transactions now, then exit."

@@ -5,14 +5,16 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Collection, Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from aiokafka import AIOKafkaConsumer
 
 from syncpoint.coordinator.errors import ConfigurationError, did_you_mean
 from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS
+from syncpoint.coordinator.transaction.decorator import get_function_name, is_coroutine_function
 
-from ..participant import Kafka
+if TYPE_CHECKING:
+    from .participant import Kafka
 
 MAX_POLL_RECORDS = 100
 METADATA_MAX_AGE_MS = 5000
@@ -51,6 +53,19 @@ def validate_attempts(attempts: float | None, on_failure: object, events: Kafka)
     return validate_count("attempts", attempts)
 
 
+def validate_blocking(blocking: object, *handlers: object) -> bool:
+    """Return `blocking`, unless it would run a coroutine function in a thread."""
+    if not isinstance(blocking, bool):
+        raise ConfigurationError(f"blocking must be True or False, not {blocking!r}")
+    for handler in handlers:
+        if blocking and callable(handler) and is_coroutine_function(handler):
+            raise ConfigurationError(
+                f"{get_function_name(handler)} is a coroutine function: write it with `def`, or "
+                "pass blocking=False"
+            )
+    return blocking
+
+
 def take_deserializers(options: dict[str, Any], on_error: object) -> dict[str, Any]:
     """Remove the deserializers from the client's options, and return them by field.
 
@@ -80,7 +95,7 @@ def build_client_options(
         "enable_auto_commit": False,
         "isolation_level": "read_committed",
     }
-    options |= _validate_options(given, options)
+    options |= _validate_options(given, options, inspect.signature(events.consumer).parameters)
     options.setdefault("connections_max_idle_ms", int(MAX_IDLE_SECONDS * 1000))
     options.setdefault("max_poll_records", max(MAX_POLL_RECORDS, records_per_transaction))
     # aiokafka's defaults would wait for a silent broker long after its partitions have moved.
@@ -108,7 +123,9 @@ def validate_topics(topics: object) -> list[str]:
     return names
 
 
-def _validate_options(given: dict[str, Any], reserved: Collection[str]) -> dict[str, Any]:
+def _validate_options(
+    given: dict[str, Any], reserved: Collection[str], own_arguments: Iterable[str]
+) -> dict[str, Any]:
     known = set(inspect.signature(AIOKafkaConsumer).parameters) - {"topics", "loop"}
     for name in given:
         if name in reserved:
@@ -117,7 +134,6 @@ def _validate_options(given: dict[str, Any], reserved: Collection[str]) -> dict[
                 "participant"
             )
         if name not in known:
-            raise ConfigurationError(
-                f"{name} is not an option of AIOKafkaConsumer: {did_you_mean(name, known)}"
-            )
+            hint = did_you_mean(name, known.union(own_arguments) - {"options"})
+            raise ConfigurationError(f"{name} is not an option of AIOKafkaConsumer: {hint}")
     return given

@@ -1,0 +1,111 @@
+"""Validate and record the uses of `Kafka.consumer`. No I/O.
+
+A participant does not know its coordinator, so `consumer.declared` creates the consumers later.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from aiokafka.structs import ConsumerRecord
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.transaction.decorator import get_function_name, is_coroutine_function
+
+from .consumer_options import (
+    build_client_options,
+    take_deserializers,
+    validate_attempts,
+    validate_blocking,
+    validate_count,
+    validate_group,
+    validate_topics,
+)
+
+if TYPE_CHECKING:
+    from .participant import Kafka
+
+HandlerT = TypeVar("HandlerT", bound=Callable[[ConsumerRecord], object])
+
+
+@dataclasses.dataclass(frozen=True)
+class ConsumerDeclaration:
+    """A group's handler, with the topics and keyword arguments of its `Consumer`."""
+
+    handler: Callable[[ConsumerRecord], object]
+    topics: list[str]
+    arguments: dict[str, Any]
+
+
+def create_decorator(
+    events: Kafka,
+    topics: str | Iterable[str],
+    group: str,
+    arguments: dict[str, Any],
+    client_options: dict[str, Any],
+) -> Callable[[HandlerT], HandlerT]:
+    """Return a decorator that adds its function to the participant's declarations."""
+    names = validate_topics(topics)
+    _validate_arguments(events, group, arguments, client_options)
+
+    def declare(handler: HandlerT) -> HandlerT:
+        _validate_handler(handler)
+        if earlier := events._declared.get(group):
+            raise ConfigurationError(
+                f"group {group!r} already has the handler {get_function_name(earlier.handler)}: "
+                f"give {get_function_name(handler)} another group, or one handler all the topics"
+            )
+        keywords = arguments | client_options | {"blocking": _infer_blocking(handler, arguments)}
+        events._declared[group] = ConsumerDeclaration(handler, names, keywords)
+        return handler
+
+    return declare
+
+
+def _validate_arguments(
+    events: Kafka, group: str, arguments: dict[str, Any], client_options: dict[str, Any]
+) -> None:
+    validate_group(group, arguments["start"], arguments["reset"])
+    validate_count("concurrency", arguments["concurrency"])
+    batch_size = validate_count("records_per_transaction", arguments["records_per_transaction"])
+    options = build_client_options(events, group, batch_size, client_options)
+    take_deserializers(options, arguments["on_deserialization_error"])
+    validate_attempts(arguments["attempts"], arguments["on_failure"], events)
+    timeout = arguments["timeout"]
+    if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):
+        raise ConfigurationError(f"timeout is {timeout!r}: give seconds above 0")
+
+
+def _validate_handler(handler: object) -> None:
+    if not callable(handler):
+        raise ConfigurationError(f"a record handler must be a function, not {handler!r}")
+    name = get_function_name(handler)
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise ConfigurationError(f"the record handler {name} is a generator: remove its `yield`")
+    try:
+        # A wrapper may supply further arguments to the function that it wraps.
+        inspect.signature(handler, follow_wrapped=False).bind(None)
+    except ValueError:  # some built-in functions have no signature
+        return
+    except TypeError as error:  # or every record would become a dead letter
+        raise ConfigurationError(
+            f"the record handler {name} must take the record as its only argument: {error}"
+        ) from None
+
+
+def _infer_blocking(handler: Callable[..., object], arguments: dict[str, Any]) -> bool:
+    """Return True if the handler is synchronous. Raises unless its error handlers match it."""
+    callbacks = {name: arguments[name] for name in ("on_failure", "on_deserialization_error")}
+    if arguments["blocking"] is not None:
+        return validate_blocking(arguments["blocking"], handler, *callbacks.values())
+    is_async = is_coroutine_function(handler)
+    for name, callback in callbacks.items():
+        if callback is not None and is_coroutine_function(callback) != is_async:
+            raise ConfigurationError(
+                f"{name} must be of the same kind as the handler {get_function_name(handler)}: "
+                f"write {get_function_name(callback)} with `{'async def' if is_async else 'def'}`"
+            )
+    return not is_async
