@@ -160,6 +160,8 @@ class Duties:
         self._help_timer: asyncio.TimerHandle | None = None
         self._problems: dict[str, tuple[float, float]] = {}
         """The first and the latest time of each problem, since it last paused."""
+        self.standing_problems: dict[object, str] = {}
+        """The problems that last until their reporter removes them, by a key of its choice."""
 
     def offer(self, name: str) -> None:
         """Become a candidate for a duty, and hold it until the election gives it to others."""
@@ -234,13 +236,14 @@ class Duties:
 
     @property
     def lasting_problems(self) -> tuple[str, ...]:
-        """The problems that have recurred for `LASTING_SECONDS`, and are still recent."""
+        """The standing problems, and the recent ones that have recurred for `LASTING_SECONDS`."""
         now = self._loop.time()
-        return tuple(
+        recurring = (
             problem
             for problem, (first, latest) in self._problems.items()
             if latest - first >= LASTING_SECONDS and now - latest < HELP_SECONDS
         )
+        return *recurring, *dict.fromkeys(self.standing_problems.values())
 
     @contextmanager
     def reporting_delay(self) -> Iterator[None]:

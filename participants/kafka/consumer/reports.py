@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 
 from aiokafka import TopicPartition
 from aiokafka.structs import ConsumerRecord
 
 from syncpoint.coordinator import Coordinator
-from syncpoint.coordinator.runtime.log_setup import emit, retry_level
+from syncpoint.coordinator.engine.statistics.consumers import ConsumerProblem
+from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
 
-from .failures import describe_failure, describe_record_failure
+from .failures import BatchFailed, RecordFailed, describe_failure, describe_record_failure
 
 logger = logging.getLogger("syncpoint.consumer")
 
 WARNING_INTERVAL = 100
 """The number of attempts between the warnings about a lasting failure."""
+STUCK_SECONDS = 30.0
+"""How long attempts must fail before the member's heartbeat reports the consumer as stuck."""
 
 
 class ConsumerReporter:
@@ -23,13 +27,33 @@ class ConsumerReporter:
 
     def __init__(self, coordinator: Coordinator, participant: str, group: str) -> None:
         self._coordinator = coordinator
-        self._participant = participant
+        self._name = f"{participant}/{group}"
         self._group = group
         self._stopped_at = ""
+        self._failing_since: dict[str, float] = {}
+        self._stuck: dict[str, str] = {}
+        """The latest exception class of each stuck partition."""
+        self._problems: dict[object, str] = {}
+        """The heartbeat's standing problems. A stop is kept by name, so a successor clears it."""
 
     def report_start(self) -> None:
         """Note that the consumer runs."""
         self._stopped_at = ""
+        self._problems = self._coordinator._require_engine().duties.standing_problems
+        self._problems.pop(self._name, None)
+
+    def report_assignment(self) -> None:
+        """Note that the consumer has other partitions now, so earlier failures no longer count."""
+        self._failing_since.clear()
+        self._stuck.clear()
+        self._publish_stuck()
+
+    def report_recovery(self, partition: TopicPartition) -> None:
+        """Note that a partition has succeeded after `report_retry`."""
+        name = f"{partition.topic}/{partition.partition}"
+        self._failing_since.pop(name, None)
+        self._stuck.pop(name, None)
+        self._publish_stuck()
 
     def report_retry(self, partition: str, failures: int, error: BaseException) -> None:
         """Report a failure of a partition, or of the client of some topics, that is retried."""
@@ -43,6 +67,20 @@ class ConsumerReporter:
             partition=partition,
             reason=describe_failure(error),
         )
+        now = asyncio.get_running_loop().time()
+        if now - self._failing_since.setdefault(partition, now) >= STUCK_SECONDS:
+            cause = error.__cause__ if isinstance(error, RecordFailed | BatchFailed) else None
+            self._stuck[partition] = describe_error_type(cause or error)
+            self._publish_stuck()
+
+    def _publish_stuck(self) -> None:
+        """Name only one partition, to keep the heartbeat small."""
+        if self._stuck:
+            partition, error_type = next(iter(self._stuck.items()))
+            cause = f"{partition} keeps failing with {error_type}"
+            self._problems[self] = str(ConsumerProblem(self._name, "stuck", cause))
+        else:
+            self._problems.pop(self, None)
 
     def report_reset(self, partition: TopicPartition, reason: str, offset: int) -> None:
         """Report that a partition does not continue where it had stopped."""
@@ -81,7 +119,10 @@ class ConsumerReporter:
 
     def report_stop(self, error: BaseException) -> None:
         """Report the end of `Consumer.run`, unless the application has asked for it."""
+        self.report_assignment()
         if isinstance(error, Exception) and not self._coordinator.is_closed:
+            cause = describe_error_type(error) + self._stopped_at
+            self._problems[self._name] = str(ConsumerProblem(self._name, "stopped", cause))
             emit(
                 logger,
                 logging.ERROR,

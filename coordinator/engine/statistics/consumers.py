@@ -1,0 +1,98 @@
+"""The state of Kafka consumers, for metrics and tools, which also run without aiokafka."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+
+_PROBLEM = re.compile(r"consumer (.+) is (stopped|stuck): (.*)", re.DOTALL)
+
+
+class PartitionStatus(msgspec.Struct, frozen=True):
+    """A group's progress in one partition.
+
+    `offset` is the next to handle, and `end_offset` is the last stable offset. `lag` counts the
+    records between them; a large one includes transaction markers. `age_seconds` is the age of the
+    first. `failure` is the exception class with which the record at `failed_offset` fails. If `lag`
+    is null, `problem` says why. `monitored` is false if that is a missing ACL.
+    """
+
+    topic: str
+    partition: int
+    offset: int
+    end_offset: int | None = None
+    lag: int | None = None
+    age_seconds: float = 0.0
+    failed_offset: int | None = None
+    failure: str = ""
+    problem: str = ""
+    monitored: bool = True
+
+
+class GroupStatus(msgspec.Struct, frozen=True):
+    """A consumer group in mode `outbox`. `dead_letter_seconds` is the oldest dead letter's age."""
+
+    participant: str
+    group: str
+    partitions: Sequence[PartitionStatus] = ()
+    dead_letters: int = 0
+    dead_letter_seconds: float = 0.0
+
+    @property
+    def name(self) -> str:
+        """The name in metrics and alerts."""
+        return f"{self.participant}/{self.group}"
+
+    @property
+    def problem(self) -> str:
+        """Why the lag is unknown, or ""."""
+        return next((each.problem for each in self.partitions if each.problem), "")
+
+    @property
+    def lag(self) -> int | None:
+        """The lag of all partitions, or None if that of one is unknown."""
+        return None if self.problem else sum(each.lag or 0 for each in self.partitions)
+
+    @property
+    def age_seconds(self) -> float:
+        """The age of the oldest unhandled record, or 0."""
+        return max((each.age_seconds for each in self.partitions), default=0.0)
+
+    @property
+    def failing(self) -> list[PartitionStatus]:
+        """The partitions whose next record fails."""
+        return [each for each in self.partitions if each.failure]
+
+
+class DeadLetterSummary(msgspec.Struct, frozen=True):
+    """A dead letter without its payload and its exception's message."""
+
+    id: int
+    topic: str
+    partition: int
+    offset: int
+    error_type: str
+    created_ms: int
+
+
+class ConsumerProblem(msgspec.Struct, frozen=True, order=True):
+    """A stopped or stuck consumer of any mode. `name` is `participant/group`."""
+
+    name: str
+    state: Literal["stopped", "stuck"]
+    cause: str
+
+    def __str__(self) -> str:
+        """Return the text for a heartbeat's problems. Other releases show it, or parse it."""
+        return f"consumer {self.name} is {self.state}: {self.cause}"
+
+    @classmethod
+    def parse(cls, text: str) -> ConsumerProblem | None:
+        """Parse one of a heartbeat's problems, or return None if it is not a consumer's."""
+        match = _PROBLEM.fullmatch(text)
+        if match is None:
+            return None
+        return cls(match[1], "stopped" if match[2] == "stopped" else "stuck", match[3])

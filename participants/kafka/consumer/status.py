@@ -1,0 +1,128 @@
+"""Read the lag and the dead letters of an outbox's consumer groups.
+
+This needs only the participant's configuration, and neither a running consumer nor an open
+coordinator. No result has a payload or an exception's message, so every role may see them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from aiokafka import TopicPartition
+from msgspec.structs import asdict, replace
+
+from syncpoint.coordinator.engine.statistics.consumers import (
+    DeadLetterSummary,
+    GroupStatus,
+    PartitionStatus,
+)
+from syncpoint.coordinator.errors import TransactionError
+
+from ..client.cluster import KafkaCluster
+from ..participant import Kafka
+from .lag import PartitionLag, measure_lag
+from .scheduling import run_together
+
+__all__ = [
+    "DeadLetterSummary",
+    "GroupStatus",
+    "PartitionStatus",
+    "list_dead_letters",
+    "read_groups",
+]
+
+KAFKA_TIMEOUT = 7.0
+MAX_CONCURRENT_GROUPS = 4
+
+_FIND_TABLES = """
+SELECT true AS is_present WHERE to_regclass('syncpoint_position') IS NOT NULL
+   AND to_regclass('syncpoint_dead_letter') IS NOT NULL"""
+# The primary key suffices to count, so only the first dead letter of a group is read.
+_READ_GROUPS = """
+WITH positions AS (
+    SELECT group_id, json_agg(json_build_object(
+               'topic', topic, 'partition', partition, 'offset', next_offset,
+               'failed_offset', CASE WHEN failed_offset >= next_offset THEN failed_offset END,
+               'failure', CASE WHEN failed_offset >= next_offset THEN failure ELSE '' END
+           ) ORDER BY topic, partition) AS partitions
+      FROM syncpoint_position WHERE participant = {0} GROUP BY group_id
+), letters AS (
+    SELECT group_id, count(*), min(id) AS first_id
+      FROM syncpoint_dead_letter WHERE participant = {0} GROUP BY group_id
+)
+SELECT {0} AS participant, group_id AS "group", coalesce(partitions, '[]') AS partitions,
+       coalesce(count, 0) AS dead_letters,
+       greatest((SELECT extract(epoch FROM clock_timestamp() - created_at)
+                   FROM syncpoint_dead_letter
+                  WHERE participant = {0} AND group_id = letters.group_id AND id = first_id), 0)
+           AS dead_letter_seconds
+  FROM positions FULL JOIN letters USING (group_id) ORDER BY group_id"""
+_LIST_DEAD_LETTERS = """
+SELECT id, topic, partition, record_offset AS "offset", error_type,
+       (extract(epoch FROM created_at) * 1000)::bigint AS created_ms
+  FROM syncpoint_dead_letter WHERE participant = {} AND group_id = {} AND id > {}
+ ORDER BY id LIMIT {}"""
+
+
+async def read_groups(events: Kafka) -> list[GroupStatus]:
+    """Return the groups that have a position or a dead letter, by name.
+
+    There are none in another mode, or without the tables. A failure of Kafka becomes the `problem`
+    of the affected partitions, while a failure of the database raises `TransactionError`.
+    """
+    groups = msgspec.convert(await _query(events, _READ_GROUPS), list[GroupStatus])
+    if not any(group.partitions for group in groups):
+        return groups
+    lags: dict[str, dict[TopicPartition, PartitionLag]] = {group.group: {} for group in groups}
+    unknown = PartitionLag(problem=f"Kafka did not respond within {KAFKA_TIMEOUT:g} s")
+    cluster = KafkaCluster(events.name, events._connection_config)
+    slots = asyncio.Semaphore(MAX_CONCURRENT_GROUPS)
+
+    async def measure(group: GroupStatus) -> None:
+        offsets = {_identify(each): each.offset for each in group.partitions}
+        async with slots:
+            await measure_lag(cluster, offsets, lags[group.group])
+
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(KAFKA_TIMEOUT):
+                await cluster.open()
+                await run_together(*map(measure, groups))
+    except TransactionError as error:
+        unknown = PartitionLag.from_error(error)
+    finally:
+        await cluster.close()
+    return [_add_lag(group, lags[group.group], unknown) for group in groups]
+
+
+async def list_dead_letters(
+    events: Kafka, group: str, after: int = 0, limit: int = 50
+) -> list[DeadLetterSummary]:
+    """Return a group's first dead letters whose id is greater than `after`."""
+    rows = await _query(events, _LIST_DEAD_LETTERS, group, after, limit)
+    return msgspec.convert(rows, list[DeadLetterSummary])
+
+
+async def _query(events: Kafka, statement: str, *values: object) -> Sequence[dict[str, Any]]:
+    """Look for the tables first, since the server would log each failed query."""
+    outbox = events._outbox
+    if outbox is None or not await outbox._fetch_for_monitoring(_FIND_TABLES):
+        return []
+    return await outbox._fetch_for_monitoring(statement, events.name, *values)
+
+
+def _identify(status: PartitionStatus) -> TopicPartition:
+    return TopicPartition(status.topic, status.partition)
+
+
+def _add_lag(
+    group: GroupStatus, lags: dict[TopicPartition, PartitionLag], unknown: PartitionLag
+) -> GroupStatus:
+    partitions = [
+        replace(each, **asdict(lags.get(_identify(each), unknown))) for each in group.partitions
+    ]
+    return replace(group, partitions=partitions)
