@@ -9,24 +9,30 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import inspect
+import logging
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
-from contextvars import copy_context
 from functools import partial
 from typing import Any
 
 from aiokafka.structs import ConsumerRecord
 
-from syncpoint.adapter import run_in_thread
 from syncpoint.coordinator import tracing
-from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
+from syncpoint.coordinator.model import Phase
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from .failures import mark_as_from_handler
 from .positions import TRANSACTION_NAME, ConsumerGroup
+from .threads import HandlerThreads
 
+YIELD_INTERVAL = 0.002
+"""Seconds after which a batch lets other tasks run."""
 SLOW_HANDLER_SECONDS = 0.02
 PAUSE_SECONDS = 0.001
 """The pause after a slow handler in a batch."""
+
+_CANCELLED = "the consumer was cancelled"
 
 RecordHandler = Callable[[ConsumerRecord], object]
 ErrorHandler = Callable[[ConsumerRecord, Exception], object]
@@ -51,29 +57,49 @@ class HandlerRunner:
         self._timeout = group.timeout
         self._deserializers = deserializers
         self._on_deserialization_error = on_deserialization_error
+        self._threads = HandlerThreads()
 
     async def transact(self, work: Work) -> GlobalTransaction:
-        """Run `work` in a transaction, and return that after its commit."""
-        if self.blocking:
-            return await self._transact_in_thread(work)
-        block = self._coordinator.transaction(timeout=self._timeout, name=self.transaction_name)
-        async with block as transaction:
-            await work(transaction)
+        """Run `work` in a transaction, and return that after its commit.
+
+        Call `release_threads` after the last one.
+        """
+        try:
+            if self.blocking:
+                return await self._transact_in_thread(work)
+            block = self._coordinator.transaction(timeout=self._timeout, name=self.transaction_name)
+            async with block as transaction:
+                await work(transaction)
+        except TransactionError as error:
+            mark_as_from_handler(error)
+            raise
         return transaction
 
     async def _transact_in_thread(self, work: Work) -> GlobalTransaction:
-        abandoned = threading.Event()
+        """A thread cannot be cancelled, so a cancellation rolls back while the handler runs."""
+        self._coordinator._require_engine()  # the thread must not open a closed coordinator
+        cancelled = threading.Event()
+        begun: GlobalTransaction | None = None
 
-        async def work_unless_abandoned(transaction: GlobalTransaction) -> None:
+        async def work_unless_cancelled(transaction: GlobalTransaction) -> None:
+            nonlocal begun
+            begun = transaction
+            if cancelled.is_set():
+                raise TransactionAborted(_CANCELLED)
             await work(transaction)
-            if abandoned.is_set():  # a thread cannot be cancelled
-                transaction.abort("the consumer was cancelled")
 
-        transact = partial(self.transact_blocking, work_unless_abandoned)
         try:
-            return await run_in_thread(partial(copy_context().run, transact))
-        finally:
-            abandoned.set()
+            return await self._threads.run(partial(self.transact_blocking, work_unless_cancelled))
+        except asyncio.CancelledError:
+            cancelled.set()
+            if begun is not None and begun._driver.core.phase is Phase.ACTIVE:
+                begun.doom(TransactionAborted(_CANCELLED))
+                begun._abort(logging.DEBUG, _CANCELLED)
+            raise
+
+    def release_threads(self) -> None:
+        """End the idle threads of a synchronous handler, which closes their Django connections."""
+        self._threads.release_idle()
 
     def transact_blocking(self, work: Work) -> GlobalTransaction:
         """Like `transact`, in a synchronous transaction of the calling thread."""
@@ -93,10 +119,12 @@ class HandlerRunner:
         """Dispatch the records in order, unless the transaction is certain or likely to abort."""
         clock = transaction.loop.time
         seconds = 0.0
+        yield_at = 0.0
         for record in records:
-            if not self.blocking:
+            if not self.blocking and clock() >= yield_at:
                 # A handler need not yield, and a heartbeat takes several iterations of the loop.
                 await asyncio.sleep(PAUSE_SECONDS if seconds > SLOW_HANDLER_SECONDS else 0)
+                yield_at = clock() + YIELD_INTERVAL
             if transaction._abort_cause is not None:
                 raise transaction._abort_cause
             if revoked.is_set():  # the next owner may be waiting for this batch's locks
@@ -134,6 +162,8 @@ class HandlerRunner:
         result = handler(*arguments)
         if self.blocking:
             if isinstance(result, Awaitable | Generator | AsyncIterator):
+                if inspect.iscoroutine(result):
+                    result.close()
                 raise ConfigurationError(  # or every record would be skipped
                     f"the synchronous handler {handler!r} returned work that has not run: if it is "
                     "asynchronous, pass blocking=False"

@@ -23,10 +23,10 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
+from syncpoint.coordinator.runtime.django_connections import close_connections
 from syncpoint.coordinator.runtime.log_setup import emit, retry_level
 from syncpoint.coordinator.runtime.retry import Backoff, is_resource_exhaustion
 
-from ...django_connections import close_connections
 from .capacity import MAX_STALL_SECONDS, SlotLoans
 from .priority import WaiterQueue
 

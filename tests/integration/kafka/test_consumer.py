@@ -29,7 +29,6 @@ from syncpoint.participants.kafka.client.failures import GroupMembershipLost
 from syncpoint.participants.kafka.consumer.offsets import fetch_positions
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.kafka.billing import (
     Billing,
     check_resumes_at_failed_record,
@@ -156,7 +155,8 @@ async def test_rebalance_neither_duplicates_nor_skips_records(
         first = billing.consumer(topic)
         async with running(first, handler("first")):
             await publish(broker.bootstrap_servers, topic, notes(60, 120))
-            await until(lambda: first._cursors)  # a slow rebalance leaves it none of those records
+            # A slow rebalance leaves it none of those records.
+            await until(lambda: first._assignments)
             await publish(broker.bootstrap_servers, topic, notes(120, 160))
             await until(lambda: by["first"] >= 5)
             second.cancel()
@@ -259,10 +259,13 @@ async def test_consumer_rejects_invalid_arguments(broker: Brokers, billing: Bill
     }.items():
         with pytest.raises(ConfigurationError, match=f"{option} is .*{expected}"):
             Consumer(billing.coordinator, billing.events, "orders", "billing", **{option: "x"})
-    outbox = Kafka("rows", CLOSED_ADDRESS, mode="outbox", outbox=billing.ledger)
-    shop = Coordinator("memory:", cluster="shop", participants=[billing.ledger, outbox])
-    with pytest.raises(ConfigurationError, match="cannot commit offsets"):
-        Consumer(shop, outbox, "orders", "billing")
+    with pytest.raises(ConfigurationError, match="attempts needs on_failure"):
+        billing.consumer("orders", attempts=3)
+    with pytest.raises(ConfigurationError, match="set attempts"):
+        billing.consumer("orders", on_failure=print)
+    for option in "attempts", "concurrency":
+        with pytest.raises(ConfigurationError, match=f"{option} must be"):
+            billing.consumer("orders", on_failure=print, **{option: 0})
 
 
 async def test_consumer_run_rejects_invalid_use(
