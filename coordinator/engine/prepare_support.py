@@ -34,10 +34,6 @@ _CALLED = (
     "a called service must prepare its writes for the caller's decision",
     "call this service outside the transaction, for example from a saga step",
 )
-_LAST_RESOURCE = (
-    "the transaction has a last resource, which cannot prepare either",
-    "give Kafka mode='outbox' or mode='prepared'",
-)
 _SEPARATE = "write to them in separate transactions, for example as the steps of a saga"
 
 
@@ -105,7 +101,8 @@ class PrepareSupport:
         for branch in core.branches:
             resource = self._optional.get(branch.participant)
             if resource and branch.participant in unable and resource.is_writer(branch.xid):
-                raise ConfigurationError(resource.report_no_prepare(*_LAST_RESOURCE))
+                conflict = _explain_last_resource(branch.participant)
+                raise ConfigurationError(resource.report_no_prepare(*conflict))
 
     def check_recorded_commit(self, name: str) -> None:
         """Raise `ConfigurationError` if no participant could commit together with a record."""
@@ -150,10 +147,19 @@ class PrepareSupport:
         if is_called:
             return _CALLED
         if core.has_last_resource:
-            return _LAST_RESOURCE
+            return _explain_last_resource(writers[0].participant)
         if len(writers) > 1:
             other = writers[1].participant
             return f"the transaction also wrote to {other}, which cannot prepare either", _SEPARATE
         if writers[0].participant not in self._with_log and (needs_record or not core.private):
             return _NEEDS_RECORD
         return None
+
+
+def _explain_last_resource(writer: str) -> tuple[str, str]:
+    """Return the cause and the fix if `writer` is in a transaction with a last resource."""
+    return (
+        "the transaction has a last resource, which cannot prepare either",
+        "give Kafka mode='outbox' or mode='prepared' (default brokers support only "
+        f"mode='outbox' with outbox={writer!r})",
+    )

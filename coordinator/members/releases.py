@@ -69,6 +69,7 @@ class Feature(Enum):
     PARKED_STEPS = auto()
     REMOTE_SAGAS = auto()
     SHARED_PARTICIPANT_NAMES = auto()
+    OUTBOX_CONSUMERS = auto()
 
 
 _NEW_FEATURES: dict[str, tuple[Feature, ...]] = {
@@ -116,7 +117,7 @@ _NEW_FEATURES: dict[str, tuple[Feature, ...]] = {
         Feature.SHARED_PARTICIPANT_NAMES,
     ),
     "0.7.0": (),
-    "0.8.0": (),
+    "0.8.0": (Feature.OUTBOX_CONSUMERS,),
 }
 """The features that each release added, oldest release first."""
 

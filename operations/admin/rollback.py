@@ -43,7 +43,14 @@ _OVERLAP = "start one older worker, and keep a worker of this release until they
 _START = "keep a worker of this release in their service until they have started"
 _RECOVER = "run `syncpoint recover` until it exits with 0"
 _EXPIRE = "stop recording such results, and wait for `key_retention`, or repeated calls will raise"
+_RETIRE = (
+    "retry or discard their dead letters, stop them cleanly, run `syncpoint consumers remove`, and "
+    "consume in another mode"
+)
 _RULES: dict[Feature, dict[str, tuple[str, str]]] = {
+    Feature.OUTBOX_CONSUMERS: {
+        "consumer": ("Consumer groups in mode outbox", _RETIRE),
+    },
     Feature.SHARED_PARTICIPANT_NAMES: {
         "shared-name": ("Unfinished transactions under a name of several resources", _RECOVER),
     },
@@ -170,6 +177,8 @@ async def _iter_features(
     coordinator: Coordinator, log: Log, release: str
 ) -> AsyncIterator[tuple[str, str]]:
     """Yield the kind and the id of each item that blocks some release."""
+    async for group in _iter_consumer_groups(coordinator, log):
+        yield "consumer", group
     async for run in iter_runs(log):
         for kind in await _read_saga_features(log, coordinator._payloads, run.start):
             yield kind, run.start.saga
@@ -207,6 +216,15 @@ async def _iter_features(
         yield "log", scheme
     for lock in await list_held_locks(log, open_log(coordinator.log_url)[1]):
         yield "lock", lock.name
+
+
+async def _iter_consumer_groups(coordinator: Coordinator, log: Log) -> AsyncIterator[str]:
+    for participant in coordinator.participants:
+        if outbox := getattr(participant, "_outbox", None):  # then aiokafka is installed
+            from syncpoint.participants.kafka.diagnostics.consumers import list_stored_groups
+
+            for group in await list_stored_groups(outbox, log):
+                yield group
 
 
 async def _read_saga_features(journal: Journal, payloads: Payloads, start: SagaStart) -> set[str]:

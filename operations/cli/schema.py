@@ -20,6 +20,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.schema import selection
+from syncpoint.coordinator.schema.interface import DatabaseSchema
 
 from .loader import ConfigOptions, run_with_coordinator
 from .options import command
@@ -83,19 +84,33 @@ def schema(
     for tables in schemas:
         kind = tables.target.url_schemes
         servers = {other.target.server for other in schemas if other.target.url_schemes == kind}
-        created = asyncio.run(
-            tables.apply(role_names, logins.get(kind), keep_server=len(servers) > 1)
+        result = asyncio.run(
+            _apply(tables, role_names, logins.get(kind), keep_server=len(servers) > 1)
         )
-        result = "Created" if created else "Found"
         owner = selection.describe_owner(tables)
         access = f", and granted access to {', '.join(role_names)}" if role_names else ""
-        message = f"{result} the tables of {owner} in {tables.target}{access}."
+        message = f"{result} of {owner} in {tables.target}{access}."
         print_line(message)
     if not schemas:
         stdout_console().print("No tables are needed.")
     elif admin_urls and not role_names:
         notify("nothing was granted: name the application's role with --role", logging.WARNING)
     return ExitCode.OK
+
+
+async def _apply(
+    tables: DatabaseSchema, roles: list[str], admin_url: str | None, *, keep_server: bool
+) -> str:
+    """Run the statements, and return the first words of the report."""
+    module = sys.modules.get("syncpoint.coordinator.schema.postgresql")  # psycopg may be missing
+    if module is not None and isinstance(tables, module.PostgresSchema):
+        changes = await tables.install(roles, admin_url, keep_server=keep_server)
+        if changes.added:
+            return f"Added {' and '.join(changes.added)} to the tables"
+        was_missing = changes.was_missing
+    else:
+        was_missing = await tables.apply(roles, admin_url, keep_server=keep_server)
+    return "Created the tables" if was_missing else "Found the tables"
 
 
 @command(barrier_app)
@@ -139,11 +154,12 @@ def create_table(
     return ExitCode.OK
 
 
-def print_table_sql(table: TableGroup) -> int:
-    """Print the SQL for one table, with a placeholder for the role; return the exit code."""
-    print(f"{table.create_sql};")
-    for grant in table.grants:
-        print(f"{grant.prefix} the_role_of_your_services;")
+def print_table_sql(*tables: TableGroup) -> int:
+    """Print the SQL for some tables, with a placeholder for the role; return the exit code."""
+    for table in tables:
+        print(f"{table.create_sql};")
+        for grant in table.grants:
+            print(f"{grant.prefix} the_role_of_your_services;")
     return ExitCode.OK
 
 

@@ -12,7 +12,16 @@ Its low fill factor keeps the versions of a row on one page, so that updates lea
 
 from __future__ import annotations
 
-from syncpoint.coordinator.stores.postgresql.ddl import READ_WRITE, Grant, TableGroup
+from textwrap import indent
+
+from syncpoint.coordinator.stores.postgresql.ddl import (
+    READ_WRITE,
+    WITHOUT_CREATE_FIX,
+    Grant,
+    TableGroup,
+)
+
+from . import outbox_table
 
 TABLES = "syncpoint_position", "syncpoint_dead_letter"
 
@@ -49,6 +58,33 @@ CREATE TABLE IF NOT EXISTS syncpoint_dead_letter (
     PRIMARY KEY (participant, group_id, id)
 )"""
 
-CONSUMER_TABLES = TableGroup(
-    _CREATE, tuple(Grant(READ_WRITE, table) for table in TABLES), is_optional=True
+# The first schema of the search path may be a tenant's, although the outbox is shared.
+_CREATE_BESIDE_OUTBOX = f"""\
+DECLARE
+    saved_path text = current_setting('search_path');
+BEGIN
+    PERFORM set_config('search_path', relnamespace::regnamespace::text, true)
+       FROM pg_catalog.pg_class WHERE oid = to_regclass('{outbox_table.TABLE}');
+{indent(_CREATE, "    ")};
+    PERFORM set_config('search_path', saved_path, true);
+END"""
+
+
+class _ConsumerTables(TableGroup, frozen=True):
+    @property
+    def create_sql(self) -> str:
+        """The script in a DO block, because it is PL/pgSQL."""
+        return self.create_if_missing_sql()
+
+
+CONSUMER_TABLES = _ConsumerTables(
+    _CREATE_BESIDE_OUTBOX, tuple(Grant(READ_WRITE, table) for table in TABLES), is_optional=True
 )
+
+
+def describe_fix(participant: str) -> str:
+    """Return the fix for tables that are missing, or that the role may not use."""
+    return (
+        f"run `syncpoint outbox create {participant}`, or add a migration that runs "
+        f"schema_statements() again{WITHOUT_CREATE_FIX}"
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -9,11 +10,11 @@ from typing import Any
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, one_line
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
-from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ..consumer_tables import TABLES
+from ..consumer_tables import TABLES, describe_fix
 from ..outbox import Outbox, fetch_rows
+from .failures import ClientFailed
 from .positions import PositionChanged
 
 _INSUFFICIENT_PRIVILEGE = "42501"
@@ -25,6 +26,7 @@ _SET_UP = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeou
 _LOCATE = """
 SELECT relnamespace::regnamespace::text, current_setting('role')
   FROM pg_class WHERE oid = 'syncpoint_position'::regclass"""
+_RETURN_TO_TABLES = "SELECT set_config('search_path', %s, true), set_config('role', %s, true)"
 _SWITCH_ROLE = """
 SELECT set_config('syncpoint.handler_role', current_setting('role'), true),
        set_config('role', %s, true)"""
@@ -48,7 +50,9 @@ class ConsumerDatabase:
             connection = await self._outbox._connect()
             with self._translate_errors():
                 await connection.execute(_SET_UP, prepare=False)
-                if not self._schema:  # a handler may change both the search path and the role
+                if self._schema:  # a handler's SET can outlast its transaction
+                    await fetch_rows(connection, _RETURN_TO_TABLES, (self._schema, self._role))
+                else:
                     ((self._schema, self._role),) = await fetch_rows(connection, _LOCATE, ())
                 return await fetch_rows(connection, statement, values)
 
@@ -58,7 +62,7 @@ class ConsumerDatabase:
         `{schema}` in the statement is the tables' schema. In a synchronous transaction, this blocks
         instead of suspending.
         """
-        statement = statement.format(schema=self._schema)
+        statement = statement.format(schema=_escape_percent(self._schema))
         with self._translate_errors():
             if self.switches_role:
                 await self._execute(transaction, _SWITCH_ROLE, [self._role])
@@ -73,6 +77,14 @@ class ConsumerDatabase:
                 self.switches_role = True
                 reason = "the handler's role may not write the position, so retries switch roles"
                 raise TransactionAborted(reason, retryable=True) from None
+
+    def hash_identity(self) -> str:
+        """Return a digest that a failover keeps, but that differs in a copy from a dump."""
+        engine = self._coordinator._require_engine()
+        database = self._outbox.database
+        if database.name not in engine.participants:
+            raise ClientFailed(engine.left_out[database.name].reason)
+        return hashlib.sha256(getattr(database, "identity", "").encode()).hexdigest()[:12]
 
     def has_other_branch(self, transaction: GlobalTransaction) -> bool:
         """Return True if some of the transaction's rows may become visible after these."""
@@ -101,10 +113,17 @@ class ConsumerDatabase:
             if state in (_UNDEFINED_TABLE, _INSUFFICIENT_PRIVILEGE):
                 raise ConfigurationError(
                     f"a consumer needs {' and '.join(TABLES)} in {self._outbox.database.name}: "
-                    f"{one_line(str(error).splitlines()[0])}. Fix: add a migration that runs "
-                    f"schema_statements() again, or {ADMIN_FIX}"
+                    f"{one_line(str(error).splitlines()[0])}. "
+                    f"Fix: {describe_fix(self._outbox.name)}"
                 ) from error
             raise
+
+
+def _escape_percent(identifier: str) -> str:
+    """Spell a quoted identifier without `%`, which only some drivers take for a placeholder."""
+    if "%" not in identifier:
+        return identifier
+    return "U&" + identifier.replace("\\", r"\\").replace("%", r"\0025")
 
 
 async def finish_work(transaction: GlobalTransaction) -> None:

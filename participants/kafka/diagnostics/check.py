@@ -121,7 +121,7 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
                 f"{_format_brokers_with_verb(old)} older than Kafka 3.0: open transactions "
                 "cannot be listed there, "
                 "so that nothing can be recovered",
-                "upgrade every broker to 4.1 or newer (3.0 with mode last_resource)",
+                "upgrade every broker to 4.1 or newer (3.0 with mode outbox or last_resource)",
             )
             return
         old = [
@@ -593,7 +593,7 @@ def acl_commands(name: str, config: KafkaConnectionConfig) -> str:
 
 # The service's own topics, a line for each.
 {acls} --operation Write --operation Describe --topic TOPIC
-# Where it uses send_offsets(): its consumer groups, and the topics that they read.
+# Where it consumes: its consumer groups, and the topics that they read.
 {acls} --operation Read --group GROUP
 {acls} --operation Read --topic TOPIC
 {acls} --operation Describe --topic {OFFSETS_TOPIC}

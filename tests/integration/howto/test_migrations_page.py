@@ -21,6 +21,8 @@ TEXT = guide("migrations")
 TABLES = {
     "syncpoint.log",
     *(f"public.syncpoint_{name}" for name in ("fence", "barrier", "lra", "outbox")),
+    "public.syncpoint_position",
+    "public.syncpoint_dead_letter",
 }
 
 SHOP = """

@@ -22,6 +22,7 @@ from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
 
 PARTICIPANT_TABLES = {f"public.syncpoint_{name}" for name in ("fence", "barrier", "lra")}
+OUTBOX_TABLES = ("syncpoint_outbox", "syncpoint_position", "syncpoint_dead_letter")
 CREATE_COMMANDS = ("locks create ledger", "barrier create ledger", "outbox create events")
 
 
@@ -110,7 +111,7 @@ def test_printed_script_reaches_each_database_and_quotes_roles(app, postgres_ser
     assert "secret" not in script and postgres_server.password not in script
     run_psql(postgres_server.url(), script * 2)
     assert list_tables(other) == PARTICIPANT_TABLES
-    tables = PARTICIPANT_TABLES | {"syncpoint.log", "public.syncpoint_outbox"}
+    tables = PARTICIPANT_TABLES | {"syncpoint.log", *(f"public.{name}" for name in OUTBOX_TABLES)}
     assert list_tables(app.admin_url) == tables
     query(app.admin_url, f"SET ROLE {quote_identifier(role)}; SELECT FROM {', '.join(tables)}")
 
@@ -119,7 +120,7 @@ def test_tables_follow_the_applications_search_path(app, capsys):
     query(app.admin_url, f"CREATE SCHEMA by_url; CREATE SCHEMA {app.role}")
     query(app.admin_url, f"GRANT USAGE ON SCHEMA {app.role} TO {app.role}")
     assert app.apply("--participant", "events") == 0
-    assert list_tables(app.admin_url) == {f"{app.role}.syncpoint_outbox"}
+    assert list_tables(app.admin_url) == {f"{app.role}.{name}" for name in OUTBOX_TABLES}
     app.configure(ledger=f"{app.url}?options=-c%20search_path%3Dby_url")
     capsys.readouterr()
     assert app.run("schema", "--participant", "events", "--role", app.role) == 0

@@ -1,0 +1,46 @@
+"""`syncpoint check` for the tables of consumers in mode `outbox`."""
+
+from __future__ import annotations
+
+from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.log.base import Log
+from syncpoint.coordinator.participant import Finding, Level
+
+from ..consumer_tables import CONSUMER_TABLES, TABLES, describe_fix
+from ..outbox import Outbox, fetch_rows
+
+_SUBJECT = "consumer tables"
+# A column is NULL if its table does not exist.
+_READ_ACCESS = "SELECT " + ", ".join(grant.is_held_sql("") for grant in CONSUMER_TABLES.grants)
+_ARE_MISSING = f"SELECT true AS missing WHERE {CONSUMER_TABLES.is_missing_sql}"
+_LIST_GROUPS = "SELECT DISTINCT group_id FROM syncpoint_position WHERE participant = {}"
+
+
+async def check_consumer_tables(outbox: Outbox) -> list[Finding]:
+    """Check that the tables exist, and that the application's role may use them."""
+    try:
+        async with outbox._admin_connection() as connection:
+            (access,) = await fetch_rows(connection, _READ_ACCESS, ())
+    except TransactionError:
+        return []  # the outbox's own finding has the cause
+    database = outbox.database.name
+    problems = [
+        f"there is no table {table}" if is_held is None else f"this role may not use {table}"
+        for table, is_held in zip(TABLES, access, strict=True)
+        if not is_held
+    ]
+    if not problems:
+        return [Finding(_SUBJECT, Level.OK, f"{database} has {' and '.join(TABLES)}")]
+    message = f"a consumer is declared, but in {database} {' and '.join(problems)}"
+    return [Finding(_SUBJECT, Level.MUST_CHANGE, message, describe_fix(outbox.name))]
+
+
+async def list_stored_groups(outbox: Outbox, log: Log) -> list[str]:
+    """Return the groups that have positions. The database is read only if the log names a group."""
+    has_consumed = any(
+        key.startswith(f"{outbox.name}/groups/") for key in await log.read_metadata()
+    )
+    if not has_consumed or await outbox._fetch_for_monitoring(_ARE_MISSING):
+        return []
+    rows = await outbox._fetch_for_monitoring(_LIST_GROUPS, outbox.name)
+    return sorted(row["group_id"] for row in rows)
