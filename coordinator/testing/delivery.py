@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from ..coordinator import Coordinator
 from ..errors import ConfigurationError
@@ -20,22 +20,19 @@ if TYPE_CHECKING:
     from syncpoint.participants.kafka.consumer.declared import DeclaredConsumer
 
 
-class _DeliveryKeywords(TypedDict, total=False):
-    key: bytes | None
-    headers: Sequence[tuple[str, bytes | None]]
-    topic: str | None
-    partition: int
-    offset: int
-    timestamp_ms: int | None
-    group: str | None
-
-
 @overload
 def deliver(  # type: ignore[overload-overlap]
     coordinator: Coordinator,
     handler: Callable[[Any], Awaitable[object]],
     value: bytes | None,
-    **keywords: Unpack[_DeliveryKeywords],
+    *,
+    key: bytes | None = None,
+    headers: Sequence[tuple[str, bytes | None]] = (),
+    topic: str | None = None,
+    partition: int = 0,
+    offset: int = 0,
+    timestamp_ms: int | None = None,
+    group: str | None = None,
 ) -> Coroutine[Any, Any, None]: ...
 
 
@@ -44,7 +41,14 @@ def deliver(
     coordinator: Coordinator,
     handler: Callable[[Any], object],
     value: bytes | None,
-    **keywords: Unpack[_DeliveryKeywords],
+    *,
+    key: bytes | None = None,
+    headers: Sequence[tuple[str, bytes | None]] = (),
+    topic: str | None = None,
+    partition: int = 0,
+    offset: int = 0,
+    timestamp_ms: int | None = None,
+    group: str | None = None,
 ) -> None: ...
 
 

@@ -28,7 +28,7 @@ CLEANUP_SECONDS = 5.0
 """The time that a cancelled consumer has to release its positions and leave its group."""
 
 
-def run_consumers(coordinator: Coordinator, *, relay: bool = False) -> _ConsumerService:
+def run_consumers(coordinator: Coordinator, *, relay: bool = False) -> Any:
     """Run the handlers that have been declared with `Kafka.consumer` before this call.
 
     `await run_consumers(coordinator)` runs them until it is cancelled or the coordinator closes.

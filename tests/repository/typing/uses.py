@@ -30,6 +30,7 @@ from syncpoint.testing import (
     Fault,
     assert_atomic,
     crash_at,
+    deliver,
     lose_answer,
     refuse,
     rolled_back,
@@ -249,6 +250,19 @@ async def tests() -> None:
     with rolled_back_blocking(coordinator) as transaction:
         assert_type(transaction, GlobalTransaction)
     await assert_atomic(coordinator, within=1)
+
+
+async def declared_handlers(events: Kafka) -> None:
+    @events.consumer("orders", group="billing", attempts=5)
+    def bill(record: object) -> int:
+        return 1
+
+    @events.consumer(["orders"], group="audit", value_deserializer=int)
+    async def audit(record: object) -> None: ...
+
+    assert_type(bill(None), int)
+    assert_type(deliver(coordinator, bill, b"1"), None)
+    await deliver(coordinator, audit, b"1", key=b"a")
 
 
 async def django_participants() -> None:
