@@ -11,7 +11,7 @@ from django.test import TestCase
 from syncpoint import Coordinator, Settings
 from syncpoint.django import participant
 from syncpoint.kafka import Kafka
-from syncpoint.testing import deliver
+from syncpoint.testing import deliver, rolled_back_blocking
 from tests.support.waiting import PATIENCE
 
 WAITS_FOR_INPUT = 2
@@ -48,9 +48,12 @@ def bill(record):
 
 
 class BillingTest(TestCase):
-    def test_only_the_failed_delivery_is_discarded(self):
+    def test_failed_and_rolled_back_deliveries_are_discarded(self):
         Handled.objects.create(number=5)
         deliver(coordinator, bill, b"6")
         self.assertRaises(LookupError, deliver, coordinator, bill, b"-1")  # noqa: PT027
         deliver(coordinator, bill, b"7")
+        with rolled_back_blocking(coordinator):
+            deliver(coordinator, bill, b"20")
+            assert Handled.objects.filter(number=20).exists()
         assert sorted(row.number for row in Handled.objects.all()) == [5, 6, 7]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import PATIENCE, until_blocking
 
 MODULE = "tests.integration.kafka.consuming.django_billing"
 ROOT = Path(__file__).parents[4]
@@ -31,8 +32,8 @@ def environment(orders, tmp_path):
     }
 
 
-async def test_worker_consumes_relays_and_drains_on_sigterm(orders, environment, tmp_path):
-    await orders.produce([1])
+def test_worker_consumes_relays_and_drains_on_sigterm(orders, environment, tmp_path):
+    asyncio.run(orders.produce([1]))
     output = tmp_path / "output"
     command = [sys.executable, "-m", "syncpoint", "worker", "--relay", "--log-level", "info"]
     command += ["--app", f"{MODULE}:coordinator"]
@@ -41,11 +42,11 @@ async def test_worker_consumes_relays_and_drains_on_sigterm(orders, environment,
             command, env=environment, stdin=subprocess.PIPE, stdout=file, stderr=file
         )
     try:
-        await until(lambda: "waiting\n" in output.read_text() or worker.poll() is not None)
+        until_blocking(lambda: "waiting\n" in output.read_text() or worker.poll() is not None)
         assert f"runs the consumers {orders.group} and the relay" in output.read_text()
-        await orders.produce([9])
+        asyncio.run(orders.produce([9]))
         worker.terminate()
-        await until(lambda: "waits for its running handlers" in output.read_text())
+        until_blocking(lambda: "waits for its running handlers" in output.read_text())
         assert orders.read_handled() == [1]
         worker.communicate(b"\n", timeout=PATIENCE)
     finally:
@@ -68,4 +69,5 @@ def test_deliver_joins_django_test_case(orders, environment):
     assert result.returncode == 0, result.stderr
     assert "Ran 1 test" in result.stderr
     assert orders.read_handled() == []
-    assert orders.query("SELECT id FROM syncpoint_outbox") == []
+    # A `TestCase` rolls back only the ORM's work.
+    assert orders.query("SELECT value FROM syncpoint_outbox ORDER BY id") == [(b"7",), (b"8",)]
