@@ -1,0 +1,98 @@
+"""A group of release 0.7.0 moves to mode `outbox`, and back to that release."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from tests.integration.kafka.consuming.position_steps import until_logged
+from tests.released.processes import Process
+from tests.support.participants.kafka.consuming import (
+    INSERT_HANDLED,
+    ConsumedTopic,
+    ConsumingService,
+)
+from tests.support.participants.kafka.group_offsets import (
+    set_offset,
+    stop_uncleanly,
+)
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.long
+
+MEMBER = f"""
+import asyncio, sys
+from syncpoint import Coordinator
+from syncpoint.kafka import Consumer, Kafka
+from syncpoint.postgres import PostgreSQL
+
+log, url, servers, topic, group, mode, reset = sys.argv[1:]
+database = PostgreSQL("shop", url)
+events = Kafka("former", servers, mode=mode)
+shop = Coordinator(log, cluster="shop", participants=[database, events])
+
+async def handle(record):
+    await (await database.connection()).execute({INSERT_HANDLED!r}, [int(record.value)])
+
+async def main():
+    async with shop:
+        await Consumer(shop, events, topic, group, reset=reset or None).run(handle)
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture
+def orders(broker, database):
+    return ConsumedTopic(broker, database)
+
+
+@pytest.fixture
+def start_release(v0_7_0, orders, tmp_path):
+    def start(mode="last_resource", reset=""):
+        arguments = orders.log, orders.url, orders.servers, orders.topic, orders.group, mode, reset
+        return Process(v0_7_0, "-c", MEMBER, *arguments, cwd=tmp_path, variables={})
+
+    return start
+
+
+async def expect_exit(member, error):
+    with member:
+        await until(lambda: not member.is_running())
+        assert error in member.stderr()
+
+
+@pytest.mark.parametrize("mode", ["prepared", "last_resource"])
+async def test_group_moves_to_outbox_and_back(orders, start_release, records, mode):
+    await orders.produce(range(2))
+    with start_release(mode) as old:
+        await orders.expect(range(2))
+        async with ConsumingService(orders) as service, service.running():
+            await until_logged(records, "waits until they have left")
+            old._process.send_signal(signal.SIGINT)
+            await until(lambda: not old.is_running())
+            await orders.produce([2, 3])
+            await orders.expect(range(4))
+            await expect_exit(start_release(mode), "InconsistentGroupProtocolError")
+    await orders.produce([4])
+    with start_release(mode):
+        await orders.expect(range(5))
+
+
+async def test_release_refuses_stale_copy_until_offset_is_set(orders, start_release):
+    async with ConsumingService(orders) as service:
+        await stop_uncleanly(service, 3)
+    await expect_exit(start_release(), "PositionLost")
+    await set_offset(orders, orders.read_positions()[0])
+    await orders.produce([3])
+    with start_release():
+        await orders.expect(range(4))
+
+
+async def test_release_with_reset_repeats_from_stale_copy(orders, start_release):
+    async with ConsumingService(orders) as service:
+        await stop_uncleanly(service, 2, reset="latest")
+    await orders.produce([2])
+    with start_release(reset="latest"):
+        await orders.expect([0, 1, 0, 1, 2])
