@@ -270,6 +270,11 @@ def produce(
     return KafkaRequest("Produce", codec.PRODUCE, transactional_id, timeout_ms, batches)
 
 
+def heartbeat(group: str, generation: int, member: str, instance: str | None) -> KafkaRequest:
+    """Build Heartbeat, which fails unless the member belongs to the group's current generation."""
+    return KafkaRequest("Heartbeat", schemas.HEARTBEAT, group, generation, member, instance)
+
+
 def commit_plain_offsets(
     group: str,
     generation: int,

@@ -121,7 +121,18 @@ async def commit_copies(
         group.name, group.generation, group.member, group.instance, topics
     )
     response = await cluster.request_group_coordinator(group.name, request)
-    code = most_severe_code(requests.error_codes(response))
+    _raise_for_group_code(group, most_severe_code(requests.error_codes(response)))
+
+
+async def check_membership(cluster: KafkaCluster, group: GroupMembership) -> None:
+    """Raise `GroupMembershipLost` if another member may have been assigned its partitions."""
+    request = requests.heartbeat(group.name, group.generation, group.member, group.instance)
+    code = (await cluster.request_group_coordinator(group.name, request)).error_code
+    if code != KafkaErrorCode.REBALANCE_IN_PROGRESS:  # the next generation has not begun
+        _raise_for_group_code(group, code)
+
+
+def _raise_for_group_code(group: GroupMembership, code: int) -> None:
     if code and code not in RETRIABLE_ERRORS:
         raise abort_error(f"group {group.name}", code)
     raise_for_code(code, f"the offsets of group {group.name}")

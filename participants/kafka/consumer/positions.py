@@ -64,6 +64,10 @@ class PartitionAssignment:
     """The token with which a `PositionStore` fences the previous owners, if it needs one."""
 
 
+AssignmentGetter = Callable[[], Sequence[PartitionAssignment]]
+"""Returns a member's assignments, which each rebalance replaces."""
+
+
 class PositionStore(Protocol):
     """The place in which a group's positions commit together with its handler's work."""
 
@@ -91,10 +95,10 @@ class PositionStore(Protocol):
     async def note_failure(self, assignment: PartitionAssignment, offset: int, reason: str) -> None:
         """Try to tell operators why a position does not advance. `reason` has no user data."""
 
-    async def maintain(self, get_assignments: Callable[[], Sequence[PartitionAssignment]]) -> None:
+    async def maintain(self, get_assignments: AssignmentGetter) -> None:
         """Do any periodic work, until cancelled."""
 
-    async def release(self, assignments: Sequence[PartitionAssignment]) -> None:
+    async def release(self, get_assignments: AssignmentGetter) -> None:
         """Give up the partitions of a member that is about to leave its group."""
 
 
@@ -148,10 +152,10 @@ class KafkaPositions:
     async def note_failure(self, assignment: PartitionAssignment, offset: int, reason: str) -> None:
         """Do nothing, since Kafka has no place for a failure."""
 
-    async def maintain(self, get_assignments: Callable[[], Sequence[PartitionAssignment]]) -> None:
+    async def maintain(self, get_assignments: AssignmentGetter) -> None:
         """Return immediately."""
 
-    async def release(self, assignments: Sequence[PartitionAssignment]) -> None:
+    async def release(self, get_assignments: AssignmentGetter) -> None:
         """Do nothing, since the offsets are exact."""
 
 
@@ -160,5 +164,5 @@ def _distrust_live_copy(committed: Position | None) -> tuple[Position | None, st
         return committed, ""
     return committed, (
         "it was not stopped cleanly in mode outbox, so its offset may be behind its row in "
-        "syncpoint_position"
+        "syncpoint_position (starting and stopping it in that mode corrects the offset)"
     )

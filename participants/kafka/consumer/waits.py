@@ -22,6 +22,7 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.log.base import DecisionRecord, RecordUnreadable, scan_all_records
 from syncpoint.coordinator.model import Branch, TransactionId, parse_transaction_id
 
+from ..participant import Kafka
 from ..producer.producer import TRANSACTION_HEADER
 from ..producer.state import UNKNOWN_OFFSET
 from ..twophase.completion import KafkaBranchToken, WrittenRange
@@ -34,7 +35,7 @@ class PartitionWaits:
     """The commits that one partition waits for. Looking them up raises `LogUnavailable`."""
 
     def __init__(
-        self, get_engine: Callable[[], TransactionEngine], kafka: str, partition: TopicPartition
+        self, get_engine: Callable[[], TransactionEngine], kafka: Kafka, partition: TopicPartition
     ) -> None:
         self._get_engine = get_engine
         self._kafka = kafka
@@ -114,7 +115,8 @@ class PartitionWaits:
         locator = self._get_engine().locator
         await locator.load_members([(branch.participant, branch.xid.member)])
         resource = locator.find_resource(branch)
-        return resource is None or resource.identity == locator.identities.get(self._kafka)
+        cluster = await self._kafka._connect_cluster()  # an outbox has its database's identity
+        return resource is None or resource.identity == cluster.identity
 
 
 def _parse_header(record: ConsumerRecord) -> TransactionId | None:
