@@ -1,9 +1,10 @@
-"""The code and commands of the Kafka guide, on real servers."""
+"""The code and commands of the guides to publishing and consuming, on real servers."""
 
 from __future__ import annotations
 
 import asyncio
 import runpy
+import sys
 from contextlib import suppress
 from functools import partial
 
@@ -26,7 +27,9 @@ from tests.support.servers.postgres import new_log, query
 from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
-SHOP, RELAY, ORDERED, PREPARED, SASL, PARTITIONER, CONSUMER, BATCHES = page.blocks(TEXT, "python")
+SHOP, RELAY, ORDERED, PREPARED, SASL, PARTITIONER = page.blocks(TEXT, "python")
+HANDLER, LIFESPAN, HANDLER_TEST = page.blocks(page.guide("consuming"), "python")
+CREATE_TABLES, WORKER = page.blocks(page.guide("consuming"), "sh")[0].splitlines()
 OUTBOX_COMMANDS, ACLS, CHECK, RECOVERY = page.blocks(TEXT, "sh")
 OUTBOX = 'events = Kafka("events", servers, mode="outbox", outbox=ledger, ordered=True)\n'
 ENTRIES = "SELECT account, amount FROM entry"
@@ -67,16 +70,40 @@ async def read_values(servers, topic):
     return [record.value for record in await read_committed(servers, topic)]
 
 
-@pytest.mark.parametrize("consumer", [CONSUMER, CONSUMER + BATCHES], ids=["single", "batches"])
-@pytest.mark.parametrize("mode", ["prepared", "last_resource"])
+@pytest.mark.parametrize("mode", ["outbox", "prepared", "last_resource"])
 async def test_order_is_sent_and_consumed(
-    load_shop, second_database, broker, topic, mode, consumer
+    load_shop, second_database, broker, topic, tmp_path, mode
 ):
-    shop = load_shop(broker.bootstrap_servers, topic, PREPARED.replace("prepared", mode), consumer)
-    async with shop["coordinator"]:
+    events = OUTBOX
+    consumer = HANDLER + LIFESPAN
+    if mode != "outbox":
+        events = PREPARED.replace("prepared", mode)
+        consumer = consumer.replace("attempts=5", "records_per_transaction=100")
+        consumer = consumer.replace(", relay=True", "")
+    shop = load_shop(broker.bootstrap_servers, topic, events, consumer)
+    run_command(tmp_path, CREATE_TABLES)
+    async with shop["lifespan"](None):
         await shop["place"]("42")
-        await run_until(shop["consume"](), lambda: query(second_database, ENTRIES) == [("42", 1)])
+        await until(lambda: query(second_database, ENTRIES) == [("42", 1)])
     assert await read_values(broker.bootstrap_servers, topic) == [b"42"]
+
+
+async def test_handler_is_tested_and_run_by_worker(
+    load_shop, second_database, broker, topic, tmp_path
+):
+    shop = load_shop(broker.bootstrap_servers, topic, OUTBOX, HANDLER + HANDLER_TEST)
+    run_command(tmp_path, CREATE_TABLES)
+    await shop["test_book"]()
+    async with shop["coordinator"]:
+        await shop["place"]("43")
+    worker = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", *WORKER.split(), cwd=tmp_path
+    )
+    try:
+        await until(lambda: query(second_database, ENTRIES) == [("43", 1)])
+    finally:
+        worker.terminate()
+        assert await worker.wait() == 0
 
 
 @pytest.mark.parametrize("events", [OUTBOX, PARTITIONER], ids=["default", "partitioner"])
