@@ -1,4 +1,4 @@
-"""Access roles, and the role that each action on a saga or a schedule requires.
+"""Access roles, and the role that each action on a saga, schedule or consumer group requires.
 
 The CLI and the HTTP API share these tables, so that an action needs the same role and has the same
 name in the audit log in both.
@@ -62,4 +62,10 @@ BULK_SAGA_RULES = {
 SCHEDULE_RULES = {
     verb: ActionRule(f"{verb}-schedule", Role.OPERATOR)
     for verb in ("pause", "resume", "trigger", "remove")
+}
+
+CONSUMER_RULES = {
+    "retry": ActionRule("retry-dead-letters", Role.OPERATOR),
+    "discard": ActionRule("discard-dead-letters", Role.RESOLVER),
+    "remove": ActionRule("remove-consumer-group", Role.RESOLVER),
 }

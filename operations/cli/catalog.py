@@ -97,6 +97,10 @@ GROUPS = {
         "syncpoint._operations.cli.outbox:app",
         "Create the table for Kafka's `outbox` mode, show its backlog, or publish it.",
     ),
+    "consumers": _Entry(
+        "syncpoint._operations.cli.consumers:app",
+        "Show the lag of Kafka consumer groups, retry or discard dead letters, or remove a group.",
+    ),
     "barrier": _Entry(
         "syncpoint._operations.cli.schema:barrier_app",
         "Create the table for saga steps that name a participant as their `barrier`.",

@@ -300,6 +300,11 @@ def fetch_offsets(group: str, partitions: _Partitions, *, stable: bool = False) 
     return KafkaRequest("OffsetFetch", schemas.OFFSET_FETCH, group, topics, stable)
 
 
+def describe_group(group: str) -> KafkaRequest:
+    """Build DescribeGroups for the group's coordinator. An unknown group has no members."""
+    return KafkaRequest("DescribeGroups", schemas.DESCRIBE_GROUPS, [group], False)
+
+
 EARLIEST = -2
 LATEST = -1
 
@@ -352,6 +357,8 @@ def error_codes(response: Any) -> list[int]:
         return [response.error_code]
     if hasattr(response, "errors"):
         return [code for _, partitions in response.errors for _, code in partitions]
+    if hasattr(response, "groups"):
+        return [group.error_code for group in response.groups]
     return [code for code, *_ in getattr(response, "transaction_states", ())]
 
 

@@ -5,22 +5,49 @@ Unlike a topic, a table has no size limit or retention, and a retry reaches only
 
 from __future__ import annotations
 
-import traceback
+import asyncio
+import dataclasses
+from array import array
+from collections import Counter
+from collections.abc import MutableSequence, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
 
 from aiokafka.structs import ConsumerRecord
 
-from syncpoint.coordinator.runtime.log_setup import describe_error_type
+from syncpoint.coordinator import tracing
+from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted
+from syncpoint.coordinator.transaction.retries import backoff_delay
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from .database import ConsumerDatabase
+from .database import ConsumerDatabase, finish_work
+from .failures import is_outage, is_record_failure, name_failure, should_retry
+from .handlers import HandlerRunner, RecordHandler
+from .masking import RecordMasker, to_ascii
 
-MAX_ERROR_CHARACTERS = 8000
+PAGE_ROWS = 5000
+MAX_RETRY_ATTEMPTS = 4
+"""Enough to outlast a conflict with another transaction, but not an outage."""
 
+_GROUP = "participant = %s AND group_id = %s"
 _INSERT = """
 INSERT INTO {schema}.syncpoint_dead_letter (
     participant, group_id, topic, partition, record_offset, timestamp_ms, timestamp_type,
     key, value, header_keys, header_values, error_type, error)
 VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s)"""
+_READ = f"""
+SELECT topic, partition, record_offset, timestamp_ms, timestamp_type,
+       key, value, header_keys, header_values, error_type, error
+  FROM syncpoint_dead_letter WHERE {_GROUP} AND id = %s"""
+_SELECT = f"SELECT id, topic, error_type FROM syncpoint_dead_letter WHERE {_GROUP}"
+_SELECT_PAGE = f"{_SELECT} AND id > %s ORDER BY id LIMIT {PAGE_ROWS}"
+_SELECT_IDS = f"{_SELECT} AND id = ANY(%s::bigint[]) ORDER BY id"
+_REPLACE_ERROR = f"""
+UPDATE syncpoint_dead_letter SET error_type = %s, error = %s WHERE {_GROUP} AND id = %s
+RETURNING true"""
+_DELETE = f"DELETE FROM {{schema}}.syncpoint_dead_letter WHERE {_GROUP} AND id = %s"
+_DISCARD = f"""
+DELETE FROM syncpoint_dead_letter WHERE {_GROUP} AND id = ANY(%s::bigint[]) RETURNING id"""
 
 
 class DeadLetters:
@@ -28,6 +55,7 @@ class DeadLetters:
 
     def __init__(self, database: ConsumerDatabase, participant: str, group: str) -> None:
         self._database = database
+        self._group = group
         self._key = participant, group
 
     async def store(
@@ -47,12 +75,126 @@ class DeadLetters:
             record.value,
             [key.encode() for key, _ in record.headers] or None,
             [value for _, value in record.headers] or None,
-            describe_error_type(error),
-            _format_error(error),
+            *_format_error(record, error),
         )
 
+    async def read(self, letter_id: int) -> StoredDeadLetter | None:
+        """Return a dead letter, or None if the group has none with this id."""
+        rows = await self._database.query(_READ, *self._key, letter_id)
+        if not rows:
+            return None
+        ((*origin, key, value, header_keys, header_values, error_type, error),) = rows
+        record = ConsumerRecord(
+            *origin,
+            key=key,
+            value=value,
+            checksum=None,
+            serialized_key_size=-1 if key is None else len(key),
+            serialized_value_size=-1 if value is None else len(value),
+            headers=tuple(
+                zip(map(bytes.decode, header_keys or ()), header_values or (), strict=True)
+            ),
+        )
+        return StoredDeadLetter(record, error_type, error)
 
-def _format_error(error: Exception) -> str:
-    """Return the traceback as text that a database of any encoding accepts."""
-    text = "".join(traceback.format_exception(error))[:MAX_ERROR_CHARACTERS]
-    return text.encode("ascii", "backslashreplace").decode().replace("\0", r"\x00")
+    async def select(self, ids: Sequence[int] | None) -> DeadLetterSelection:
+        """Find the dead letters with these ids, or all of them for None."""
+        selection = DeadLetterSelection()
+        if ids is not None:
+            selection.extend(await self._database.query(_SELECT_IDS, *self._key, list(ids)))
+            return selection
+        while True:
+            after = selection.ids[-1] if selection.ids else 0
+            rows = await self._database.query(_SELECT_PAGE, *self._key, after)
+            selection.extend(rows)
+            if len(rows) < PAGE_ROWS:
+                return selection
+
+    async def discard(self, ids: Sequence[int]) -> list[int]:
+        """Delete dead letters, and return the ids of those that still existed."""
+        rows = await self._database.query(_DISCARD, *self._key, list(ids))
+        return sorted(letter_id for (letter_id,) in rows)
+
+    async def retry(
+        self, letter_id: int, runner: HandlerRunner, handle: RecordHandler
+    ) -> DeadLetterOutcome:
+        """Handle a dead letter and delete it in one transaction, or else store its new error.
+
+        Raises any error for which the record is not responsible, such as an outage.
+        """
+        for attempt in range(1, MAX_RETRY_ATTEMPTS):
+            try:
+                return await self._attempt_retry(letter_id, runner, handle)
+            except Exception as error:
+                # After an unknown outcome, a missing row would not tell which command deleted it.
+                if isinstance(error, OutcomeUnknown) or not should_retry(error):
+                    raise
+            await asyncio.sleep(backoff_delay(attempt))
+        return await self._attempt_retry(letter_id, runner, handle)
+
+    async def _attempt_retry(
+        self, letter_id: int, runner: HandlerRunner, handle: RecordHandler
+    ) -> DeadLetterOutcome:
+        letter = await self.read(letter_id)
+        if letter is None:
+            return DeadLetterOutcome.GONE
+        record = letter.record
+
+        async def handle_and_delete(transaction: GlobalTransaction) -> None:
+            # The row comes last, like a position, so that the handler begins the transaction.
+            await runner.dispatch(handle, dataclasses.replace(record))
+            await finish_work(transaction)
+            if not await self._database.write(transaction, _DELETE, *self._key, letter_id):
+                raise TransactionAborted("another command took the dead letter", retryable=True)
+
+        try:
+            with tracing.trace_record(self._group, record):
+                await runner.transact(handle_and_delete)
+        except Exception as error:
+            if not is_record_failure(error) or is_outage(error):
+                raise
+            values = *_format_error(record, error), *self._key, letter_id
+        else:
+            return DeadLetterOutcome.HANDLED
+        exists = await self._database.query(_REPLACE_ERROR, *values)
+        return DeadLetterOutcome.FAILED if exists else DeadLetterOutcome.GONE
+
+
+class StoredDeadLetter(NamedTuple):
+    """A record as it was fetched, and the class and the masked traceback of its latest error."""
+
+    record: ConsumerRecord
+    error_type: str
+    error: str
+
+
+class DeadLetterOutcome(Enum):
+    """The result of a retry."""
+
+    HANDLED = auto()
+    FAILED = auto()
+    GONE = auto()
+    """Another command has retried or discarded the dead letter."""
+
+
+class DeadLetterSelection:
+    """The ids of some dead letters, oldest first, with their counts by topic and error class.
+
+    A range of ids would not do, because a row with a lower id can commit later.
+    """
+
+    def __init__(self) -> None:
+        self.ids: MutableSequence[int] = array("q")
+        self.topics: Counter[str] = Counter()
+        self.error_types: Counter[str] = Counter()
+
+    def extend(self, rows: Sequence[tuple[int, str, str]]) -> None:
+        for letter_id, topic, error_type in rows:
+            self.ids.append(letter_id)
+            self.topics[topic] += 1
+            self.error_types[error_type] += 1
+
+
+def _format_error(record: ConsumerRecord, error: Exception) -> tuple[str, str]:
+    """Return the values of the columns `error_type` and `error`."""
+    return to_ascii(name_failure(error)), RecordMasker(record).format_traceback(error)

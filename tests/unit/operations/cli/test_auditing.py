@@ -25,7 +25,7 @@ from tests.support.operations.server_app import ServerHarness
 
 UNKNOWN = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"
 READ_ONLY = {
-    "due",
+    "due", "consumers list", "consumers show", "consumers dead-letters",
     "list", "show", "find", "members", "check", "log backup", "outbox status", "locks list",
     "sagas list", "sagas show", "sagas export", "sagas replay", "schedules list",
     "token list", "audit list", "audit verify", "backup dump", "backup restore-point",
@@ -42,6 +42,8 @@ ARGUMENTS = {
     "drain": ["--timeout", "5"],
     "resolve": [UNKNOWN, "abort", "--reason", "why"],
     "forget": [UNKNOWN, "--reason", "why"],
+    "consumers retry": ["billing", "--all", "--reason", "why"],
+    "consumers discard": ["billing", "7", "--reason", "why"],
     "sagas skip": ["order-1", "charge", "--reason", "why"],
     "sagas send": ["order-1", "paid", "a secret payload"],
     "sagas start": ["place_order", '{"card": "a secret payload"}'],
@@ -98,6 +100,7 @@ def test_every_command_is_audited_or_known_to_need_none() -> None:
 def test_commands_need_the_same_roles_as_the_api() -> None:
     roles = {endpoint.name: endpoint.role for endpoint in ACTION_ENDPOINTS}
     only_in_cli = WITH_OWN_TEST | {"recover", "drain"}
+    only_in_cli |= {"consumers retry", "consumers discard", "consumers remove"}
     for name, spec in COMMANDS.items():
         assert not spec or name in only_in_cli or roles[spec.name] == spec.role, name
 

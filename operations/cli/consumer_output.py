@@ -1,0 +1,138 @@
+"""The output of `syncpoint consumers list`, `show` and `dead-letters`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from rich import box
+from rich.table import Table
+
+from syncpoint._console import print_json, print_line, print_table, stdout_console
+from syncpoint.coordinator.engine.statistics.consumers import (
+    DeadLetterSummary,
+    GroupStatus,
+    PartitionStatus,
+)
+from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.sanitize import shell_quote
+from syncpoint.coordinator.time_format import format_age, format_moment
+
+if TYPE_CHECKING:
+    from syncpoint.participants.kafka.consumer.dead_letters import StoredDeadLetter
+
+MAX_VALUE_CHARACTERS = 4000
+
+
+def group_to_json(group: GroupStatus) -> dict[str, Any]:
+    """Return a group's fields, with the totals of its partitions."""
+    totals = {"lag": group.lag, "age_seconds": group.age_seconds, "problem": group.problem}
+    return {**msgspec.to_builtins(group), **totals}
+
+
+def print_groups(groups: Sequence[GroupStatus]) -> None:
+    """Print a row for each group, and then their problems."""
+    if not groups:
+        print_line("No consumer group has started in mode outbox.")
+        return
+    table = _create_table("group", "participant", "lag", "oldest", "dead letters")
+    for group in groups:
+        dead_letters = f"{group.dead_letters:,}"
+        table.add_row(group.group, group.participant, *_format_lag(group), dead_letters)
+    print_table(stdout_console(), table)
+    for group in groups:
+        _print_problems(group)
+
+
+def print_group(group: GroupStatus) -> None:
+    """Print a row for each partition of a group, and then its problems."""
+    table = _create_table("topic", "partition", "next offset", "lag", "oldest")
+    for each in group.partitions:
+        table.add_row(each.topic, str(each.partition), str(each.offset), *_format_lag(each))
+    print_table(stdout_console(), table)
+    _print_problems(group)
+    if group.dead_letters:
+        print_line(
+            f"Dead letters: {group.dead_letters:,}, the oldest for "
+            f"{format_age(group.dead_letter_seconds)}. "
+            f"`syncpoint consumers dead-letters {shell_quote(group.group)}` lists them."
+        )
+
+
+def print_dead_letters(letters: Sequence[DeadLetterSummary], *, has_more: bool) -> None:
+    """Print one page of dead letters."""
+    table = _create_table("id", "topic", "partition", "offset", "stored", "error")
+    for each in letters:
+        origin = each.topic, str(each.partition), str(each.offset)
+        stored = format_moment(each.created_ms, now_ms())
+        table.add_row(str(each.id), *origin, stored, each.error_type)
+    print_table(stdout_console(), table)
+    if has_more:
+        print_line(f"There are more: continue with --after {letters[-1].id}.")
+
+
+def print_dead_letter(letter_id: int, letter: StoredDeadLetter, *, as_json: bool) -> None:
+    """Print a dead letter's record and traceback, with their secrets masked."""
+    from syncpoint.participants.kafka.consumer.masking import RecordMasker  # needs aiokafka
+
+    record = letter.record
+    masker = RecordMasker(record)
+    key = masker.format_bytes(record.key)
+    value = masker.format_bytes(record.value)
+    headers = [(name, masker.format_bytes(data, name)) for name, data in record.headers]
+    if as_json:
+        print_json(
+            {
+                "id": letter_id,
+                "topic": record.topic,
+                "partition": record.partition,
+                "offset": record.offset,
+                "timestamp_ms": record.timestamp,
+                "key": key,
+                "value": value,
+                "headers": headers,
+                "error_type": letter.error_type,
+                "error": letter.error,
+            }
+        )
+        return
+    origin = f"{record.topic}/{record.partition} at offset {record.offset}"
+    print_line(f"Dead letter {letter_id}, from {origin}")
+    _print_field("Key", key)
+    _print_field("Value", value)
+    for name, text in headers:
+        _print_field(f"Header {name}", text)
+    print_line(f"Error: {letter.error_type}")
+    for line in letter.error.rstrip("\n").split("\n"):
+        print_line(f"    {line}")  # indented, so that a message cannot imitate a field
+
+
+def _print_field(label: str, text: str | None) -> None:
+    if text is None:
+        print_line(f"{label} is null")
+    elif len(text) > MAX_VALUE_CHARACTERS:
+        print_line(f"{label}: {text[:MAX_VALUE_CHARACTERS]}… (--json shows the rest)")
+    else:
+        print_line(f"{label}: {text}")
+
+
+def _print_problems(group: GroupStatus) -> None:
+    for each in group.failing:
+        print_line(
+            f"Group {group.group}: {each.topic}/{each.partition} at offset {each.failed_offset} "
+            f"fails with {each.failure}."
+        )
+    if group.problem:
+        print_line(f"Group {group.group}: the lag is unknown: {group.problem}.")
+
+
+def _format_lag(status: GroupStatus | PartitionStatus) -> tuple[str, str]:
+    """Return the number of unhandled records, and the age of the oldest."""
+    if status.lag is None:
+        return "unknown", "-"
+    return f"{status.lag:,}", format_age(status.age_seconds) if status.lag else "-"
+
+
+def _create_table(*headings: str) -> Table:
+    return Table(*headings, box=box.SIMPLE, pad_edge=False)

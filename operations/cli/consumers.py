@@ -1,0 +1,363 @@
+"""The `syncpoint consumers` command group: the lag and dead letters of groups in mode `outbox`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, cast
+
+import msgspec
+import typer
+
+from syncpoint._console import (
+    MAX_ROWS,
+    ExitCode,
+    notify,
+    print_json,
+    print_json_list,
+    print_line,
+    progress_bar,
+    stderr_console,
+)
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.statistics.consumers import GroupStatus
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
+from syncpoint.coordinator.runtime.temporary_errors import is_driver_error
+
+from ..admin.roles import CONSUMER_RULES
+from . import consumer_output as output
+from .auditing import audited, set_outcome
+from .confirmation import confirm, is_interactive
+from .loader import open_coordinator
+from .options import CommonOptions, Reason, command
+from .sagas import DryRun
+
+if TYPE_CHECKING:
+    from syncpoint.participants.kafka import Kafka
+
+    from ..admin.consumer_actions import GroupAction, Verdict
+
+MAX_ID = 2**63 - 1
+JSON_PAGE_ROWS = 5000
+
+_AUDIT_PREFIXES = {
+    ExitCode.FAILED: "failed: ",
+    ExitCode.PENDING: "incomplete: ",
+    ExitCode.NEEDS_ATTENTION: "refused: ",
+}
+
+_T = TypeVar("_T")
+
+app = typer.Typer()
+
+GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The consumer group.")]
+IdsArgument = Annotated[
+    list[int] | None,
+    typer.Argument(metavar="[ID...]", min=1, max=MAX_ID, help="The ids of dead letters."),
+]
+ParticipantOption = Annotated[
+    str | None,
+    typer.Option("--participant", metavar="NAME", help="Needed if several outboxes have GROUP."),
+]
+AllOption = Annotated[bool, typer.Option("--all", help="Act on all of the group's dead letters.")]
+YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask first on a terminal.")]
+
+
+@command(app, "list")
+def list_groups(options: CommonOptions) -> int:
+    """List the consumer groups of mode `outbox`, with their lag, failing records and dead letters.
+
+    Changes nothing, and needs neither a running consumer nor the decision log.
+
+    Exits 0, or 1 when a lag cannot be measured.
+    """
+    outboxes = _list_outboxes(options.load_coordinator())
+    groups = [group for events in outboxes for group in _read_groups(events)]
+    if options.json:
+        print_json({"groups": [output.group_to_json(group) for group in groups]})
+    else:
+        output.print_groups(groups)
+    return ExitCode.FAILED if any(group.problem for group in groups) else ExitCode.OK
+
+
+@command(app)
+def show(
+    group: GroupArgument, options: CommonOptions, participant: ParticipantOption = None
+) -> int:
+    """Show the offset, the lag and any failing record in each partition of a group.
+
+    Changes nothing; safe to run at any time.
+
+    Exits 0, 1 when a lag cannot be measured, 5 when there is no such group.
+    """
+    events = _find_outbox(options.load_coordinator(), group, participant)
+    status = None if events is None else _read_group(events, group)
+    if status is None:
+        return _report_missing_group(group, options)
+    if options.json:
+        print_json(output.group_to_json(status))
+    else:
+        output.print_group(status)
+    return ExitCode.FAILED if status.problem else ExitCode.OK
+
+
+@command(app, "dead-letters")
+def show_dead_letters(
+    group: GroupArgument,
+    letter_id: Annotated[
+        int | None,
+        typer.Argument(metavar="[ID]", min=1, max=MAX_ID, help="The id of a dead letter."),
+    ] = None,
+    *,
+    options: CommonOptions,
+    participant: ParticipantOption = None,
+    limit: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="By default 50, or all with --json.")
+    ] = None,
+    after: Annotated[int, typer.Option(min=0, metavar="ID", help="Continue after this id.")] = 0,
+) -> int:
+    """List a group's dead letters, oldest first, or show the record and traceback of one.
+
+    Secrets are masked, and bytes that are not UTF-8 are escaped. Changes nothing.
+
+    Exits 0, or 5 when there is no such group or dead letter.
+    """
+    events = _find_outbox(options.load_coordinator(), group, participant)
+    if events is None:
+        return _report_missing_group(group, options)
+    if letter_id is not None:
+        return _show_dead_letter(events, group, letter_id, options)
+    from syncpoint.participants.kafka.consumer.status import list_dead_letters
+
+    rows = 0 if options.json else min(limit or MAX_ROWS, MAX_ID - 1)
+    first = asyncio.run(list_dead_letters(events, group, after, rows + 1))
+    if not first and _read_group(events, group) is None:
+        return _report_missing_group(group, options)
+    if options.json:
+        letters = _stream_dead_letters(events, group, after, limit or MAX_ID)
+        asyncio.run(print_json_list("dead_letters", letters))
+    elif first:
+        output.print_dead_letters(first[:rows], has_more=len(first) > rows)
+    else:
+        print_line(f"Group {group} has no {'later ' if after else ''}dead letters.")
+    return ExitCode.OK
+
+
+async def _stream_dead_letters(
+    events: Kafka, group: str, after: int, limit: int
+) -> AsyncIterator[Any]:
+    from syncpoint.participants.kafka.consumer.status import list_dead_letters
+
+    while page := await list_dead_letters(events, group, after, min(limit, JSON_PAGE_ROWS)):
+        for letter in page:
+            yield msgspec.to_builtins(letter)
+        after = page[-1].id
+        limit -= len(page)
+
+
+def _show_dead_letter(events: Kafka, group: str, letter_id: int, options: CommonOptions) -> int:
+    from ..admin.consumer_actions import describe_missing_letters, open_dead_letters
+
+    coordinator = options.load_with_existing_log()
+    read = partial(open_dead_letters(coordinator, events, group).read, letter_id)
+    letter = asyncio.run(_run_open(coordinator, read))
+    if letter is None:
+        message = describe_missing_letters(group, [letter_id])
+        return _report(group, ExitCode.NOT_FOUND, message, options)
+    output.print_dead_letter(letter_id, letter, as_json=options.json)
+    return ExitCode.OK
+
+
+# Changes.
+
+
+@command(app)
+@audited(*CONSUMER_RULES["retry"], target=("participant", "group"))
+def retry(
+    group: GroupArgument,
+    ids: IdsArgument = None,
+    *,
+    reason: Reason,
+    everything: AllOption = False,
+    dry_run: DryRun = False,
+    yes: YesOption = False,
+    options: CommonOptions,
+    participant: ParticipantOption = None,
+) -> int:
+    """Run a group's handler on dead letters, oldest first, and delete those that succeed.
+
+    The handler runs in this process, so --app must name a module that declares it. The sagas that
+    it starts are enqueued for a worker. Safe to repeat, and to run while consumers are running.
+
+    Exits 0, 1 when an outage stopped it or you declined, 3 when some failed again, 5 when there is
+    no such dead letter.
+    """
+    selected = _select_ids(ids, everything)
+    coordinator = options.load_with_existing_log()
+    if (events := _find_outbox(coordinator, group, participant)) is None:
+        return _report_missing_group(group, options)
+    from ..admin.consumer_actions import RetryDeadLetters
+
+    action = RetryDeadLetters(coordinator, events, group, selected)
+    return _run_action(action, group, options, dry_run=dry_run, asks=everything and not yes)
+
+
+@command(app)
+@audited(*CONSUMER_RULES["discard"], target=("participant", "group"))
+def discard(
+    group: GroupArgument,
+    ids: IdsArgument = None,
+    *,
+    reason: Reason,
+    everything: AllOption = False,
+    dry_run: DryRun = False,
+    yes: YesOption = False,
+    options: CommonOptions,
+    participant: ParticipantOption = None,
+) -> int:
+    """Delete dead letters without handling them. This cannot be undone.
+
+    Exits 0, 1 when an outage stopped it or you declined, 5 when there is no such dead letter.
+    """
+    selected = _select_ids(ids, everything)
+    coordinator = options.load_with_existing_log()
+    if (events := _find_outbox(coordinator, group, participant)) is None:
+        return _report_missing_group(group, options)
+    from ..admin.consumer_actions import DiscardDeadLetters
+
+    action = DiscardDeadLetters(coordinator, events, group, selected)
+    return _run_action(action, group, options, dry_run=dry_run, asks=everything and not yes)
+
+
+@command(app)
+@audited(*CONSUMER_RULES["remove"], target=("participant", "group"))
+def remove(
+    group: GroupArgument,
+    reason: Reason,
+    dry_run: DryRun = False,
+    yes: YesOption = False,
+    *,
+    options: CommonOptions,
+    participant: ParticipantOption = None,
+) -> int:
+    """Delete the position rows of a retired group, so that its lag is no longer reported.
+
+    Kafka gets the exact offsets, and keeps them for `offsets.retention.minutes`. A group that
+    starts again continues there, or raises `PositionLost` if they have expired.
+
+    Exits 0, 4 when the group has members or dead letters, 5 when there is no such group.
+    """
+    coordinator = options.load_with_existing_log()
+    if (events := _find_outbox(coordinator, group, participant)) is None:
+        return _report_missing_group(group, options)
+    from ..admin.consumer_actions import RemoveGroup
+
+    action = RemoveGroup(coordinator, events, group)
+    return _run_action(action, group, options, dry_run=dry_run, asks=not yes)
+
+
+def _select_ids(ids: Sequence[int] | None, everything: bool) -> Sequence[int] | None:
+    if bool(ids) == everything:
+        raise ConfigurationError("choose the dead letters in one way: give their ids, or --all")
+    return None if everything else ids
+
+
+def _run_action(
+    action: GroupAction, group: str, options: CommonOptions, *, dry_run: bool, asks: bool
+) -> int:
+    """Preview, confirm and apply an action, print its result, and return the exit code."""
+    coordinator = options.load_coordinator()
+    asks = asks and not options.json and is_interactive()
+    with asyncio.Runner() as runner:  # an application's connection pools are bound to one loop
+        code, message = runner.run(_run_open(coordinator, action.preview))
+        if code:
+            set_outcome(f"refused: {message}")
+        elif dry_run:
+            message = f"dry run, nothing was changed: this would {message}"
+        elif asks and not confirm(f"{_capitalize(message)}?"):
+            set_outcome("refused: not confirmed")
+            code = ExitCode.FAILED
+            message = "not confirmed, so nothing was changed"
+        else:
+            code, message = runner.run(_run_open(coordinator, partial(_apply, action)))
+    return _report(group, code, message, options, dry_run=dry_run, **action.to_json())
+
+
+async def _apply(action: GroupAction) -> Verdict:
+    """Apply an action with a progress bar, and set its outcome for the audit log."""
+    outcome = "incomplete"
+    try:
+        with progress_bar(stderr_console()) as bar:
+            task = bar.add_task("Applying", total=None)
+            code, message = await action.apply(
+                lambda done, total: bar.update(task, completed=done, total=total)
+            )
+        outcome = f"{_AUDIT_PREFIXES.get(code, '')}{message}"
+        return code, message
+    finally:
+        set_outcome(outcome, action.list_affected())
+
+
+async def _run_open(coordinator: Coordinator, operation: Callable[[], Awaitable[_T]]) -> _T:
+    """Open the coordinator for an operation, and convert driver errors to a command's error."""
+    async with open_coordinator(coordinator):
+        try:
+            return await operation()
+        except Exception as error:
+            if not is_driver_error(error):
+                raise
+            raise TransactionError(
+                f"the outbox's database failed: {one_line(error)}; run the command again"
+            ) from error
+
+
+def _report(group: str, code: int, message: str, options: CommonOptions, **fields: Any) -> int:
+    if options.json:
+        print_json({"group": group, **fields, "told": message, "exit_code": code})
+    elif code:
+        notify(message)
+    else:
+        print_line(f"{_capitalize(message)}.")
+    return code
+
+
+def _capitalize(text: str) -> str:
+    return f"{text[0].upper()}{text[1:]}"
+
+
+# Finding a group.
+
+
+def _list_outboxes(coordinator: Coordinator) -> list[Kafka]:
+    """Return the Kafka participants in mode `outbox`, without importing aiokafka."""
+    participants = coordinator.participants
+    return [cast("Kafka", each) for each in participants if getattr(each, "_outbox", None)]
+
+
+def _find_outbox(coordinator: Coordinator, group: str, name: str | None) -> Kafka | None:
+    """Return the only participant that can have this group, if there is one."""
+    outboxes = [each for each in _list_outboxes(coordinator) if name in (None, each.name)]
+    if name is not None and not outboxes:
+        raise ConfigurationError(f"--participant {name}: name a Kafka participant in mode outbox")
+    if len(outboxes) > 1:
+        outboxes = [each for each in outboxes if _read_group(each, group)]
+    if len(outboxes) > 1:
+        names = " and ".join(each.name for each in outboxes)
+        raise ConfigurationError(f"{names} have a group {group}: choose one with --participant")
+    return outboxes[0] if outboxes else None
+
+
+def _read_groups(events: Kafka) -> list[GroupStatus]:
+    from syncpoint.participants.kafka.consumer.status import read_groups
+
+    return asyncio.run(read_groups(events))
+
+
+def _read_group(events: Kafka, group: str) -> GroupStatus | None:
+    return next((each for each in _read_groups(events) if each.group == group), None)
+
+
+def _report_missing_group(group: str, options: CommonOptions) -> int:
+    message = f"no group {group} has started in mode outbox: see `syncpoint consumers list`"
+    return _report(group, ExitCode.NOT_FOUND, message, options)

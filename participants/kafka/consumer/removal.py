@@ -1,0 +1,102 @@
+"""Delete the position rows of a retired group, so that its lag is no longer reported.
+
+The exact positions replace their marked copies in Kafka. A group that starts again therefore
+continues where it stopped, or raises `PositionLost` if Kafka has expired those offsets.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from aiokafka import TopicPartition
+
+from syncpoint.coordinator import Coordinator
+
+from ..client import requests
+from ..client.failures import most_severe_code, raise_for_code
+from ..client.requests import KafkaErrorCode
+from ..participant import Kafka
+from .database import ConsumerDatabase
+from .offsets import Position, fetch_positions
+from .positions import PositionChanged
+
+_GROUP = "participant = %s AND group_id = %s"
+_COLUMNS = "topic, partition, next_offset, metadata"
+_READ = f"SELECT {_COLUMNS} FROM syncpoint_position WHERE {_GROUP}"
+_CLAIM = f"UPDATE syncpoint_position SET claim = %s WHERE {_GROUP} RETURNING {_COLUMNS}"
+_DELETE = f"DELETE FROM {{schema}}.syncpoint_position WHERE {_GROUP} AND claim = %s"
+_FIND_DEAD_LETTER = f"SELECT true FROM syncpoint_dead_letter WHERE {_GROUP} LIMIT 1"
+
+GroupPositions = Mapping[TopicPartition, Position]
+
+
+class GroupRemoval:
+    """The removal of one group: `read_positions`, then `find_obstacle`, then `apply`."""
+
+    def __init__(
+        self, coordinator: Coordinator, events: Kafka, database: ConsumerDatabase, group: str
+    ) -> None:
+        self._coordinator = coordinator
+        self._events = events
+        self._database = database
+        self._group = group
+        self._key = events.name, group
+
+    async def read_positions(self) -> GroupPositions:
+        """Return the positions in the group's rows."""
+        return _parse_positions(await self._database.query(_READ, *self._key))
+
+    async def find_obstacle(self) -> str:
+        """Return why the group cannot be removed, with the fix, or ""."""
+        cluster = await self._events._connect_cluster()
+        request = requests.describe_group(self._group)
+        (found,) = (await cluster.request_group_coordinator(self._group, request)).groups
+        raise_for_code(found.error_code, f"the members of group {self._group}")
+        if found.members:
+            hosts = ", ".join(sorted({each.client_host.lstrip("/") for each in found.members}))
+            return f"it has members on {hosts}: stop them, or wait for their sessions to expire"
+        if await self._database.query(_FIND_DEAD_LETTER, *self._key):
+            return "it has dead letters: retry or discard them first"
+        return ""
+
+    async def apply(self, previewed: GroupPositions) -> None:
+        """Move the positions to Kafka. Raises `PositionChanged` if the group has run meanwhile."""
+        # This commits first. If the deletion fails after Kafka has the offsets, they replace the
+        # rows at the next start, so an evicted member must not be able to advance those.
+        claim = secrets.randbits(63)
+        if _parse_positions(await self._database.query(_CLAIM, claim, *self._key)) != previewed:
+            raise PositionChanged("its positions have changed since the preview")
+        async with self._coordinator.transaction() as transaction:
+            deleted = await self._database.write(transaction, _DELETE, *self._key, claim)
+            if deleted != len(previewed):
+                raise PositionChanged("a member has joined it")
+            await self._replace_copies(previewed)  # while the row locks keep new members waiting
+
+    async def _replace_copies(self, positions: GroupPositions) -> None:
+        """Commit the exact positions, except where an operator has set or deleted the offset."""
+        cluster = await self._events._connect_cluster()
+        offsets: dict[str, list[tuple[int, int, str]]] = {}
+        for topic in {partition.topic for partition in positions}:
+            numbers = [number for name, number in positions if name == topic]
+            committed = await fetch_positions(cluster, self._group, topic, numbers, stable=True)
+            for number in (number for number, each in committed.items() if each.copy):
+                exact = positions[TopicPartition(topic, number)]
+                offsets.setdefault(topic, []).append((number, *exact.encode()))
+        if not offsets:
+            return
+        # Without a generation, Kafka accepts offsets only while the group is empty.
+        request = requests.commit_plain_offsets(self._group, -1, "", None, offsets)
+        response = await cluster.request_group_coordinator(self._group, request)
+        code = most_severe_code(requests.error_codes(response))
+        if code == KafkaErrorCode.UNKNOWN_MEMBER_ID:
+            raise PositionChanged("a member has joined it")
+        raise_for_code(code, f"the offsets of group {self._group}")
+
+
+def _parse_positions(rows: Sequence[Any]) -> GroupPositions:
+    return {
+        TopicPartition(topic, number): Position.decode(offset, metadata)
+        for topic, number, offset, metadata in sorted(rows)
+    }
