@@ -18,6 +18,7 @@ from .failures import ClientFailed
 from .positions import PositionChanged
 
 _INSUFFICIENT_PRIVILEGE = "42501"
+_IN_FAILED_TRANSACTION = "25P02"
 _UNDEFINED_TABLE = "42P01"
 _LOCK_NOT_AVAILABLE = "55P03"
 _QUERY_CANCELED = "57014"
@@ -95,12 +96,28 @@ class ConsumerDatabase:
     async def _execute(
         self, transaction: GlobalTransaction, statement: str, values: Sequence[Any]
     ) -> int:
-        if transaction.blocking:
-            result = self._outbox._blocking_executor().execute(statement, values)
-        else:
-            executor = await self._outbox.database._outbox_drivers.executor()
-            result = await executor.execute(statement, values)
+        executor = None
+        try:
+            if transaction.blocking:
+                executor = self._outbox._blocking_executor()
+                result = executor.execute(statement, values)
+            else:
+                executor = await self._outbox.database._outbox_drivers.executor()
+                result = await executor.execute(statement, values)
+        except Exception as error:
+            if get_sqlstate(error) == _IN_FAILED_TRANSACTION:
+                raise self._explain_swallowed_error(executor) from None
+            raise
         return result if isinstance(result, int) else int(result.rowcount)
+
+    def _explain_swallowed_error(self, executor: object) -> TransactionAborted:
+        """Return the abort that the commit would have raised. Only psycopg keeps the failure."""
+        failure, retryable = getattr(executor, "last_failure", ("", False))
+        reason = (
+            f"a statement on {self._outbox.database.name} failed and the error was swallowed "
+            f"(SQLSTATE {_IN_FAILED_TRANSACTION})"
+        )
+        return TransactionAborted(reason + (failure and f": {failure}"), retryable=retryable)
 
     @contextmanager
     def _translate_errors(self) -> Iterator[None]:

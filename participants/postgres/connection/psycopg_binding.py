@@ -20,6 +20,11 @@ class PsycopgExecutor:
     def __init__(self, managed: Any) -> None:
         self._managed = managed
 
+    @property
+    def last_failure(self) -> tuple[str, bool]:
+        """The message of the statement that has failed, and whether a retry may succeed."""
+        return self._managed.failure, self._managed.failure_is_retryable
+
     def execute(self, statement: str, parameters: Sequence[Parameter]) -> Any:
         """Run a statement. On an asynchronous connection, the result must be awaited."""
         managed = self._managed

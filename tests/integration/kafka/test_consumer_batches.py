@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from itertools import groupby
@@ -26,6 +27,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.metrics import Metrics
 from syncpoint.coordinator.model import Outcome
 from syncpoint.kafka import Consumer, Kafka
+from syncpoint.participants.kafka.consumer.handlers import YIELD_INTERVAL
 from syncpoint.participants.kafka.consumer.offsets import fetch_positions
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.postgres import PostgreSQL
@@ -321,6 +323,7 @@ async def test_batch_yields_between_handlers_that_do_not(broker, topic, billing)
 
     async def compute(record: ConsumerRecord) -> None:
         steps.append("handler")
+        time.sleep(YIELD_INTERVAL)  # timing: a longer handler makes the batch yield too
         asyncio.get_running_loop().call_soon(steps.append, "heartbeat")
 
     async with running(billing.consumer(topic, records_per_transaction=3), compute):

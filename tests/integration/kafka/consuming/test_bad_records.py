@@ -38,7 +38,7 @@ FAILURES = {
     "aborted": "TransactionAborted",
     "deferred": "TransactionAborted (SQLSTATE 23505)",
     "trigger": "TransactionAborted (SQLSTATE P0001)",
-    "swallowed": "InFailedSqlTransaction (SQLSTATE 25P02)",
+    "swallowed": "TransactionAborted (SQLSTATE 25P02)",
     "oversized": "ProgramLimitExceeded (SQLSTATE 54000)",
     "nul": "DataError",
     "deserializer": "KeyError",
@@ -106,7 +106,7 @@ def list_errors(caplog):
     return [each.getMessage() for each in own if each.levelno >= logging.ERROR]
 
 
-@pytest.mark.parametrize("batch_size", [1, 2])
+@pytest.mark.parametrize("batch_size", [long(1), 2])
 async def test_bad_records_become_dead_letters(orders, service, caplog, batch_size):
     kinds = {2 * index + 1: kind for index, kind in enumerate(FAILURES)}
     numbers = range(max(kinds) + 2)
@@ -131,7 +131,9 @@ async def test_bad_records_become_dead_letters(orders, service, caplog, batch_si
     await until_nothing_held(service.coordinator)
 
 
-@pytest.mark.parametrize("kind", [long("raised"), "joined", long("trigger"), long("aborted")])
+@pytest.mark.parametrize(
+    "kind", ["joined", *map(long, ["raised", "trigger", "aborted", "swallowed"])]
+)
 async def test_run_without_attempts_logs_its_stop(orders, service, caplog, kind):
     await orders.produce(range(3))
     with pytest.raises((ValueError, TransactionAborted), match=PERSONAL) as raised:
@@ -228,14 +230,18 @@ async def suffer_outage(service, kind):
                 await client.get(f"http://{CLOSED_ADDRESS}/{PERSONAL}")
         case "lock timeout":
             await execute("SET LOCAL lock_timeout = 1; SELECT pg_advisory_xact_lock(1)")
+        case "swallowed timeout":
+            with suppress(psycopg.errors.LockNotAvailable):
+                await suffer_outage(service, "lock timeout")
         case "deadline":
             expire(require_transaction("suffer_outage()"))
             await execute(f"SELECT pg_advisory_xact_lock(1), '{PERSONAL}'")
 
 
-@pytest.mark.parametrize("handling", ["raised", "wrapped", long("joined")])
+@pytest.mark.parametrize("handling", [long("raised"), "wrapped", long("joined")])
 async def test_outages_use_no_attempt(orders, service, caplog, handling):
-    outages = dict(enumerate(["disconnect", "http", "lock timeout", "deadline"]))
+    kinds = ["disconnect", "http", "lock timeout", "swallowed timeout", "deadline"]
+    outages = dict(enumerate(kinds))
     calls = Counter()
 
     async def handle(record):
@@ -250,12 +256,12 @@ async def test_outages_use_no_attempt(orders, service, caplog, handling):
             if handling == "raised":
                 raise
 
-    await orders.produce(range(4))
+    await orders.produce(range(5))
     async with await psycopg.AsyncConnection.connect(orders.url) as blocker:
         await blocker.execute(f"SELECT pg_advisory_xact_lock(1), '{PERSONAL}'")
         async with service.running(handle, attempts=1):
-            await until(lambda: orders.read_positions() == {0: 4})
-    assert orders.read_handled() == [0, 1, 2, 3]
+            await until(lambda: orders.read_positions() == {0: 5})
+    assert orders.read_handled() == [0, 1, 2, 3, 4]
     assert set(calls.values()) == {2}
     assert PERSONAL not in caplog.text
 

@@ -150,7 +150,6 @@ async def test_sqlalchemy_needs_one_connection(broker, stock_database, caplog, d
     sent = orders.query("SELECT value FROM syncpoint_outbox ORDER BY value")
     assert [int(value) for (value,) in sent] == [0, 1, 4, 6, 7]
     assert "ada-lovelace" not in caplog.text
-    print("LOGGED", caplog.text)
 
 
 async def test_session_that_is_left_in_a_savepoint_keeps_the_position(orders):

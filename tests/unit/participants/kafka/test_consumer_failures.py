@@ -8,8 +8,9 @@ import pytest
 import sqlalchemy.exc
 from aiokafka.errors import KafkaConnectionError
 
-from syncpoint import ConfigurationError, IdempotencyKeyConflict, LogUnavailable
+from syncpoint import ConfigurationError, IdempotencyKeyConflict, LogUnavailable, TransactionAborted
 from syncpoint.participants.kafka.consumer.failures import is_outage, is_record_failure
+from syncpoint.participants.postgres.twophase import unprepared
 
 
 def caused(error, cause):
@@ -39,3 +40,9 @@ def caused(error, cause):
 )
 def test_only_errors_of_the_record_use_an_attempt(error, counts):
     assert (is_record_failure(error) and not is_outage(error)) == counts
+
+
+def test_refusal_to_prepare_is_no_failure_of_the_record():
+    refusal = unprepared.report("shop", "ledger has written too", "move the log")
+    assert not is_record_failure(TransactionAborted(refusal))
+    assert is_record_failure(TransactionAborted(f"shop: invalid value {refusal}"))
