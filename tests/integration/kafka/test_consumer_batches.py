@@ -323,7 +323,7 @@ async def test_batch_yields_between_handlers_that_do_not(broker, topic, billing)
 
     async def compute(record: ConsumerRecord) -> None:
         steps.append("handler")
-        time.sleep(YIELD_INTERVAL)  # timing: a longer handler makes the batch yield too
+        time.sleep(YIELD_INTERVAL)  # noqa: ASYNC251  # timing: a longer handler also yields
         asyncio.get_running_loop().call_soon(steps.append, "heartbeat")
 
     async with running(billing.consumer(topic, records_per_transaction=3), compute):
