@@ -97,7 +97,7 @@ async def test_database_that_cannot_prepare_must_hold_log(orders, ledger, postgr
     await orders.produce([0])
     async with LedgerService(orders, ledger, log=new_log(postgres_server)) as service:
         with pytest.raises(TransactionError, match="max_prepared_transactions"):
-            await service.run_until_error()
+            await service.run_until_error(attempts=1)
     assert orders.read_handled() == read_ledger(ledger) == []
     assert orders.read_positions() == {0: 0}
 
