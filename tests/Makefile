@@ -3,7 +3,7 @@
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	sleeping-sagas waiting-orders order-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
-	torture-schedules torture-lras soak tck powercuts leaks docs-serve
+	torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -161,6 +161,10 @@ torture-workers: setup  ## SAGAS=10000 KILLS=30 LOG=etcd PLANTED=1: check enqueu
 torture-schedules: setup  ## MINUTES=10 LOG=etcd PLANTED=1: check that each occurrence of a schedule starts once while workers are killed
 	@$(BIN)/python -m tests.faults.torture.schedules --minutes $(or $(MINUTES),10) \
 	    $(if $(LOG),--log $(LOG)) $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
+
+torture-consumers: setup  ## MINUTES=5 SEED=7 PLANTED=no-fence: check exactly once and order in mode outbox under kills, pauses, rebalances and lost COMMIT replies
+	@$(BIN)/python -m tests.faults.torture.consumers --minutes $(or $(MINUTES),5) \
+	    $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted $(PLANTED))
 
 torture-lras: setup  ## ACTIONS=1000 KILLS=30: check that LRAs close or cancel consistently under random kills
 	@$(BIN)/python -m tests.faults.torture.lras --actions $(or $(ACTIONS),1000) --kills $(or $(KILLS),30)
