@@ -18,9 +18,11 @@ ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postg
 	twophase/test_postgres_faults.py twophase/test_postgres_votes.py) tests/integration/differential
 
 # `make test-remainder` runs ON_KAFKA_3 on Kafka 3.9. The long parts add their long tests, and more modules.
-ON_KAFKA_3 := tests/faults/crash/test_kafka_crash.py $(patsubst %,tests/integration/kafka/test_%.py, \
+KAFKA_3_COMMON := tests/faults/crash/test_kafka_crash.py $(patsubst %,tests/integration/kafka/test_%.py, \
 	consumer* late_requests modes outbox_command recover relay relay_crash)
-LONG_ON_KAFKA_3 := $(ON_KAFKA_3) $(patsubst %,tests/integration/kafka/test_%.py, \
+ON_KAFKA_3 := $(KAFKA_3_COMMON) tests/integration/kafka/consuming/test_position_rows.py
+LONG_ON_KAFKA_3 := $(KAFKA_3_COMMON) tests/integration/kafka/consuming \
+	$(patsubst %,tests/integration/kafka/test_%.py, \
 	add_partitions kafka_blocking kafka_faults kafka_participant relay_order relay_outages sending)
 
 long-%:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from itertools import count, cycle
+from itertools import cycle
 from pathlib import Path
 from random import Random
 
@@ -41,6 +41,8 @@ PARTITIONS_PER_MEMBER = 2
 RECORDS_PER_BURST = 3
 BURST_INTERVAL = 0.3
 GOOD_RECORDS_PER_FAILURE = 12
+MAX_BACKLOG = 9
+"""A partition with this many unhandled records gets no more, so a slow machine keeps up."""
 
 
 class GroupTorture(msgspec.Struct, frozen=True):
@@ -139,8 +141,13 @@ async def _produce(
     stopped = asyncio.Event()
 
     async def send_bursts(producer: AIOKafkaProducer) -> None:
-        for turn in count():
-            partition = turn % partitions
+        for partition in cycle(range(partitions)):
+            await pace(BURST_INTERVAL)
+            if stopped.is_set():
+                return
+            position = _read_position(plan.database, partition)
+            if RecordPlace(partition, position + MAX_BACKLOG - 1) in produced:
+                continue
             burst = [next(kinds) for _ in range(RECORDS_PER_BURST)]
             replies = [
                 await producer.send(plan.source, kind.encode(), partition=partition)
@@ -148,9 +155,6 @@ async def _produce(
             ]
             for kind, reply in zip(burst, await asyncio.gather(*replies), strict=True):
                 produced[RecordPlace(partition, reply.offset)] = kind
-            if stopped.is_set():
-                return
-            await pace(BURST_INTERVAL)
 
     async with AIOKafkaProducer(bootstrap_servers=plan.servers, enable_idempotence=True) as client:
         sending = asyncio.create_task(send_bursts(client))
@@ -178,6 +182,11 @@ async def _drain(group: ObservedGroup, database: str, ends: Mapping[int, int]) -
         member.stop()
     await group.wait_for("clean stops", lambda: all(each.has_exited for each in group.members))
     await group.wait_for("an empty outbox", lambda: not outbox.rows(database))
+
+
+def _read_position(database: str, partition: int) -> int:
+    select = f"SELECT next_offset FROM syncpoint_position WHERE partition = {partition}"
+    return next((offset for (offset,) in query(database, select)), 0)
 
 
 def _read_rows(database: str) -> list[HandledRow]:
