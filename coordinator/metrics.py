@@ -67,6 +67,7 @@ from prometheus_client.registry import Collector
 from .coordinator import Coordinator
 from .engine.engine import TransactionEngine
 from .engine.recovery import SweepResult
+from .engine.statistics.consumers import ConsumerProblem
 from .engine.statistics.saga_metrics import SAGA_METRICS, MetricValues, SagaMetric
 from .engine.statistics.stats import CoordinatorStats, DueWork, Histogram
 from .log.incidents import incident_kind
@@ -266,6 +267,12 @@ def _define_due_metric(
         return {(work.kind, work.name): value for work, value in values if value is not None}
 
     return MetricDefinition(_GAUGE, name, f"{text}; exported by daemons", ("kind", "name"), read)
+
+
+def _failing_consumers(state: MetricsSnapshot) -> MetricValues:
+    own = [] if state.engine is None else list(state.engine.duties.standing_problems.values())
+    problems = map(ConsumerProblem.parse, [*own, *state.stats._problems])
+    return {(problem.name, problem.state): 1 for problem in problems if problem}
 
 
 FAMILIES = (
@@ -472,7 +479,8 @@ FAMILIES = (
     ),
     _define_due_metric(
         "due_work_queue_length",
-        "Items that are due and not done: queued, woken, limited, schedule or outbox",
+        "Items that are due and not done: queued, woken, limited, schedule, outbox, consumer or "
+        "dead_letter",
         lambda work: work.count,
     ),
     _define_due_metric(
@@ -482,13 +490,21 @@ FAMILIES = (
     ),
     _define_due_metric(
         "due_work_overdue",
-        "1 if the oldest item has been due for longer than overdue_after, otherwise 0",
+        "1 if the oldest item has been due for longer than overdue_after or is a dead letter, "
+        "otherwise 0",
         lambda work: None if work.problem else int(work.overdue),
     ),
     _define_due_metric(
         "due_work_unknown",
         "1 if the due work cannot be read, in which case its other gauges have no sample",
         lambda work: int(bool(work.problem)) if work.monitored else None,
+    ),
+    MetricDefinition(
+        _GAUGE,
+        "consumer_failing",
+        "1 while a Kafka consumer is stopped or stuck in this process; in a daemon, in any member",
+        ("name", "state"),
+        _failing_consumers,
     ),
     *(metric for row in _CONTENTION for metric in _define_contention_metrics(*row)),
     *map(_define_saga_metric, SAGA_METRICS),

@@ -251,6 +251,16 @@ groups:
           runbook: docs/operations/troubleshooting.md#syncpointsagaunowned
           runbook_url: '{{ or $externalLabels.syncpoint_manual "http://127.0.0.1:8000" }}/operations/troubleshooting/#syncpointsagaunowned'
 
+      - alert: SyncpointConsumerFailing
+        expr: max by (name) (syncpoint_consumer_failing) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'Consumer {{ $labels.name }} is stopped or stuck'
+          description: Its records are not handled. The dashboard names the process and the exception.
+          runbook: docs/operations/troubleshooting.md#syncpointconsumerfailing
+          runbook_url: '{{ or $externalLabels.syncpoint_manual "http://127.0.0.1:8000" }}/operations/troubleshooting/#syncpointconsumerfailing'
+
       # The threshold is the daemon's setting overdue_after.
       - alert: SyncpointWorkOverdue
         expr: >-
@@ -260,7 +270,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ or $labels.name "The decision log" }}: {{ $labels.kind }} work is overdue or cannot be counted'
-          description: Its workers or its relay are missing, blocked or too slow. `syncpoint due` shows the backlog.
+          description: Its workers or its relay are missing, blocked or too slow, or it has dead letters. `syncpoint due` shows the backlog.
           runbook: docs/operations/troubleshooting.md#syncpointworkoverdue
           runbook_url: '{{ or $externalLabels.syncpoint_manual "http://127.0.0.1:8000" }}/operations/troubleshooting/#syncpointworkoverdue'
 

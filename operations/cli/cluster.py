@@ -15,6 +15,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.saga.journal.monitor import SagaMonitor
 
+from ..admin.consumer_watch import ConsumerWatch
 from ..admin.due import describe_due, measure_schedules_and_outboxes
 from ..admin.sagas import survey_sagas
 from .loader import run_with_coordinator
@@ -65,6 +66,8 @@ def list_members(options: CommonOptions) -> int:
 def show_due_work(options: CommonOptions) -> int:
     """Show the sagas, schedule occurrences and outbox rows that are due and not done.
 
+    Also shows the lag and the dead letters of consumers. A dead letter is overdue at any age.
+
     Changes nothing; safe to run while services are running.
 
     Exits 0, 3 if work has been due for longer than `overdue_after`, or 1 if some cannot be counted.
@@ -74,7 +77,11 @@ def show_due_work(options: CommonOptions) -> int:
     async def measure() -> list[DueWork]:
         members = await coordinator._require_engine().cluster.read_members()
         survey = await survey_sagas(coordinator, SagaMonitor(), members)
-        return [*survey.due, *await measure_schedules_and_outboxes(coordinator)]
+        others, consumers = await asyncio.gather(
+            measure_schedules_and_outboxes(coordinator),
+            ConsumerWatch(coordinator).measure_conclusively(),
+        )
+        return [*survey.due, *others, *consumers]
 
     due = run_with_coordinator(coordinator, measure)
     if options.json:

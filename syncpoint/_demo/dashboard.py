@@ -1,6 +1,7 @@
-"""`syncpoint demo --dashboard`: the daemon, a steady load, a recovered crash and a parked order.
+"""`syncpoint demo --dashboard`: the daemon, a steady load with a consumer, and some failures.
 
-The login link is printed once the daemon's API reports all of them.
+The login link is printed once the daemon's API reports the load, a recovered crash, a parked order
+and a dead letter.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 import threading
@@ -29,9 +31,11 @@ from syncpoint._demo.main import print_servers, run_scenario
 from syncpoint._demo.output import INDENT, DemoReporter, UnexpectedResult
 from syncpoint._demo.processes import CoordinatorProcesses, DemoProcess, ServiceProcess
 from syncpoint._demo.saga_scenario import INITIAL_STOCK, create_order_tables, payment_service
+from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.embedded.process import ProcessGroup
 from syncpoint.coordinator.model import Xid
+from syncpoint.schema import schema_statements
 
 POLL_INTERVAL = 0.25
 WAIT_TIMEOUT = 90.0
@@ -77,6 +81,7 @@ class DashboardDaemon(CoordinatorProcesses):
         super().__init__(1, own_config)
         self.token = _create_token(own_config)
         self.login_link = ""
+        self.own_config = own_config
 
     @property
     def url(self) -> str:
@@ -124,7 +129,8 @@ def _run_chapters(reporter: DemoReporter) -> None:
         create_order_tables(env, steady_load.INITIAL_STOCK)
         # Its watchdog deletes the directory even if the terminal is closed.
         directory = stack.enter_context(closing(ProcessGroup("demo"))).directory
-        config = env.write_config(directory)
+        config = env.write_config(directory, with_outbox=True)
+        _create_consumer_tables(env, config)
         daemon = DashboardDaemon(config)  # copies the file before it names a service
         config.write_text(f'service = "bank"\n{config.read_text()}')
         reporter.chapter("A crash, a parked order and a steady load")
@@ -136,11 +142,20 @@ def _run_chapters(reporter: DemoReporter) -> None:
         service = stack.enter_context(ServiceProcess(steady_load.__name__, config, payments.url))
         _restock_after_parking(reporter, env, daemon)
         _wait_for_load(reporter, daemon)
+        if env.topic is not None:
+            _wait_for_dead_letter(reporter, daemon)
         try:
             _print_links(reporter, daemon, recovered)
             _watch_processes({"daemon": daemon[0], "service": service[0]})
         except KeyboardInterrupt:
             reporter.paragraph("Stopping the servers and deleting their data.")
+
+
+def _create_consumer_tables(env: DemoEnvironment, config: Path) -> None:
+    statements = schema_statements(Coordinator.from_config(config), participants=["accounts"])
+    with psycopg.connect(env.accounts.url) as connection:
+        for statement in (*statements, steady_load.CREATE_STATEMENTS):
+            connection.execute(statement.encode())
 
 
 def _crash_transfer(reporter: DemoReporter, env: DemoEnvironment, config: Path) -> str:
@@ -185,6 +200,25 @@ def _wait_for_load(reporter: DemoReporter, daemon: DashboardDaemon) -> None:
     )
 
 
+def _wait_for_dead_letter(reporter: DemoReporter, daemon: DashboardDaemon) -> None:
+    def has_dead_letter(found: Any) -> bool:
+        return any(group["status"]["dead_letters"] for group in found["groups"])
+
+    daemon.wait_for("/consumers", has_dead_letter, "the dead letter")
+    reporter.failure(
+        "A consumer handles each transfer's record. One is malformed, and is now a dead letter. "
+        "See it under Consumers, and then discard it:"
+    )
+    command = [sys.executable, "-m", "syncpoint", "consumers", "discard", steady_load.GROUP]
+    command += ["--all", "--reason", "malformed", "--config", str(daemon.own_config)]
+    _print_unbroken(reporter, shlex.join(command))
+
+
+def _print_unbroken(reporter: DemoReporter, text: str) -> None:
+    """Print a link or a command, which a line break would truncate when it is copied."""
+    reporter.console.print(Text(" " * INDENT + text, style="cyan"), soft_wrap=True)
+
+
 def _print_links(reporter: DemoReporter, daemon: DashboardDaemon, recovered: str) -> None:
     kept = f"which the log keeps for {Settings().retention / 60:.0f} minutes"
     reporter.chapter("Open the dashboard")
@@ -195,8 +229,7 @@ def _print_links(reporter: DemoReporter, daemon: DashboardDaemon, recovered: str
         ("To log in again, enter this token:", daemon.token),
     ):
         reporter.paragraph(label)
-        # A line break would truncate a link that is clicked or copied.
-        reporter.console.print(Text(" " * INDENT + value, style="cyan"), soft_wrap=True)
+        _print_unbroken(reporter, value)
     reporter.paragraph("Ctrl-C stops everything and deletes its data.")
 
 

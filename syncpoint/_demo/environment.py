@@ -308,7 +308,7 @@ class DemoEnvironment(msgspec.Struct):
             in_doubt["events"] = contents.open_transactions
         return DemoSnapshot(self.total(), in_doubt, contents)
 
-    def write_config(self, directory: Path, log: str = "") -> Path:
+    def write_config(self, directory: Path, log: str = "", *, with_outbox: bool = False) -> Path:
         """Write the demo's `syncpoint.toml`. By default the log is a file in the same directory."""
         path = directory / "syncpoint.toml"
         path.touch(mode=0o600)  # the urls hold passwords
@@ -318,8 +318,9 @@ class DemoEnvironment(msgspec.Struct):
         ]
         if self.topic is not None:
             servers = self.topic.servers
+            mode = 'mode = "outbox"\noutbox = "accounts"\n' if with_outbox else ""
             tables.append(
-                f'[participants.events]\nkind = "kafka"\nbootstrap_servers = "{servers}"\n'
+                f'[participants.events]\nkind = "kafka"\nbootstrap_servers = "{servers}"\n{mode}'
             )
         head = f'cluster = "demo"\nlog = "{log or f"sqlite:///{directory}/syncpoint.db"}"\n'
         path.write_text("\n".join([head, *tables]))

@@ -24,6 +24,7 @@ from ..monitor.poller import ClusterPoller
 from ..shared_audit import DaemonAuditLog
 from . import schemas, starts
 from .attention import list_attention_items
+from .consumers import ConsumerList, ConsumerQuery, list_consumers
 from .locks import free_lock, list_locks, show_lock
 from .members import list_members, send_drain_order, show_member
 from .overview import CheckCache, build_overview
@@ -167,6 +168,10 @@ async def _participants(
     return await context.checks.get_report()
 
 
+async def _consumers(context: APIContext, target: str, request: ConsumerQuery) -> ConsumerList:
+    return await list_consumers(context.poller, request)
+
+
 async def _locks(context: APIContext, target: str, request: EmptyQuery) -> schemas.LockList:
     return await list_locks(context.coordinator)
 
@@ -298,6 +303,14 @@ QUERY_ENDPOINTS = (
         EmptyQuery,
         starts.ScheduleResponse,
         _schedule,
+    ),
+    QueryEndpoint(
+        "/consumers",
+        "consumers",
+        "Kafka consumer groups, with their lag and dead letters",
+        ConsumerQuery,
+        ConsumerList,
+        _consumers,
     ),
     QueryEndpoint(
         "/participants",

@@ -18,6 +18,7 @@ from itertools import islice
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.statistics.consumers import ConsumerProblem
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.members.releases import describe_release
 from syncpoint.coordinator.model import MemberId
@@ -57,7 +58,8 @@ def build_member_alerts(poll: PollResult) -> Iterator[Alert]:
     affected: dict[str, list[MemberId]] = {}
     for member, heartbeat in sorted(members.items()):
         for problem in () if heartbeat.is_daemon else heartbeat.problems:
-            affected.setdefault(problem, []).append(member)
+            if ConsumerProblem.parse(problem) is None:  # those have alerts of their own
+                affected.setdefault(problem, []).append(member)
     for problem, (first, *others) in sorted(affected.items()):
         where = f"process {members[first].process} on {members[first].host}"
         more = f" and {len(others):,} more" if others else ""

@@ -259,6 +259,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
     first those that need attention, then in-doubt ones, then in-flight ones. `stale` is why the
     data is not current, or empty. `unreachable` names the participants whose branches it lacks.
     `due` has an entry for each schedule and outbox, and for each function that has sagas due.
+    A consumer group has two, for its lag and its dead letters.
     """
 
     cluster: str

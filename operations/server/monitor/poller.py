@@ -30,6 +30,7 @@ from syncpoint.coordinator.runtime.scheduling import now_ms, run_background_job,
 from syncpoint.saga.journal.monitor import SagaMonitor
 
 from ...admin.collect import take_snapshot
+from ...admin.consumer_watch import ConsumerWatch
 from ...admin.due import list_unknown_sagas, measure_schedules_and_outboxes
 from ...admin.sagas import SagaSurvey, list_locks_by_run, survey_sagas
 from ...admin.transaction_views import (
@@ -57,7 +58,7 @@ MAX_IDLE_SHARE = 0.1
 MEMBER_SAMPLE_INTERVAL = 3.0
 """Interval at which the members' counters are read if no poll or sample has read them."""
 DUE_POLL_INTERVAL = 10.0
-"""Maximum interval between reads of the schedules and outboxes."""
+"""Maximum interval between reads of the schedules, outboxes and consumer groups."""
 LOCK_POLL_INTERVAL = 10.0
 """How long the locks of the same stuck sagas are not read again."""
 MAX_IDLE_DELAY = 60.0
@@ -82,6 +83,7 @@ class ClusterPoller:
         self.latest = PollResult()
         self.history = TimeSeries()
         self.timelines = TimelineRecorder()
+        self.consumers = ConsumerWatch(coordinator)
         self._coordinator = coordinator
         self._sagas = SagaMonitor()
         self.workers = self._sagas.workers
@@ -116,7 +118,7 @@ class ClusterPoller:
                 expected=(TransactionError,),  # the next poll reports it
             )
         )
-        due_reader = asyncio.create_task(self._watch_schedules_and_outboxes())
+        due_reader = asyncio.create_task(self._watch_due_work())
         try:
             await run_background_job(
                 "dashboard", self._refresh, self._wait_for_demand, immediately=True
@@ -128,17 +130,19 @@ class ClusterPoller:
     @property
     def due(self) -> list[DueWork]:
         """The latest measure of due work."""
-        return [*self._due_sagas, *self._other_due]
+        return [*self._due_sagas, *self._other_due, *self.consumers.due]
 
     def _set_due_sagas(self, due: Sequence[DueWork]) -> None:
         self._due_sagas = due
         self._coordinator.measures._due = self.due
 
-    async def _watch_schedules_and_outboxes(self) -> None:
-        """Read them apart from the polls, which an unresponsive database must not delay."""
+    async def _watch_due_work(self) -> None:
+        """Read it apart from the polls, which an unresponsive database must not delay."""
 
         async def measure() -> None:
-            self._other_due = await measure_schedules_and_outboxes(self._coordinator)
+            self._other_due, _ = await asyncio.gather(
+                measure_schedules_and_outboxes(self._coordinator), self.consumers.measure()
+            )
             self._coordinator.measures._due = self.due
 
         await self._has_surveyed.wait()  # the coordinator opens after polling has begun
@@ -217,6 +221,8 @@ class ClusterPoller:
         """Read the unfinished sagas, and publish their counts and the members' for the metrics."""
         releases = Counter(map(describe_release, members.values()))
         self._coordinator.measures._releases = releases
+        problems = [problem for heartbeat in members.values() for problem in heartbeat.problems]
+        self._coordinator.measures._problems = problems
         survey = await survey_sagas(self._coordinator, self._sagas, members)
         self._set_due_sagas(survey.due)
         self._has_surveyed.set()

@@ -10,9 +10,15 @@ from aiokafka.structs import ConsumerRecord
 
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.engine.statistics.consumers import ConsumerProblem
-from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
+from syncpoint.coordinator.runtime.log_setup import emit, retry_level
 
-from .failures import BatchFailed, RecordFailed, describe_failure, describe_record_failure
+from .failures import (
+    BatchFailed,
+    RecordFailed,
+    describe_failure,
+    describe_record_failure,
+    name_failure,
+)
 
 logger = logging.getLogger("syncpoint.consumer")
 
@@ -70,7 +76,7 @@ class ConsumerReporter:
         now = asyncio.get_running_loop().time()
         if now - self._failing_since.setdefault(partition, now) >= STUCK_SECONDS:
             cause = error.__cause__ if isinstance(error, RecordFailed | BatchFailed) else None
-            self._stuck[partition] = describe_error_type(cause or error)
+            self._stuck[partition] = name_failure(cause or error)
             self._publish_stuck()
 
     def _publish_stuck(self) -> None:
@@ -121,7 +127,7 @@ class ConsumerReporter:
         """Report the end of `Consumer.run`, unless the application has asked for it."""
         self.report_assignment()
         if isinstance(error, Exception) and not self._coordinator.is_closed:
-            cause = describe_error_type(error) + self._stopped_at
+            cause = name_failure(error) + self._stopped_at
             self._problems[self._name] = str(ConsumerProblem(self._name, "stopped", cause))
             emit(
                 logger,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -57,6 +58,7 @@ def test_dashboard_demo_lets_user_resume_order_and_leaves_nothing(
         page.goto(recovered)
         expect(page.get_by_text("recovered: committed")).to_be_visible()
         _resume_order(page, order)
+        _discard_dead_letter(page, output)
         switch_user(page, token)
         expect(page.get_by_role("main").get_by_text("Healthy")).to_be_visible()
         expect(page.get_by_role("link", name=first)).to_have_count(0)
@@ -88,9 +90,9 @@ def _read_until(demo: subprocess.Popen[str], text: str) -> str:
 
 
 def _find_transfer_in_flight(page: Page) -> str:
-    """Return the id of a transaction on the page that has a branch in every participant."""
+    """Return the id of a transaction on the page that has a branch in both databases."""
     rows = page.get_by_role("row").filter(has_text="in flight")
-    for participant in ("accounts", "ledger", "events"):
+    for participant in ("accounts", "ledger"):
         rows = rows.filter(has_text=participant)
     return rows.first.get_by_role("link", name=re.compile(r"^[0-9a-f-]{36}$")).inner_text()
 
@@ -107,6 +109,19 @@ def _resume_order(page: Page, url: str) -> None:
     page.goto(url)
     expect(main.get_by_text("completed", exact=True).first).to_be_visible()
     expect(main).to_contain_text("receipt for order-3")
+
+
+def _discard_dead_letter(page: Page, output: str) -> None:
+    """Check that the consumer advances despite its dead letter, and run the printed command."""
+    page.get_by_role("navigation").get_by_role("link", name="Consumers").click()
+    page.get_by_role("link", name="statements", exact=True).click()
+    expect(page.locator("#dead-letters tbody tr")).to_contain_text("ValueError")
+    offset = page.locator('[data-label="Next offset"]')
+    before = offset.inner_text()
+    (command,) = re.findall(r".* consumers discard .*", output)
+    subprocess.run([*shlex.split(command), "--yes"], env=ENVIRONMENT, cwd=ROOT, check=True)
+    expect(offset).not_to_have_text(before)
+    expect(page.locator("#dead-letters")).to_contain_text("There are none.")
 
 
 def _list_descendants(pid: int) -> list[int]:

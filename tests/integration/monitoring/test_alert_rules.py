@@ -96,6 +96,7 @@ CAUSES = {
     "SyncpointSagaBug": ('saga_undeclared_errors_total{function="order"}', "0x8 1 1", "0x10"),
     "SyncpointSagaStepError": ('sagas_undone_total{error="KeyError"}', "_x8 1 1", "0x10"),
     "SyncpointSagaUnowned": ('sagas_unowned{function="order"}', "1x10", "0x9 1"),
+    "SyncpointConsumerFailing": ('consumer_failing{name="a/b",state="stuck"}', "1x10", "1x8 stale"),
     "SyncpointWorkOverdue": ('due_work_overdue{kind="outbox",name="events"}', "1x10", "0x9 1"),
     "SyncpointSagaStepSlow": (f"saga_step_oldest_age_seconds{STEP}", "1500+60x10", "0+60x10"),
     "SyncpointSagaScanStale": ("saga_scan_timestamp_seconds", "0x10", "0+60x10"),
@@ -130,6 +131,15 @@ def test_in_doubt_alert_fires_once_when_the_service_is_known(tmp_path):
 def test_due_work_that_cannot_be_counted_alerts(tmp_path):
     unknown = {'syncpoint_due_work_unknown{kind="outbox",name="events"}': "1x10"}
     assert check_alerts(tmp_path, (HEALTHY | unknown, ["SyncpointWorkOverdue"])) == ""
+
+
+def test_consumer_alert_fires_once_for_all_processes_and_states(tmp_path):
+    series = {
+        f'syncpoint_consumer_failing{{name="events/billing",state="{state}",job="{job}"}}': "1x10"
+        for state in ("stopped", "stuck")
+        for job in ("daemon", "shop")
+    }
+    assert check_alerts(tmp_path, (HEALTHY | series, ["SyncpointConsumerFailing"])) == ""
 
 
 def test_contention_alerts_fire_once_from_daemons_and_not_for_rare_events(tmp_path):

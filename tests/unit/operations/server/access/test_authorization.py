@@ -65,6 +65,7 @@ REQUIRED_ROLES: dict[str, Role | None] = {
     **page_and_api("POST /transactions/{target}/retry", Role.OPERATOR),
     **page_and_api("POST /transactions/{target}/resolve", Role.RESOLVER),
     **page_and_api("POST /transactions/{target}/forget", Role.RESOLVER),
+    **page_and_api("GET /consumers", Role.READER),
     **page_and_api("GET /schedules", Role.READER),
     **page_and_api("GET /schedules/{target:path}", Role.READER),
     **page_and_api("POST /schedules/{target:path}/pause", Role.OPERATOR),
