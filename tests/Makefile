@@ -113,8 +113,8 @@ order-latency: setup  ## RELEASE=0.6.0: compare the time of an order that calls 
 consumer-lag: setup  ## RELEASE=0.7.0: compare the lag from a commit to its consumer's handler with that release's
 	@$(BIN)/python -m benchmarks.consumer_lag $(if $(RELEASE),--release $(RELEASE))
 
-consumer-rate: setup  ## MODE=last_resource RELEASE=0.6.0: compare a batching consumer's rate with that release's, and with hand-written aiokafka
-	@$(BIN)/python -m benchmarks.consumer_rate $(if $(MODE),--mode $(MODE)) $(if $(RELEASE),--release $(RELEASE))
+consumer-rate: setup  ## compare a consumer's CPU in mode outbox with mode prepared and FastStream; MEMORY=1 measures a large backlog
+	@$(BIN)/python -m benchmarks.consumer_rate $(if $(MEMORY),--memory)
 
 queue-speed: setup  ## SAGAS=1000: compare enqueued sagas with DBOS's queues; LOCKED=50,5000 or LIMITED=1000,10000: backlogs behind one lock or limit key; AHEAD=10000: priority behind a backlog
 	@$(BIN)/python -m benchmarks.queue_speed --sagas $(or $(SAGAS),1000) $(if $(LOCKED),--locked $(LOCKED)) \

@@ -80,6 +80,7 @@ MAIN = (
     "integration/tasks/test_table.py::test_sample",
     "integration/visibility/test_successors.py::test_successors_see_their_rows*stuck",
     # Kafka
+    "integration/kafka/consuming/test_position_rows.py",
     "integration/kafka/test_consumer.py",
     "integration/kafka/test_modes.py",
     "integration/kafka/test_ordered_programs.py::test_race_keeps*assign_then_send",
