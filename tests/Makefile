@@ -10,8 +10,8 @@ help-all:
 
 # The parts of `make test-long`. The last six run tests again on other server versions.
 LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak torture released \
-	previous-release conformance cancellation overlaps postgres orm kafka-requests kafka operations \
-	other postgres-15 mysql crash-mysql etcd-current kafka-3.9 kafka-3.6
+	previous-release conformance cancellation overlaps postgres orm kafka-requests consuming kafka \
+	operations other postgres-15 mysql crash-mysql etcd-current kafka-3.9 kafka-3.6
 
 ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postgres_preflight.py \
 	orm/test_session_failures.py transaction/test_coordinator.py transaction/test_limiter_on_servers.py \

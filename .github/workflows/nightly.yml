@@ -34,6 +34,7 @@ jobs:
           - postgres
           - orm
           - kafka-requests
+          - consuming
           - kafka
           - operations
           - other

@@ -191,6 +191,7 @@ LONG_PARTS = {
     "postgres": ("integration/postgres/",),
     "orm": ("integration/differential/", "integration/django/", "integration/orm/"),
     "kafka-requests": ("integration/kafka/test_late_requests.py",),
+    "consuming": ("integration/kafka/consuming/",),
     "kafka": ("integration/kafka/",),
     "operations": ("integration/api/", "integration/commands/", "integration/server/"),
     "other": ("",),
