@@ -69,7 +69,7 @@ TokenOption = Annotated[
 ]
 
 
-_outcomes: ContextVar[list[tuple[str, Sequence[str]]]] = ContextVar("outcomes")
+_outcomes: ContextVar[list[tuple[str, Sequence[str]]]] = ContextVar("syncpoint_outcomes")
 
 
 class Recording(Enum):

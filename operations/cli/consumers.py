@@ -359,5 +359,5 @@ def _read_group(events: Kafka, group: str) -> GroupStatus | None:
 
 
 def _report_missing_group(group: str, options: CommonOptions) -> int:
-    message = f"no group {group} has started in mode outbox: see `syncpoint consumers list`"
+    message = f"group {group} has no position in an outbox: see `syncpoint consumers list`"
     return _report(group, ExitCode.NOT_FOUND, message, options)

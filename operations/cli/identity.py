@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from ..admin.roles import Role
 from ..server.access.tokens import Principal
 
-_principal: ContextVar[Principal | None] = ContextVar("principal", default=None)
+_principal: ContextVar[Principal | None] = ContextVar("syncpoint_principal", default=None)
 
 
 @contextmanager

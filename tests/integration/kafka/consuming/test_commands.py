@@ -296,7 +296,7 @@ async def test_simultaneous_commands_have_one_effect(orders, shell, rival, isola
     assert orders.read_handled() == ([1] if rival == "retry" else [])
 
 
-async def test_retry_leaves_started_sagas_to_a_worker(orders, shell):
+async def test_retry_leaves_started_sagas_to_a_worker(orders, shell, caplog):
     app = ConsumingService(orders)
     sagas = Sagas(app.coordinator, service="shop")
 
@@ -310,6 +310,7 @@ async def test_retry_leaves_started_sagas_to_a_worker(orders, shell):
 
     add_dead_letters(orders, [1])
     assert await shell.change("retry", 1, app=app) == 0, shell.errors
+    assert "undeclared context variable" not in shell.errors + caplog.text
     assert await shell.run("sagas", "list", "--activity", "queued", "--json") == 0
     assert "ship-1" in shell.output
 
