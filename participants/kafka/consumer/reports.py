@@ -101,6 +101,19 @@ class ConsumerReporter:
             reason=reason,
         )
 
+    def report_failed_release(self, partition: TopicPartition, error: Exception) -> None:
+        """Report that a member leaves its group while Kafka's offset may be behind the row."""
+        emit(
+            logger,
+            logging.WARNING,
+            "consumer-offset-behind",
+            "group {group} has left no final offset for {partition} in Kafka, which only other "
+            "modes and clients need: {reason}",
+            group=self._group,
+            partition=f"{partition.topic}/{partition.partition}",
+            reason=describe_failure(error),
+        )
+
     def report_dead_letter(self, record: ConsumerRecord, error: Exception) -> None:
         """Report a record that has used up its attempts."""
         emit(

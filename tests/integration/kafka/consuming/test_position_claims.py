@@ -222,3 +222,29 @@ async def test_row_reveals_outcome_of_lost_commit(orders, monkeypatch, no_slow_t
         await orders.expect(range(3))
     assert proxy.fired == [fault]
     assert calls == ([0, 1, 2] if fault is Fault.LOSE_ANSWER else [0, 1, 1, 2])
+
+
+@pytest.mark.parametrize("cause", ["refused", "locked", "cancelled"])
+async def test_stop_without_final_copy_is_logged(orders, service, caplog, monkeypatch, cause):
+    await orders.produce([0])
+    await consume_until(service, [0])
+    assert "no final offset" not in caplog.text
+
+    monkeypatch.setattr(position_rows, "RELEASE_TIMEOUT", 0.5 if cause == "locked" else PATIENCE)
+    await orders.produce([1])
+    consumer = service.create_consumer()
+    with psycopg.connect(orders.url) as rival:
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(consumer.run(service.handle))
+            await until_copied(service, 2)
+            running.cancel()
+            if cause == "refused":
+                orders.query("DELETE FROM syncpoint_position")
+            elif cause == "locked":
+                rival.execute("SELECT FROM syncpoint_position FOR UPDATE")
+            else:
+                await PausedCall(consumer._positions, "_read").wait()
+                running.cancel()
+    assert await read_offsets(service) == [(2, CopyMark.LIVE)]
+    assert caplog.text.count(f"no final offset for {orders.topic}/0") == 1
+    assert ("syncpoint_position is missing" in caplog.text) == (cause == "refused")
