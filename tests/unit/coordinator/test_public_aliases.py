@@ -136,6 +136,7 @@ def test_renamed_exception_can_be_pickled(error: Exception) -> None:
             "DatabaseUnavailable",
         ),
         ("syncpoint.participants.kafka.connections", "syncpoint.kafka", "KafkaUnavailable"),
+        ("syncpoint.participants.kafka.positions", "syncpoint.kafka", "PositionLost"),
     ],
 )
 def test_moved_class_loads_from_a_pickle_of_an_earlier_release(
