@@ -13,6 +13,7 @@ from aiokafka.errors import GroupAuthorizationFailedError
 from syncpoint import Coordinator, TransactionError
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.consumer import member, reports
 from syncpoint.participants.kafka.consumer.offsets import fetch_positions, fetch_state
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.kafka.consuming import ConsumedTopic, ConsumingService
@@ -53,6 +54,24 @@ async def until_copied(orders, offset):
             return 0 in found and found[0].offset == offset
 
         await until(is_copied)
+
+
+async def test_missing_topic_is_reported_until_it_exists(
+    new_brokers, stock_database, monkeypatch, caplog
+):
+    monkeypatch.setattr(member, "MISSING_TOPIC_INTERVAL", 0.05)
+    monkeypatch.setattr(reports, "STUCK_SECONDS", 0)
+    brokers = new_brokers(settings={"auto.create.topics.enable": "false"})
+    orders = ConsumedTopic(brokers, stock_database)
+    orders.topic = "odrers"
+    async with ConsumingService(orders) as service, service.running(metadata_max_age_ms=200):
+        problems = service.coordinator._require_engine().duties.standing_problems
+        await until(lambda: "odrers: the topic does not exist" in caplog.text)
+        await until(lambda: "odrers" in "".join(problems.values()))
+        await asyncio.to_thread(brokers.create_topic, orders.topic)
+        await orders.produce([1])
+        await orders.expect([1])
+        assert not problems
 
 
 async def test_refusals_of_default_servers_name_a_working_mode(new_brokers, stock_database):
