@@ -35,6 +35,7 @@ FRAMEWORK_PREFIXES = (
     "numpy.",
     "quart.",
     "structlog_",
+    "syncpoint.",
     "syncpoint_",
     "werkzeug.",
 )
