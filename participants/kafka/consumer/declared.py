@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from syncpoint.coordinator import Coordinator
+from syncpoint.coordinator.transaction.labels import MAX_NAME_CHARACTERS
 
 from ..participant import Kafka
 from .handlers import RecordHandler
@@ -35,4 +36,6 @@ def _create_consumer(coordinator: Coordinator, events: Kafka, group: str) -> Dec
     declaration = events._declared[group]
     coordinator._resolve_timeout(declaration.arguments["timeout"])  # raises above `max_timeout`
     consumer = Consumer(coordinator, events, declaration.topics, group, **declaration.arguments)
+    name = getattr(declaration.handler, "__name__", type(declaration.handler).__name__)
+    consumer._handlers.transaction_name = name[:MAX_NAME_CHARACTERS]
     return DeclaredConsumer(events, group, consumer, declaration.handler)

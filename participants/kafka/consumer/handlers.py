@@ -51,6 +51,7 @@ class HandlerRunner:
         blocking: bool,
     ) -> None:
         self.blocking = blocking
+        self.transaction_name = TRANSACTION_NAME
         self._coordinator = group.coordinator
         self._group = group.name
         self._timeout = group.timeout
@@ -66,7 +67,7 @@ class HandlerRunner:
         try:
             if self.blocking:
                 return await self._transact_in_thread(work)
-            block = self._coordinator.transaction(timeout=self._timeout, name=TRANSACTION_NAME)
+            block = self._coordinator.transaction(timeout=self._timeout, name=self.transaction_name)
             async with block as transaction:
                 await work(transaction)
         except TransactionError as error:
@@ -103,7 +104,7 @@ class HandlerRunner:
     def transact_blocking(self, work: Work) -> GlobalTransaction:
         """Like `transact`, in a synchronous transaction of the calling thread."""
         blocking = self._coordinator.blocking
-        with blocking.transaction(timeout=self._timeout, name=TRANSACTION_NAME) as transaction:
+        with blocking.transaction(timeout=self._timeout, name=self.transaction_name) as transaction:
             for _ in work(transaction).__await__():
                 raise AssertionError("the work of a synchronous transaction must not suspend")
         return transaction

@@ -20,7 +20,7 @@ from .reports import ConsumerReporter
 from .waits import PartitionWaits
 
 TRANSACTION_NAME = "Consumer._commit"
-"""The name by which operators find a consumer's transactions."""
+"""The name by which operators find a consumer's transactions, unless its handler is declared."""
 
 
 class PositionChanged(TransactionAborted):

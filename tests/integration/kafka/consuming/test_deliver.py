@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from syncpoint import ConfigurationError, TransactionError, testing
+from syncpoint import ConfigurationError, TransactionError, current, testing
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 from syncpoint.schema import schema_statements
@@ -58,6 +58,18 @@ async def test_deliver_commits_unless_it_fails_or_is_rolled_back(billing):
             cursor = await (await billing.database.connection()).execute(SELECT_SENT)
             assert await cursor.fetchall() == [(b"2",), (b"4",)]
     assert query(billing.url, SELECT_SENT) == [(b"2",)]
+
+
+async def test_transaction_has_the_name_of_its_handler(billing):
+    names = []
+
+    @billing.events.consumer("orders", "audit")
+    async def audit(record):
+        names.append(current()._driver.description.name)
+
+    async with billing.coordinator as coordinator:
+        await deliver(coordinator, audit, b"1")
+    assert names == ["audit"]
 
 
 def test_blocking_deliver_commits_unless_it_fails_or_is_rolled_back(billing):
