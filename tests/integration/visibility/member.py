@@ -16,6 +16,7 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.engine import driver
 from syncpoint.coordinator.engine.visibility import VisibilityMonitor
 from syncpoint.coordinator.members import rounds
+from syncpoint.participants.postgres import resource_manager
 from tests.integration.visibility.application import Addresses, Application
 from tests.support.deadlines import expire
 from tests.support.waiting import PATIENCE
@@ -114,6 +115,8 @@ async def _serve(options: Options) -> None:
     async with AsyncExitStack() as stack:
         stack.enter_context(patch.object(driver, "MAX_DEFER_SECONDS", options.kafka_delay))
         stack.enter_context(patient_heartbeats())
+        # Each held commit can occupy one, and a lock needs another to find its fence table.
+        stack.enter_context(patch.object(resource_manager, "COMPLETION_CONNECTIONS", 20))
         if not options.recovers:
             stack.enter_context(patch.object(Coordinator, "_run_recovery", _skip_recovery))
         if options.skips_waits:
