@@ -6,7 +6,8 @@ import socket
 
 import pytest
 
-from syncpoint import ConfigurationError, TransactionError, current, testing
+from syncpoint import ConfigurationError, TransactionError, testing
+from syncpoint.coordinator.transaction.context import current
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 from syncpoint.schema import schema_statements
