@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import secrets
 from contextlib import AsyncExitStack
 from functools import partial
@@ -59,7 +60,8 @@ class Application(AsyncExitStack):
             url = database.url
             run = database.query
             self.probes["prepared in mysql"] = database.prepared
-            self.probes["open in mysql"] = partial(_count_innodb_transactions, database)
+            earlier = _list_innodb_transactions(database)  # other tests leave prepared branches
+            self.probes["open in mysql"] = lambda: _list_innodb_transactions(database) - earlier
         else:
             url = self.get_fixture(_FIXTURES[name])
             run = partial(query, url)
@@ -134,6 +136,7 @@ class Application(AsyncExitStack):
         ]
 
 
-def _count_innodb_transactions(database):
+def _list_innodb_transactions(database):
     """Read the status text, because `information_schema.innodb_trx` is cached."""
-    return database.query("SHOW ENGINE INNODB STATUS")[0][2].count(", ACTIVE")
+    status = database.query("SHOW ENGINE INNODB STATUS")[0][2]
+    return set(re.findall(r"---TRANSACTION (\S+), ACTIVE", status))

@@ -16,7 +16,7 @@ from sqlalchemy.util import greenlet_spawn
 from syncpoint import AlreadyDecided
 from syncpoint.coordinator.transaction import idempotency
 from syncpoint.participants.orm import auto_enlist
-from tests.integration.cancellation.application import Application
+from tests.integration.cancellation.application import INSERT, Application
 from tests.integration.cancellation.shapes import SHAPES, WITHOUT_BODY
 from tests.integration.cancellation.victim import Cause, Victim
 from tests.support.waiting import PATIENCE, until
@@ -112,6 +112,14 @@ async def test_interrupted_first_call_holds_nothing(request, shape, cause):
         if not victim.place:
             assert position > 1, "the call was not interrupted"
             return
+
+
+async def test_probe_finds_an_open_mysql_transaction(app):
+    database = app.add_database("mysql")
+    async with app.add_coordinator(database) as coordinator, coordinator.transaction():
+        async with (await database.connection()).cursor() as cursor:
+            await cursor.execute(INSERT.format(next(numbers)))
+        assert app.probes["open in mysql"]()
 
 
 async def test_planted_leak_of_a_key_is_detected(app, monkeypatch):
