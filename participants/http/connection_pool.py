@@ -1,7 +1,7 @@
 """A bounded pool of HTTP connections that loses none when a request is cancelled.
 
 httpcore's pool (1.0.9) frees a slot only when its connection is idle or closed. A cancelled request
-can leave a connection in another state for good:
+can leave a connection in another state permanently:
 
 - CONNECTING, if the pool has assigned it and the request has not yet resumed. A pool timeout has
   the same effect.

@@ -90,7 +90,7 @@ def _was_enlisted(transaction: GlobalTransaction, connection: Connection) -> boo
 def _wait_for_commit(transaction: GlobalTransaction, *, is_async: bool) -> None:
     """Wait for the outcome, and raise `TransactionError` unless it is a commit.
 
-    Refusing at once would store only the task's earlier writes whenever the commit succeeds.
+    Refusing immediately would store only the task's earlier writes whenever the commit succeeds.
     """
     seconds = transaction.deadline + GRACE_SECONDS - transaction.loop.time()
     if seconds <= 0:  # the commit has ended with an unknown outcome
