@@ -12,6 +12,7 @@ Its low fill factor keeps the versions of a row on one page, so that updates lea
 
 from __future__ import annotations
 
+import secrets
 from textwrap import indent
 
 from syncpoint.coordinator.stores.postgresql.ddl import (
@@ -24,6 +25,8 @@ from syncpoint.coordinator.stores.postgresql.ddl import (
 from . import outbox_table
 
 TABLES = "syncpoint_position", "syncpoint_dead_letter"
+OF_GROUP = "participant = %s AND group_id = %s"
+"""The condition for one group's rows, in either table."""
 
 _CREATE = """\
 CREATE TABLE IF NOT EXISTS syncpoint_position (
@@ -80,6 +83,11 @@ class _ConsumerTables(TableGroup, frozen=True):
 CONSUMER_TABLES = _ConsumerTables(
     _CREATE_BESIDE_OUTBOX, tuple(Grant(READ_WRITE, table) for table in TABLES), is_optional=True
 )
+
+
+def create_claim() -> int:
+    """Return a new token for a position row. A counter could repeat after a restore."""
+    return secrets.randbits(63)
 
 
 def describe_fix(participant: str) -> str:

@@ -20,6 +20,7 @@ from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted
 from syncpoint.coordinator.transaction.retries import backoff_delay
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from ..consumer_tables import OF_GROUP
 from .database import ConsumerDatabase, finish_work
 from .failures import is_outage, is_record_failure, name_failure, should_retry
 from .handlers import HandlerRunner, RecordHandler
@@ -29,7 +30,6 @@ PAGE_ROWS = 5000
 MAX_RETRY_ATTEMPTS = 4
 """Enough to outlast a conflict with another transaction, but not an outage."""
 
-_GROUP = "participant = %s AND group_id = %s"
 _INSERT = """
 INSERT INTO {schema}.syncpoint_dead_letter (
     participant, group_id, topic, partition, record_offset, timestamp_ms, timestamp_type,
@@ -38,16 +38,16 @@ VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s)"""
 _READ = f"""
 SELECT topic, partition, record_offset, timestamp_ms, timestamp_type,
        key, value, header_keys, header_values, error_type, error
-  FROM syncpoint_dead_letter WHERE {_GROUP} AND id = %s"""
-_SELECT = f"SELECT id, topic, error_type FROM syncpoint_dead_letter WHERE {_GROUP}"
+  FROM syncpoint_dead_letter WHERE {OF_GROUP} AND id = %s"""
+_SELECT = f"SELECT id, topic, error_type FROM syncpoint_dead_letter WHERE {OF_GROUP}"
 _SELECT_PAGE = f"{_SELECT} AND id > %s ORDER BY id LIMIT {PAGE_ROWS}"
 _SELECT_IDS = f"{_SELECT} AND id = ANY(%s::bigint[]) ORDER BY id"
 _REPLACE_ERROR = f"""
-UPDATE syncpoint_dead_letter SET error_type = %s, error = %s WHERE {_GROUP} AND id = %s
+UPDATE syncpoint_dead_letter SET error_type = %s, error = %s WHERE {OF_GROUP} AND id = %s
 RETURNING true"""
-_DELETE = f"DELETE FROM {{schema}}.syncpoint_dead_letter WHERE {_GROUP} AND id = %s"
+_DELETE = f"DELETE FROM {{schema}}.syncpoint_dead_letter WHERE {OF_GROUP} AND id = %s"
 _DISCARD = f"""
-DELETE FROM syncpoint_dead_letter WHERE {_GROUP} AND id = ANY(%s::bigint[]) RETURNING id"""
+DELETE FROM syncpoint_dead_letter WHERE {OF_GROUP} AND id = ANY(%s::bigint[]) RETURNING id"""
 
 
 class DeadLetters:

@@ -6,7 +6,6 @@ continues where it stopped, or raises `PositionLost` if Kafka has expired those 
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -17,17 +16,17 @@ from syncpoint.coordinator import Coordinator
 from ..client import requests
 from ..client.failures import most_severe_code, raise_for_code
 from ..client.requests import KafkaErrorCode
+from ..consumer_tables import OF_GROUP, create_claim
 from ..participant import Kafka
 from .database import ConsumerDatabase
 from .offsets import Position, fetch_positions
 from .positions import PositionChanged
 
-_GROUP = "participant = %s AND group_id = %s"
 _COLUMNS = "topic, partition, next_offset, metadata"
-_READ = f"SELECT {_COLUMNS} FROM syncpoint_position WHERE {_GROUP}"
-_CLAIM = f"UPDATE syncpoint_position SET claim = %s WHERE {_GROUP} RETURNING {_COLUMNS}"
-_DELETE = f"DELETE FROM {{schema}}.syncpoint_position WHERE {_GROUP} AND claim = %s"
-_FIND_DEAD_LETTER = f"SELECT true FROM syncpoint_dead_letter WHERE {_GROUP} LIMIT 1"
+_READ = f"SELECT {_COLUMNS} FROM syncpoint_position WHERE {OF_GROUP}"
+_CLAIM = f"UPDATE syncpoint_position SET claim = %s WHERE {OF_GROUP} RETURNING {_COLUMNS}"
+_DELETE = f"DELETE FROM {{schema}}.syncpoint_position WHERE {OF_GROUP} AND claim = %s"
+_FIND_DEAD_LETTER = f"SELECT true FROM syncpoint_dead_letter WHERE {OF_GROUP} LIMIT 1"
 
 GroupPositions = Mapping[TopicPartition, Position]
 
@@ -65,7 +64,7 @@ class GroupRemoval:
         """Move the positions to Kafka. Raises `PositionChanged` if the group has run meanwhile."""
         # This commits first. If the deletion fails after Kafka has the offsets, they replace the
         # rows at the next start, so an evicted member must not be able to advance those.
-        claim = secrets.randbits(63)
+        claim = create_claim()
         if _parse_positions(await self._database.query(_CLAIM, claim, *self._key)) != previewed:
             raise PositionChanged("its positions have changed since the preview")
         async with self._coordinator.transaction() as transaction:
