@@ -93,7 +93,8 @@ def _wait_for_commit(transaction: GlobalTransaction, *, is_async: bool) -> None:
     Refusing immediately would store only the task's earlier writes whenever the commit succeeds.
     """
     seconds = transaction.deadline + GRACE_SECONDS - transaction.loop.time()
-    if seconds <= 0:  # the commit has ended with an unknown outcome
+    if seconds <= 0:  # the caller has stopped waiting too
+        tasks.require_commit(transaction)
         return
     ended: Future[object] = Future()
     transaction.after_end(ended.set_result, first=True)  # a later callback may await this task

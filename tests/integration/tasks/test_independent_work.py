@@ -7,15 +7,16 @@ import contextvars
 import gc
 import weakref
 from collections import Counter
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 
 import httpx
 import psycopg
 import pytest
 from fastapi import BackgroundTasks, Depends, HTTPException, Request, Response
 
-from syncpoint import TransactionAborted, TransactionError
+from syncpoint import OutcomeUnknown, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
+from syncpoint.testing import unreachable
 from tests.integration.tasks.shop import INSERT, open_shop
 from tests.integration.tasks.table import Failure
 from tests.support.servers.postgres import query
@@ -137,6 +138,7 @@ async def test_own_tasks_refuses_subtasks_that_start_after_the_abort(shop):
 
 @pytest.mark.parametrize("own_tasks", [True])
 @pytest.mark.parametrize("propagation", ["requires_new", "not_supported"])
+@pytest.mark.usefixtures("no_slow_transactions")
 async def test_own_tasks_refuses_a_task_that_was_independent_during_the_abort(propagation, shop):
     is_independent = asyncio.Event()
     has_ended = asyncio.Event()
@@ -231,6 +233,31 @@ async def test_own_tasks_delays_a_writer_until_the_outcome(kind, fails, shop, ta
     assert await shop.count() == Counter(same=1, before=not fails, during=not fails)
     assert take_warnings() == []
     assert shop.async_engine.pool.checkedout() == shop.sync_engine.pool.checkedout() == 0
+
+
+@pytest.mark.parametrize("own_tasks", [True])
+async def test_own_tasks_refuses_a_writer_after_an_unknown_outcome(shop):
+    has_written = asyncio.Event()
+    has_ended = asyncio.Event()
+
+    async def write_twice():
+        await shop.write_in_session("before")
+        has_written.set()
+        await has_ended.wait()
+        await shop.write_in_session("after")
+
+    with ExitStack() as faults:
+        faults.enter_context(pytest.raises(OutcomeUnknown))
+        async with shop.coordinator.transaction() as transaction:
+            task = asyncio.create_task(write_twice())
+            await has_written.wait()
+            ((database, _),) = transaction._list_local_branches()
+            faults.enter_context(unreachable(database))
+    transaction.deadline -= 3600
+    has_ended.set()
+    with pytest.raises(TransactionError, match="no known outcome"):
+        await task
+    assert await shop.count() == Counter()
 
 
 @both_settings
