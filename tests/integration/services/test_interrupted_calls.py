@@ -56,6 +56,8 @@ async def test_endpoint_thread_stays_in_interrupted_call(ending, is_decorated, t
         has_started.set()
         has_responded.wait(PATIENCE)
         try:
+            for propagation in ("requires_new", "not_supported"):
+                callee.transactional(propagation=propagation)(give)(2)
             late_write.set_result(write(30))
         except Exception as error:
             late_write.set_exception(error)
@@ -91,7 +93,7 @@ async def test_endpoint_thread_stays_in_interrupted_call(ending, is_decorated, t
                     (await shop.call()).raise_for_status()
             has_responded.set()
             await workers[0]
-            assert await shop.settled() == (101, 101)
+            assert await shop.settled() == (105, 105)
             assert isinstance(late_write.exception(), TransactionError)
 
 
