@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, overload
 
 from ..coordinator import Coordinator
@@ -18,16 +18,18 @@ if TYPE_CHECKING:
     from aiokafka.structs import ConsumerRecord
 
     from syncpoint.participants.kafka.consumer.declared import DeclaredConsumer
+    from syncpoint.participants.kafka.producer.records import Headers
 
 
 @overload
 def deliver(  # type: ignore[overload-overlap]
     coordinator: Coordinator,
     handler: Callable[[Any], Awaitable[object]],
-    value: bytes | None,
+    value: bytes | str | None = None,
     *,
-    key: bytes | None = None,
-    headers: Sequence[tuple[str, bytes | None]] = (),
+    json: object = ...,
+    key: bytes | str | None = None,
+    headers: Headers = (),
     topic: str | None = None,
     partition: int = 0,
     offset: int = 0,
@@ -40,10 +42,11 @@ def deliver(  # type: ignore[overload-overlap]
 def deliver(
     coordinator: Coordinator,
     handler: Callable[[Any], object],
-    value: bytes | None,
+    value: bytes | str | None = None,
     *,
-    key: bytes | None = None,
-    headers: Sequence[tuple[str, bytes | None]] = (),
+    json: object = ...,
+    key: bytes | str | None = None,
+    headers: Headers = (),
     topic: str | None = None,
     partition: int = 0,
     offset: int = 0,
@@ -55,10 +58,11 @@ def deliver(
 def deliver(
     coordinator: Coordinator,
     handler: Callable[[Any], object],
-    value: bytes | None,
+    value: bytes | str | None = None,
     *,
-    key: bytes | None = None,
-    headers: Sequence[tuple[str, bytes | None]] = (),
+    json: object = ...,
+    key: bytes | str | None = None,
+    headers: Headers = (),
     topic: str | None = None,
     partition: int = 0,
     offset: int = 0,
@@ -75,8 +79,9 @@ def deliver(
         coordinator: The application's coordinator.
         handler: A function that is decorated with `Kafka.consumer`.
         value: The record's value, before deserialization.
+        json: An object to encode in place of `value`, as in `Kafka.send`.
         key: Its key, before deserialization.
-        headers: Its (name, value) pairs.
+        headers: Its headers, as a mapping or (name, value) pairs.
         topic: Its topic. Defaults to the handler's first.
         partition: Its partition.
         offset: Its offset.
@@ -88,11 +93,14 @@ def deliver(
 
     Raises:
         ConfigurationError: No declaration of the handler matches, or several do.
-        TransactionError: The value, the key or a header is not bytes.
+        TransactionError: The value, the key or a header cannot be encoded.
     """
+    from syncpoint.participants.kafka.json_values import encode_json
+
     consumer = _find_declared(coordinator, handler, topic, group).consumer
     place = topic or consumer._topics[0], partition, offset
-    record = _build_record(place, value, key, timestamp_ms, headers)
+    data = value if json is ... else encode_json(json, value)
+    record = _build_record(place, data, key, timestamp_ms, headers)
     runner = consumer._handlers
 
     async def dispatch(_: object) -> None:

@@ -13,6 +13,8 @@ from syncpoint.coordinator.errors import ConfigurationError, did_you_mean
 from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS
 from syncpoint.coordinator.transaction.decorator import get_function_name, is_coroutine_function
 
+from .json_values import create_deserializer
+
 if TYPE_CHECKING:
     from .participant import Kafka
 
@@ -66,7 +68,9 @@ def validate_blocking(blocking: object, *handlers: object) -> bool:
     return blocking
 
 
-def take_deserializers(options: dict[str, Any], on_error: object) -> dict[str, Any]:
+def take_deserializers(
+    options: dict[str, Any], on_error: object, value_type: object
+) -> dict[str, Any]:
     """Remove the deserializers from the client's options, and return them by field.
 
     aiokafka would deserialize while fetching, where an error has no record to belong to.
@@ -81,6 +85,12 @@ def take_deserializers(options: dict[str, Any], on_error: object) -> dict[str, A
             raise ConfigurationError(
                 f"deserializers and on_deserialization_error must be functions: {function!r}"
             )
+    if value_type is not None:
+        if "value" in deserializers:
+            raise ConfigurationError(
+                "value_type replaces value_deserializer: give only one of them"
+            )
+        deserializers["value"] = create_deserializer(value_type)
     return deserializers
 
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from aiokafka.structs import ConsumerRecord
 
@@ -28,7 +28,34 @@ from .consumer_options import (
 if TYPE_CHECKING:
     from .participant import Kafka
 
-HandlerT = TypeVar("HandlerT", bound=Callable[[ConsumerRecord], object])
+HandlerT = TypeVar("HandlerT", bound=Callable[[Any], object])
+_ValueT_co = TypeVar("_ValueT_co", covariant=True)
+
+
+class ConsumedRecord(Protocol[_ValueT_co]):
+    """The annotation of a handler's argument: `ConsumedRecord[Order]` for `value_type=Order`.
+
+    The object is aiokafka's `ConsumerRecord`, whose own annotations mypy does not read.
+
+    Attributes:
+        topic: The topic name.
+        partition: The partition.
+        offset: The position in the partition.
+        timestamp: Milliseconds since the epoch.
+        key: Bytes or None, or the result of `key_deserializer`.
+        headers: (name, value) pairs.
+    """
+
+    topic: str
+    partition: int
+    offset: int
+    timestamp: int
+    key: Any
+    headers: Sequence[tuple[str, bytes]]
+
+    @property
+    def value(self) -> _ValueT_co:
+        """The validated value."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,7 +99,7 @@ def _validate_arguments(
     validate_count("concurrency", arguments["concurrency"])
     batch_size = validate_count("records_per_transaction", arguments["records_per_transaction"])
     options = build_client_options(events, group, batch_size, client_options)
-    take_deserializers(options, arguments["on_deserialization_error"])
+    take_deserializers(options, arguments["on_deserialization_error"], arguments["value_type"])
     validate_attempts(arguments["attempts"], arguments["on_failure"], events)
     timeout = arguments["timeout"]
     if timeout is not None and not (isinstance(timeout, int | float) and timeout > 0):

@@ -34,7 +34,7 @@ PAUSE_SECONDS = 0.001
 
 _CANCELLED = "the consumer was cancelled"
 
-RecordHandler = Callable[[ConsumerRecord], object]
+RecordHandler = Callable[[Any], object]
 ErrorHandler = Callable[[ConsumerRecord, Exception], object]
 Work = Callable[[GlobalTransaction], Awaitable[None]]
 

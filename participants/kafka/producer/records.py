@@ -20,8 +20,9 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..client import aiokafka_compat
 from ..client.cluster import TopicPartition
+from ..json_values import RejectedValue, encode_json
 
-Headers = Sequence[tuple[str, bytes | None]]
+Headers = Sequence[tuple[str, bytes | str | None]] | Mapping[str, bytes | str | None]
 
 _TOPIC_PATTERN = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _BYTES = (bytes, bytearray, memoryview)
@@ -209,8 +210,18 @@ def call_partitioner(
 def _validate_bytes(argument: str, value: object) -> bytes | None:
     if value is None or isinstance(value, _BYTES):
         return None if value is None else bytes(value)
+    if isinstance(value, str):
+        try:
+            return value.encode()
+        except UnicodeEncodeError:
+            raise TransactionError(
+                f"{argument} has a surrogate character, which UTF-8 cannot encode: pass bytes"
+            ) from None
+    if isinstance(value, RejectedValue):
+        raise TransactionError(value.reason) from value.cause
+    fix = "pass it as json=..., or encode it" if argument == "value" else "encode it first"
     raise TransactionError(
-        f"{argument} must be bytes or None, not {_describe_type(value)}: encode it first"
+        f"{argument} must be bytes, a str or None, not {_describe_type(value)}: {fix}"
     )
 
 
@@ -228,9 +239,11 @@ def _validate_timestamp(timestamp_ms: object) -> int | None:
 def _validate_headers(headers: object) -> list[tuple[str, bytes | None]]:
     if headers is None:
         return []
+    if isinstance(headers, Mapping):
+        headers = list(headers.items())
     if not isinstance(headers, list | tuple):
         raise TransactionError(
-            f"headers must be a list of (str, bytes) pairs, not {_describe_type(headers)}"
+            f"headers must be a mapping or a list of pairs, not {_describe_type(headers)}"
         )
     checked: list[tuple[str, bytes | None]] = []
     for header in headers:
@@ -298,9 +311,10 @@ class Batch:
         self,
         *,
         timestamp: int | None = None,
-        key: bytes | None = None,
-        value: bytes | None = None,
+        key: bytes | str | None = None,
+        value: bytes | str | None = None,
         headers: Headers | None = None,
+        json: object = ...,
     ) -> Any:
         """Add a record to the batch.
 
@@ -308,7 +322,8 @@ class Batch:
             timestamp: Milliseconds since the epoch. Defaults to the current time.
             key: The record key.
             value: The record value.
-            headers: (name, value) pairs.
+            headers: A mapping, or (name, value) pairs.
+            json: An object to encode in place of `value`; see `Kafka.send`.
 
         Returns:
             The record's metadata, or None if the batch is closed or full. A full batch is closed.
@@ -318,7 +333,8 @@ class Batch:
             TransactionError: An argument is invalid.
         """
         headers = add_trace_headers(headers)
-        record = validate_record(value, key, timestamp, headers, self._max_record_size)
+        data = value if json is ... else encode_json(json, value)
+        record = validate_record(data, key, timestamp, headers, self._max_record_size)
         return self._append_record(record)
 
     def _append_record(self, record: KafkaRecord) -> Any:

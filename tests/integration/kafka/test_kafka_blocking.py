@@ -94,7 +94,7 @@ def test_blocking_swallowed_send_error_votes_no(store: SendingService) -> None:
     ):
         sell(store, "one")
         with pytest.raises(TransactionError, match="key must be bytes"):
-            store.events.blocking.send(store.topic, b"x", "key")  # type: ignore[arg-type]
+            store.events.blocking.send(store.topic, b"x", 1.5)  # type: ignore[arg-type]
     assert sold(store) == [set(), set()]
 
 

@@ -83,7 +83,7 @@ async def test_kafka_no_vote_aborts_databases(store: SendingService) -> None:
         async with store.coordinator.transaction(timeout=PATIENCE):
             await store.sell("one")
             with pytest.raises(TransactionError, match="value must be bytes"):
-                await store.events.send(store.topic, "text")  # type: ignore[arg-type]
+                await store.events.send(store.topic, {})  # type: ignore[arg-type]
     assert await store.sold() == [set()] * 3
     assert store.nothing_is_prepared()
 

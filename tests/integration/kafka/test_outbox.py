@@ -120,8 +120,9 @@ async def test_outbox_rows_roll_back_with_savepoint(shop: Shop) -> None:
 INVALID_SENDS: dict[str, Callable[[Any], Any]] = {
     "topic must be a str, not None": lambda events: events.send(None, b"1"),
     "topic is 'a b'": lambda events: events.send("a b", b"1"),
-    "value must be bytes or None, not a str": lambda events: events.send("t", "1"),
-    "key must be bytes or None, not an? int": lambda events: events.send("t", b"1", 5),
+    "value must be bytes, a str or None, not a dict": lambda events: events.send("t", {}),
+    "json cannot be encoded": lambda events: events.send("t", json=object()),
+    "key must be bytes, a str or None, not an? int": lambda events: events.send("t", b"1", 5),
     "max_request_size allows": lambda events: events.send("t", bytes(2_000_000)),
     "partition is -1": lambda events: events.send("t", b"1", partition=-1),
     "partition must be an int, not None": lambda events: events.send_batch(
@@ -258,7 +259,9 @@ async def test_outbox_check_reports_missing_table_and_old_rows(database: str) ->
         database, f"{insert} ('events', 't', now() - interval '2 minutes'), ('audit', 't', now())"
     )
     late, healthy = await asyncio.gather(check_outbox(events), check_outbox(audit))
-    assert late[0] is Level.NOTE and re.search(r"has 1 waiting, the oldest for 1\d\d s$", late[1])
+    assert late[0] is Level.NOTE and re.search(
+        r"has 1 unpublished record; the oldest has waited 1\d\d s$", late[1]
+    )
     assert healthy[0] is Level.OK
     wrong = PostgreSQL("ledger", f"postgresql://nobody@{CLOSED_ADDRESS}/none")
     unreachable = Kafka("events", "a:1", mode="outbox", outbox=wrong).outbox

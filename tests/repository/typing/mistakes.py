@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import assert_type
 
 from syncpoint import Coordinator
+from syncpoint.kafka import ConsumedRecord, Kafka
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import crash_at
@@ -71,3 +72,10 @@ def definitions() -> None:
     Coordinator("memory:", cluster="shop", participants=["accounts"])  # wrong: no participant
     PostgreSQL("accounts", 5432)  # wrong: neither url nor engine
     crash_at(accounts, "decide:before")  # wrong: no coordinator
+
+
+def typed_values(events: Kafka) -> None:
+    def handle(record: ConsumedRecord[int]) -> None:
+        record.value.upper()  # wrong: the value is an int
+
+    events.consumer("orders", "billing", value_type=str)(handle)  # wrong: another value type

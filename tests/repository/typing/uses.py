@@ -21,7 +21,7 @@ from syncpoint import (
     django,
 )
 from syncpoint.coordinator.engine.recovery import SweepResult
-from syncpoint.kafka import Consumer, Kafka
+from syncpoint.kafka import ConsumedRecord, Consumer, ConsumerService, Kafka, run_consumers
 from syncpoint.mysql import MySQL
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
@@ -263,6 +263,26 @@ async def declared_handlers(events: Kafka) -> None:
     assert_type(bill(None), int)
     assert_type(deliver(coordinator, bill, b"1"), None)
     await deliver(coordinator, audit, b"1", key=b"a")
+
+
+class Purchase(pydantic.BaseModel):
+    quantity: int
+
+
+async def typed_values(events: Kafka) -> None:
+    @events.consumer("orders", group="billing", value_type=Purchase)
+    async def bill(record: ConsumedRecord[Purchase]) -> None:
+        assert_type(record.value.quantity, int)
+        await events.send("bills", json=record.value, key="a", headers={"source": "billing"})
+
+    @events.consumer("orders", group="cache", value_type=Purchase | None)
+    def cache(record: ConsumedRecord[Purchase | None]) -> None:
+        assert_type(record.value, Purchase | None)
+
+    await deliver(coordinator, bill, json=Purchase(quantity=1))
+    assert_type(deliver(coordinator, cache, None), None)
+    async with assert_type(run_consumers(coordinator), ConsumerService):
+        assert_type(await run_consumers(coordinator), None)
 
 
 async def django_participants() -> None:

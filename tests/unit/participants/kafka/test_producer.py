@@ -111,8 +111,8 @@ def test_batch_accepts_records_that_fit_and_is_sent_once() -> None:
     assert batch.append(key=b"large", value=b"x" * 900) is not None, "the first always has room"
     assert batch.append(value=b"y") is None and batch.closed()
     assert batch.record_count() == 1 and batch.size() > 900
-    with pytest.raises(TransactionError, match="value must be bytes or None, not a str"):
-        Batch(OPTIONS).append(value="text")  # type: ignore[arg-type]
+    with pytest.raises(TransactionError, match="value must be bytes, a str or None, not a dict"):
+        Batch(OPTIONS).append(value={})  # type: ignore[arg-type]
     batch.give_away()
     with pytest.raises(TransactionError, match="was sent before"):
         batch.give_away()

@@ -1,0 +1,125 @@
+"""Encode `send(json=...)` and decode `value_type`, as plain JSON without an envelope. No I/O.
+
+Pydantic is imported only for a type that uses it. JSON has no non-finite numbers, and both
+libraries would write null, so these become strings, as in the JSON mapping of Protocol Buffers.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.values import plain
+from syncpoint.coordinator.values.hints import reachable_classes
+from syncpoint.coordinator.values.records import is_pydantic
+
+_NON_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
+_SUPPORTED = "a dict, a list, a dataclass, or a Pydantic or msgspec model"
+
+
+@dataclasses.dataclass(frozen=True)
+class RejectedValue:
+    """A value that could not be encoded. Validating its record raises, and fails the send."""
+
+    reason: str
+    cause: Exception | None = None
+
+
+class _UnsupportedType(TypeError):
+    """An encoding error whose message quotes no data."""
+
+
+def encode_json(json: object, value: object) -> bytes | RejectedValue:
+    """Return a record's value for the arguments `json` and `value`."""
+    if value is not None:
+        return RejectedValue("a record has both value and json: give only one of them")
+    try:
+        return msgspec.json.encode(_to_builtins(json))
+    except Exception as error:  # a model's serializer may raise anything
+        reason = str(error) if isinstance(error, _UnsupportedType) else type(error).__name__
+        return RejectedValue(
+            f"json cannot be encoded ({reason}): give {_SUPPORTED}, with serializable contents",
+            error,
+        )
+
+
+def _to_builtins(value: object) -> object:
+    if value is None or type(value) in (str, int, bool):
+        return value
+    if isinstance(value, float):
+        number = float(value)
+        return number if math.isfinite(number) else _NON_FINITE[str(number)]
+    if isinstance(value, dict):
+        return {key: _to_builtins(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_to_builtins(item) for item in value]
+    if is_pydantic(type(value)):  # msgspec would ignore the aliases of a Pydantic dataclass
+        return _to_builtins(_dump_model(value))
+    return _to_builtins(msgspec.to_builtins(value, enc_hook=_dump_model))
+
+
+def _dump_model(value: Any) -> object:
+    if not is_pydantic(type(value)):
+        raise _UnsupportedType(f"unsupported type {type(value).__name__}")
+    serializer = value.__pydantic_serializer__
+    return serializer.to_python(value, mode="json", by_alias=True, round_trip=True)
+
+
+def create_deserializer(value_type: object) -> Callable[[bytes | None], object]:
+    """Return a function that validates a record's value, and treats a tombstone as null."""
+    try:
+        decode = _create_decoder(value_type)
+    except (TypeError, NameError, RuntimeError) as error:
+        raise ConfigurationError(
+            f"value_type {value_type!r} cannot be read from JSON ({error}): give the type of "
+            f"{_SUPPORTED}, or use value_deserializer"
+        ) from error
+    name = value_type.__name__ if isinstance(value_type, type) else str(value_type)
+
+    def deserialize(data: bytes | None) -> object:
+        try:
+            return decode(b"null" if data is None else data)
+        except ValueError as error:
+            reason = plain.explain(error)
+        if data is None:
+            reason = f"it is a tombstone. To receive those as None, use value_type={name} | None"
+        # Not chained: Pydantic's error quotes a shortened input, whose secrets cannot be masked.
+        raise msgspec.ValidationError(f"the record's value is not a valid {name}: {reason}")
+
+    return deserialize
+
+
+def _create_decoder(value_type: Any) -> Callable[[bytes], object]:
+    if _is_read_by_pydantic(value_type):
+        validate: Callable[[bytes], object] = plain.pydantic_adapter(value_type).validate_json
+        return validate
+    if isinstance(msgspec.inspect.type_info(value_type), msgspec.inspect.CustomType):
+        raise TypeError("unsupported type")  # or every record would be a bad record
+    strict = msgspec.json.Decoder(value_type, dec_hook=plain.read_model)
+    lax = msgspec.json.Decoder(value_type, dec_hook=plain.read_model, strict=False)
+
+    def decode(data: bytes) -> object:
+        try:
+            return strict.decode(data)
+        except msgspec.ValidationError:
+            if not any(f'"{text}"'.encode() in data for text in _NON_FINITE.values()):
+                raise
+        return lax.decode(data)  # only this mode reads a float from a string
+
+    return decode
+
+
+def _is_read_by_pydantic(value_type: Any) -> bool:
+    """Return False for a struct or plain dataclass, which msgspec writes even if it has models."""
+    if is_pydantic(value_type):
+        return True
+    classes = reachable_classes(value_type)
+    has_struct = any(issubclass(cls, msgspec.Struct) for cls in classes)
+    if has_struct or dataclasses.is_dataclass(value_type):
+        return False
+    return any(map(is_pydantic, classes))

@@ -1,0 +1,134 @@
+"""Values keep their meaning between `json=` and `value_type=`, as JSON that any parser reads."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import subprocess
+import sys
+import traceback
+from datetime import UTC, datetime
+from decimal import Decimal
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+
+from syncpoint import ConfigurationError, Coordinator
+from syncpoint.kafka import Kafka
+from syncpoint.participants.kafka.json_values import create_deserializer, encode_json
+from tests.support.closed_port import CLOSED_ADDRESS
+
+
+class Line(pydantic.BaseModel):
+    unit_price: Decimal = pydantic.Field(alias="unitPrice")
+    weight: float | None = None
+
+
+class Cart(pydantic.BaseModel, strict=True):
+    id: UUID
+    at: datetime
+    lines: list[Line]
+
+
+@dataclasses.dataclass
+class Parcel:
+    id: UUID
+    at: datetime
+    lines: list[Line]
+    label: bytes = b"\xff"
+    limit: float = -math.inf
+
+
+class Shipment(msgspec.Struct, rename="camel"):
+    id: UUID
+    at: datetime
+    lines: list[Line]
+    total_price: Decimal = Decimal("0.10")
+
+
+@pydantic.dataclasses.dataclass
+class Coupon:
+    code: str = pydantic.Field(alias="couponCode")
+
+
+LINE = Line(unitPrice=Decimal("1.10"), weight=math.inf)
+FIELDS = {"id": UUID(int=7), "at": datetime(2030, 1, 2, 3, 4, 5, 6, UTC), "lines": [LINE]}
+
+
+@pytest.mark.parametrize(
+    ("value", "value_type"),
+    [
+        *((cls(**FIELDS), cls) for cls in (Cart, Parcel, Shipment)),
+        ({"é": [1, None, "NaN", 2**70]}, dict),
+        ({UUID(int=1): LINE}, dict[UUID, Line]),
+        ([Coupon(couponCode="a")], list[Coupon]),
+        (LINE, Cart | Line),
+        (None, Cart | None),
+    ],
+)
+def test_value_round_trips_as_standard_json(value, value_type):
+    data = encode_json(value, None)
+    json.loads(data, parse_constant=pytest.fail)
+    assert create_deserializer(value_type)(data) == value
+
+
+def test_nan_round_trips_as_a_string():
+    data = encode_json(Line(unitPrice=1, weight=math.nan), None)
+    assert data == b'{"unitPrice":"1","weight":"NaN"}'
+    assert math.isnan(create_deserializer(Line)(data).weight)
+    assert math.isnan(create_deserializer(float | None)(encode_json(math.nan, None)))
+
+
+@pytest.mark.parametrize("cls", [Cart, Parcel, Shipment])
+def test_error_names_the_field_without_its_input(cls):
+    data = encode_json(FIELDS | {"lines": [{"unitPrice": "ada-lovelace"}]}, None)
+    with pytest.raises(ValueError, match=r"\$\.lines.*unitPrice") as raised:
+        create_deserializer(cls)(data)
+    assert "lovelace" not in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize("cls", [Cart, Parcel, Shipment])
+def test_tombstone_needs_an_optional_type(cls):
+    assert create_deserializer(cls | None)(None) is None
+    with pytest.raises(ValueError, match=rf"tombstone.*{cls.__name__} \| None"):
+        create_deserializer(cls)(None)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"value_type": "Cart"},
+        {"value_type": json.loads},
+        {"value_type": json.JSONDecoder},
+        {"value_type": Cart, "value_deserializer": int},
+    ],
+)
+def test_unusable_value_type_is_rejected_at_declaration(options):
+    with pytest.raises(ConfigurationError, match="value_type"):
+        Kafka("events", CLOSED_ADDRESS).consumer("orders", "billing", **options)
+
+
+def test_pydantic_is_optional():
+    program = """
+import sys
+sys.modules["pydantic"] = None
+from syncpoint.participants.kafka.json_values import create_deserializer, encode_json
+assert create_deserializer(set[int])(encode_json({1}, None)) == {1}
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_outbox_implies_its_mode_in_a_configuration_file(tmp_path):
+    path = tmp_path / "syncpoint.toml"
+    path.write_text(f"""
+cluster = "shop"
+log = "sqlite:///{tmp_path}/log.db"
+[participants]
+shop = {{kind = "postgresql", url = "postgresql://{CLOSED_ADDRESS}/shop"}}
+events = {{kind = "kafka", bootstrap_servers = "{CLOSED_ADDRESS}", outbox = "shop"}}
+""")
+    _, events = Coordinator.from_config(path).participants
+    assert events.mode == "outbox"
