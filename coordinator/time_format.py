@@ -1,8 +1,8 @@
-"""Format times and durations for messages, the command line and the dashboard."""
+"""Format times, durations and counts for messages, the command line and the dashboard."""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 DAY_MS = 86_400_000
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1))
@@ -49,11 +49,6 @@ def format_age(seconds: float) -> str:
     return f"{seconds:.1f} s"
 
 
-def format_hms(seconds: float) -> str:
-    """Format a duration as hours, minutes and seconds."""
-    return str(timedelta(seconds=round(seconds)))
-
-
 def format_duration(seconds: float | None) -> str:
     """Format a duration in µs, ms or s."""
     if seconds is None:
@@ -68,3 +63,9 @@ def format_duration(seconds: float | None) -> str:
 def format_local_time(at_ms: int) -> str:
     """Format a time in this machine's time zone."""
     return f"{datetime.fromtimestamp(at_ms / 1000):%Y-%m-%d %H:%M:%S}"
+
+
+def pluralize(number: int, singular: str, plural: str = "") -> str:
+    """Format a count with the words that agree with it. The default plural adds an s."""
+    words = singular if number == 1 else plural or f"{singular}s"
+    return f"{number} {words}"

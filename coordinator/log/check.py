@@ -14,7 +14,7 @@ from ..participant import Finding, Level
 from ..runtime.scheduling import stop_tasks
 from ..stores.postgresql.url import PostgresURL
 from ..stores.url import StoreURL
-from ..time_format import format_hms
+from ..time_format import format_span, pluralize
 from .base import Incident
 from .incidents import acknowledge_command, incident_kind, is_repaired, is_server_incident
 
@@ -33,11 +33,10 @@ def check_clock(horizon: TransactionId) -> Iterator[Finding]:
     if ahead >= 0:
         yield must_change(
             "clock",
-            f"this machine's clock is {format_hms(ahead)} behind the log's horizon: no "
-            "transaction can "
-            "start",
-            "correct the clock and synchronize it with NTP; if it is right and another was "
-            "ahead, run `syncpoint log restored --clock-was-ahead`",
+            f"this machine's clock is {format_span(ahead * 1000)} behind the log's horizon (the "
+            "oldest transaction time that it accepts): no transaction can start",
+            "correct the clock and synchronize it with NTP; if it is correct and another "
+            "machine's clock was ahead, run `syncpoint log restored --clock-was-ahead`",
         )
 
 
@@ -45,11 +44,11 @@ def check_unfinished(
     count: int, oldest: TransactionId | None, incidents: Sequence[Incident], settings: Settings
 ) -> Iterator[Finding]:
     """Report decisions with incomplete branches, and incidents that need an operator."""
-    message = f"{count} decisions have incomplete branches"
+    message = f"{pluralize(count, 'decision has', 'decisions have')} incomplete branches"
     seconds = 0.0
     if oldest is not None:
         seconds = max(time.time() - id_time_ms(oldest) / 1000, 0)
-        message += f", the oldest is {format_hms(seconds)} old"
+        message += f"; the oldest is {format_span(seconds * 1000)} old"
     if seconds > settings.max_timeout:
         fix = "run `syncpoint recover`, which reports what each of them waits for"
         yield Finding("unfinished", Level.NOTE, message, fix)
@@ -68,7 +67,8 @@ def check_unfinished(
         yield Finding(
             "incidents",
             Level.NOTE,
-            f"{branches} branches ended against their decision or are quarantined",
+            f"{pluralize(branches, 'branch is', 'branches are')} quarantined or ended contrary to "
+            "the recorded decision",
             "compare the databases and repair them manually; `syncpoint recover` counts what "
             "remains",
         )

@@ -16,6 +16,7 @@ from typing import Any
 from ..participant import Finding, Level
 from ..stores.consul.client import ConsulStore
 from ..stores.consul.keys import ConsulURL
+from ..time_format import pluralize
 from .check import must_change
 from .kv.unidentified import UnidentifiedStoreLog
 
@@ -42,8 +43,11 @@ class ConsulLog(UnidentifiedStoreLog):
 def evaluate_servers(servers: Sequence[str], agent: dict[str, Any] | None) -> Iterator[Finding]:
     """Yield findings. `agent` is the response of `/v1/agent/self`, or None if access is denied."""
     if len(servers) < 3:
-        message = f"{len(servers)} Consul servers hold the log: the loss of one stops or loses it"
-        yield Finding("servers", Level.NOTE, message, "run three, on separate machines")
+        message = (
+            f"{pluralize(len(servers), 'Consul server holds', 'Consul servers hold')} the log: a "
+            "single failure makes it unavailable or destroys it"
+        )
+        yield Finding("servers", Level.NOTE, message, "run three servers on separate machines")
     else:
         yield Finding("servers", Level.OK, f"{len(servers)} Consul servers hold the log")
     if agent is None:
@@ -59,7 +63,7 @@ def evaluate_servers(servers: Sequence[str], agent: dict[str, Any] | None) -> It
         str(agent.get("DebugConfig", {}).get("ConsulRaftElectionTimeout", ""))
     )
     if seconds * 1000 > _MAX_ELECTION_TIMEOUT_MS:
-        message = f"after the loss of its leader Consul waits {seconds:g} s before it elects one"
+        message = f"if its leader fails, Consul waits {seconds:g} s before electing a new one"
         fix = "set `performance { raft_multiplier = 1 }` on its servers"
         yield Finding("take-over", Level.NOTE, message, fix)
 

@@ -145,8 +145,10 @@ def _check_database(status: AcceptorStatus) -> Iterator[Finding]:
         return
     if status.disabled_settings:
         disabled = " and ".join(status.disabled_settings)
+        verb = "is" if len(status.disabled_settings) == 1 else "are"
         message = (
-            f"{status.location}: {disabled} is off: a power failure loses acknowledged decisions"
+            f"{status.location}: {disabled} {verb} off: a power failure loses acknowledged "
+            "decisions"
         )
         yield must_change("database", message, f"set {disabled} to on, and restart the server")
         return
@@ -182,7 +184,10 @@ async def _check_members(client: PaxosStore) -> list[Finding]:
     }
     message = f"{len(complete)} of {len(view.members)} databases have the whole log"
     missing = len(view.members) - len(complete)
-    fix = "bring the others back; a running service copies to them what they lack"
+    fix = (
+        "bring the other databases back online; a running service copies the missing entries to "
+        "them"
+    )
     return [
         Finding("members", Level.NOTE if missing else Level.OK, message, fix if missing else ""),
         *(

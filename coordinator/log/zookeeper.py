@@ -58,7 +58,10 @@ def evaluate_statuses(results: Mapping[str, StatusResult]) -> Iterator[Finding]:
     for endpoint, result in results.items():
         if isinstance(result, str):
             message = f"{endpoint} cannot be reached: {result}"
-            fix = "start it, or take it out of the log's URL: the loss of another one stops the log"
+            fix = (
+                "start it, or remove it from the log's URL: another failure may make the log "
+                "unavailable"
+            )
             yield Finding("servers", Level.NOTE, message, fix)
     statuses = {
         endpoint: value for endpoint, value in results.items() if isinstance(value, ZooKeeperStatus)
@@ -72,7 +75,7 @@ def evaluate_statuses(results: Mapping[str, StatusResult]) -> Iterator[Finding]:
             )
     if any(status.mode == "standalone" for status in statuses.values()):
         message = "a single server holds the log: it is lost with that machine"
-        yield Finding("servers", Level.NOTE, message, "run three, on separate machines")
+        yield Finding("servers", Level.NOTE, message, "run three servers on separate machines")
     elif statuses:
         servers = ", ".join(f"{endpoint} ({status.mode})" for endpoint, status in statuses.items())
         yield Finding("servers", Level.OK, f"ZooKeeper at {servers}")

@@ -337,4 +337,6 @@ async def _check_participant(
 
 
 def _no_check_finding() -> Finding:
-    return Finding("check", Level.NOTE, "this kind has no check: nothing is known of its settings")
+    return Finding(
+        "check", Level.NOTE, "this adapter has no check, so its settings were not verified"
+    )

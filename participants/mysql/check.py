@@ -25,7 +25,7 @@ RECOVERY_FIX = "run GRANT XA_RECOVER_ADMIN ON *.* TO the user of the url"
 LOCK_TABLES = ("performance_schema.data_lock_waits", "performance_schema.data_locks")
 
 _SETTINGS = {
-    "read_only": (("OFF",), "the server is read-only", "name the primary in the url"),
+    "read_only": (("OFF",), "the server is read-only", "point the URL at the primary"),
     "wsrep_on": (("OFF",), "Galera does not support XA", "use a server without Galera"),
     "innodb_flush_log_at_trx_commit": (
         ("1", "3"),
@@ -161,7 +161,9 @@ async def _check_own_tables(query: Query) -> Finding:
         for privilege in privileges:
             code = await probe(privilege, table)
             if code == ER.NO_SUCH_TABLE and not await probe("CREATE", table):
-                finding = Finding("tables", Level.NOTE, "the first service to start creates them")
+                finding = Finding(
+                    "tables", Level.NOTE, "the first service to start creates the missing tables"
+                )
             elif code:
                 message = f"{table} is missing, or the user lacks {privilege} on it"
                 return Finding("tables", Level.MUST_CHANGE, message, SCHEMA_FIX)

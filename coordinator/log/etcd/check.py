@@ -86,13 +86,16 @@ async def check_log(location: EtcdURL, layout: Keyspace, settings: Settings) -> 
 def _check_reachability(location: EtcdURL, members: Sequence[EtcdMemberStatus]) -> Finding:
     unreachable = [f"{member.endpoint} ({member.failure})" for member in members if member.failure]
     if unreachable:
-        fix = "start them again: if one more is lost, every commit may stop"
+        fix = (
+            "restart the unreachable members: if another fails, etcd may lose its quorum and "
+            "commits will stop"
+        )
         return Finding(
             "place", Level.NOTE, f"{location}: no answer from {', '.join(unreachable)}", fix
         )
     if len(members) == 1:
         message = f"{location} is a single member: if it or its disk is lost, nothing can commit"
-        fix = "run three on separate machines, and name them all in the log's URL"
+        fix = "run three members on separate machines, and list them all in the log's URL"
         return Finding("place", Level.NOTE, message, fix)
     return Finding("place", Level.OK, f"{location}: all {len(members)} members answer")
 
@@ -108,7 +111,9 @@ def _check_status_access(members: Sequence[EtcdMemberStatus]) -> Iterator[Findin
         )
         yield Finding("status", Level.NOTE, message, STATUS_HIDDEN_HINT)
     elif hidden:
-        message = "etcd reports it only to root: its public HTTP pages were read instead"
+        message = (
+            "etcd reports member status only to root, so its public HTTP pages were read instead"
+        )
         yield Finding("status", Level.OK, message)
 
 
@@ -147,7 +152,9 @@ def _check_space(
             "raise --quota-backend-bytes, or lower retention and key_retention and run "
             "`syncpoint log shorten-retention`; then defragment"
         )
-        return Finding("space", Level.NOTE, f"{usage}: when it is full nothing can begin", fix)
+        return Finding(
+            "space", Level.NOTE, f"{usage}: no transaction can begin once the quota is reached", fix
+        )
     return Finding("space", Level.OK, usage)
 
 
@@ -155,10 +162,8 @@ def _check_auto_compaction(metrics: Mapping[str, EtcdMetrics]) -> Finding:
     """Check that etcd compacts automatically, for a user who may not compact."""
     now = time.time()
     if metrics and all(now - page.compacted < _MAX_COMPACTION_AGE for page in metrics.values()):
-        return Finding("former values", Level.OK, "etcd compacts them automatically")
-    message = (
-        f"etcd keeps them until it is full, unless it compacts them automatically: {ROOT_REQUIRED}"
-    )
+        return Finding("former values", Level.OK, "etcd compacts old revisions automatically")
+    message = f"old revisions will fill etcd unless auto-compaction is enabled: {ROOT_REQUIRED}"
     return Finding("former values", Level.NOTE, message, AUTO_COMPACTION_HINT)
 
 
@@ -174,8 +179,7 @@ def _check_durability(
         return Finding(
             "durability",
             Level.NOTE,
-            "the page /metrics of some member cannot be read, so nothing shows whether it "
-            "syncs to disk",
+            "/metrics cannot be read on at least one member, so its use of fsync was not verified",
             "make sure that no member is started with --unsafe-no-fsync",
         )
     return Finding("durability", Level.OK, "every member syncs to its disk before it answers")

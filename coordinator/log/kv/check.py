@@ -8,6 +8,7 @@ from ...participant import Finding, Level
 from ...runtime.scheduling import now_ms
 from ...stores.base import KeyValueStore, StoreIdentity
 from ...stores.operations import Get
+from ...time_format import pluralize
 from ..base import PAGE_SIZE, Incident, OperatorDecision, RegisteredResource
 from ..check import check_clock, check_unfinished, must_change
 from ..codec import pack_transaction, unpack_transaction
@@ -39,7 +40,7 @@ async def check_contents(
     if not label.pairs:
         if anything.pairs:
             example = anything.pairs[0].key.decode(errors="replace")
-            message = f"{location} holds keys of something else, such as {example}"
+            message = f"{location} holds another application's keys, such as {example}"
             return None, [must_change("log", message, "use another location in the log's URL")]
         message = f"{location} is empty: the first process that opens it creates the log"
         return None, [Finding("log", Level.OK, message)]
@@ -51,7 +52,8 @@ async def check_contents(
             Level.NOTE,
             f"decision log {known.id} was restored from a backup: it lacks every decision made "
             "after that backup",
-            "end all processes that used it before; the first that opens it raises its horizon",
+            "stop all processes that used the log before the restore; the next process to open "
+            "it advances its horizon, so that older transactions are rejected",
         )
     incidents = [
         decode_json(pair, Incident) for pair in stored.pairs if is_readable(pair, Incident)
@@ -98,6 +100,8 @@ async def _check_foreign_keys(client: KeyValueStore, layout: Keyspace) -> list[F
     if not invalid:
         return []
     names = ", ".join(key.decode(errors="replace") for key in invalid[:_MAX_LISTED])
-    message = f"{len(invalid)} keys are damaged, or not the log's: {names}"
-    fix = "delete them, and let no other program write there"
+    message = (
+        f"{pluralize(len(invalid), 'key is', 'keys are')} damaged or not part of the log: {names}"
+    )
+    fix = "delete them, and do not let other programs write to the log's location"
     return [must_change("other keys", message, fix)]

@@ -101,7 +101,10 @@ def _check_durability(location: PostgresURL, status: _LogServerStatus) -> Iterat
         if value != "on"
     ]
     if disabled:
-        message = f"{' and '.join(disabled)} is off: a power failure loses acknowledged decisions"
+        message = (
+            f"{' and '.join(disabled)} {'is' if len(disabled) == 1 else 'are'} off: a power "
+            "failure loses acknowledged decisions"
+        )
         yield must_change(
             "durability", message, f"set {' and '.join(disabled)} to on, and restart the server"
         )
@@ -110,7 +113,11 @@ def _check_durability(location: PostgresURL, status: _LogServerStatus) -> Iterat
             f"the log's URL says failover={LOSSLESS}, and synchronous_standby_names is empty: a "
             "promoted standby may lack decisions, and that would not be detected"
         )
-        yield must_change("standbys", message, "name the standbys there, or take the option out")
+        yield must_change(
+            "standbys",
+            message,
+            "list the standbys in synchronous_standby_names, or remove the option from the URL",
+        )
     elif status.standbys and not status.synchronous_standbys:
         message = "its standbys are asynchronous: a promotion loses the latest decisions"
         fix = "name them in synchronous_standby_names"
@@ -121,4 +128,4 @@ def _check_durability(location: PostgresURL, status: _LogServerStatus) -> Iterat
 
 def _report_size(status: _LogServerStatus) -> Iterator[Finding]:
     if status.size is not None:
-        yield Finding("space", Level.OK, f"its table takes {status.size / _MEGABYTE:.1f} MB")
+        yield Finding("space", Level.OK, f"the log's table takes {status.size / _MEGABYTE:.1f} MB")

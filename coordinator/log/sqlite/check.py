@@ -46,7 +46,7 @@ RECOMMENDED_FREE_MEGABYTES = 1024
 
 _WAL_HEADER_BYTES = b"\2\2"
 _IN_MEMORY = frozenset({"tmpfs", "ramfs"})
-_OTHER_PATH_HINT = "name another path in the log's url"
+_OTHER_PATH_HINT = "use another path in the log's URL"
 
 
 def check_log(path: Path, settings: Settings) -> LogCheck:
@@ -58,7 +58,7 @@ def check_log(path: Path, settings: Settings) -> LogCheck:
         return LogCheck(None, [must_change("place", message, f"create it, or {_OTHER_PATH_HINT}")])
     if path.is_dir():
         return LogCheck(
-            None, [must_change("place", f"{path} is a directory", "add a file's name to it")]
+            None, [must_change("place", f"{path} is a directory", "add a file name to the path")]
         )
     findings = [_check_file_system(path), _check_permissions(path), _check_space(directory)]
     if not path.exists():
@@ -120,9 +120,11 @@ def _check_space(directory: Path) -> Finding:
     free = status.f_bavail * status.f_frsize // MEGABYTE
     message = f"{free} MB are free on its disk"
     if free < MIN_FREE_MEGABYTES:
-        return must_change("space", f"{message}: without space nothing can commit", "make space")
+        return must_change(
+            "space", f"{message}: without space nothing can commit", "free up disk space"
+        )
     if free < RECOMMENDED_FREE_MEGABYTES:
-        return Finding("space", Level.NOTE, message, "make space before it is used up")
+        return Finding("space", Level.NOTE, message, "free up disk space before it runs out")
     return Finding("space", Level.OK, message)
 
 
@@ -194,7 +196,7 @@ def _check_tables(
         message = "it is damaged: the row that holds the log's id is missing"
         return None, [must_change("file", message, "restore it from a backup")]
     identity, horizon = row
-    file = Finding("file", Level.OK, f"decision log {identity}, version {version} of its tables")
+    file = Finding("file", Level.OK, f"decision log {identity}, schema version {version}")
     with suppress(OSError):
         noted = path.with_name(path.name + ".lock").read_text(errors="replace")
         if is_stale_copy(identity, unpack_transaction(horizon), applicable_note(path, noted)):
@@ -215,8 +217,10 @@ def _check_durability(connection: apsw.Connection) -> Finding:
         return Finding(
             "durability",
             Level.NOTE,
-            "its journal is not a write-ahead log any more: another program has changed that",
-            "keep other programs away from the file; Syncpoint sets it back when it opens the log",
+            "another program has changed journal_mode, so the file no longer uses a write-ahead "
+            "log",
+            "do not let other programs modify the file; Syncpoint restores the mode when it "
+            "opens the log",
         )
     message = "write-ahead log; every process sets synchronous = FULL when it opens the file"
     return Finding("durability", Level.OK, message)

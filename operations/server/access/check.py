@@ -67,14 +67,14 @@ def check_serve_config(config: ServerConfig) -> Iterator[Finding]:
         yield Finding(
             "open_metrics",
             Level.NOTE,
-            "everybody that reaches the daemon or its proxy can read /metrics",
+            "anyone who can reach the daemon or its proxy can read /metrics",
             "give Prometheus a token with the reader role, and remove `open_metrics`",
         )
     if config.open_lra and is_exposed:
         yield Finding(
             "open_lra",
             Level.NOTE,
-            "everybody that reaches the daemon or its proxy can begin and end long running actions",
+            "anyone who can reach the daemon or its proxy can begin and end long running actions",
             "let only your services reach /lra-coordinator, or give them tokens and remove "
             "`open_lra`",
         )

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import timedelta
 
 import msgspec
 
@@ -18,6 +17,7 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Finding, Level
+from syncpoint.coordinator.time_format import format_span, pluralize
 
 from ..client.failures import KafkaUnavailable
 from ..client.pool import BrokerConnectionPool
@@ -39,7 +39,6 @@ from .formatting import (
     format_duration,
     format_names,
     format_overflow,
-    pluralize,
     server_properties_hint,
 )
 from .hanging import hanging_findings
@@ -118,9 +117,8 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
         if old := [number for number, max_version in max_versions.items() if max_version < 0]:
             yield _must_change(
                 "version",
-                f"{_format_brokers_with_verb(old)} older than Kafka 3.0: open transactions "
-                "cannot be listed there, "
-                "so that nothing can be recovered",
+                f"{_format_brokers_with_verb(old)} older than Kafka 3.0: recovery cannot work, "
+                "because it needs to list open transactions",
                 "upgrade every broker to 4.1 or newer (3.0 with mode outbox or last_resource)",
             )
             return
@@ -132,9 +130,8 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
         if old and self.mode is KafkaMode.PREPARED:
             yield _must_change(
                 "version",
-                f"{_format_brokers_with_verb(old)} older than Kafka 4.1: there every "
-                "transaction is aborted after "
-                "24.8 days at the latest, whatever was decided",
+                f"{_format_brokers_with_verb(old)} older than Kafka 4.1: those versions abort a "
+                "transaction after at most 24.8 days, even if the decision is to commit",
                 f"upgrade every broker to 4.1 or newer, or use {OTHER_MODES}",
             )
             return
@@ -198,8 +195,8 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
             yield Finding(
                 name,
                 Level.NOTE,
-                f"{message}: Kafka aborts transactions that take longer, and {longest} "
-                "allows them to",
+                f"{message}: Kafka aborts transactions that take longer, although {longest} "
+                "allows them",
                 f"{server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)}; or lower max_timeout",
             )
         else:
@@ -235,11 +232,14 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
             yield Finding("transaction log", Level.OK, message)
             return
         fix = (
-            "with three brokers: transaction.state.log.replication.factor=3 and "
+            "with three brokers, set transaction.state.log.replication.factor=3 and "
             "transaction.state.log.min.isr=2 in server.properties before the first transaction"
         )
         if topic is not None:
-            fix += f"; it is there already, so also: {self._replication_fix(topic.name, replicas)}"
+            fix += (
+                "; the topic already exists, so also: "
+                f"{self._replication_fix(topic.name, replicas)}"
+            )
         yield Finding("transaction log", Level.NOTE, f"{message}: {risk}", fix)
 
     def _check_offsets_topic(self) -> Iterator[Finding]:
@@ -290,9 +290,8 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
             Level.NOTE,
             "; ".join(messages),
             "for topics that transactions write to: "
-            f"{self._replication_fix(names[0], replication[0])}; "
-            "for new topics default.replication.factor=3 and min.insync.replicas=2 in "
-            "server.properties",
+            f"{self._replication_fix(names[0], replication[0])}; for new topics, set "
+            "default.replication.factor=3 and min.insync.replicas=2 in server.properties",
         )
 
     def _replication_fix(self, topic: str, replicas: int) -> str:
@@ -338,9 +337,9 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
         if min(values) < settings.retention * 1000:
             yield _must_change(
                 name,
-                f"{message}, shorter than the setting retention, "
-                f"{format_duration(settings.retention * 1000)}: "
-                "later queries fail, and an operator must determine the outcome",
+                f"{message}, shorter than Syncpoint's retention setting, "
+                f"{format_duration(settings.retention * 1000)}: later queries fail, and an "
+                "operator must determine the outcome",
                 server_properties_hint(name, required_ms),
             )
         elif min(values) < required_ms:
@@ -386,7 +385,7 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
             return
         message = f"{TRANSACTION_VERSION} is {version}"
         if version >= MIN_TRANSACTION_VERSION:
-            yield Finding("transactional ids", Level.OK, f"{message}: they are reused")
+            yield Finding("transactional ids", Level.OK, f"{message}: transactional ids are reused")
             return
         expirations = [
             int(value) for value in self.info.values("transactional.id.expiration.ms").values()
@@ -402,8 +401,8 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
         yield Finding(
             "transactional ids",
             Level.NOTE,
-            f"{message}: every transaction takes a new one, which the brokers keep in memory for "
-            f"{format_duration(kept_ms)}; {cost}",
+            f"{message}: every transaction uses a new transactional id, which the brokers keep in "
+            f"memory for {format_duration(kept_ms)}; {cost}",
             "with Kafka 4.0 or newer on every broker: kafka-features.sh --bootstrap-server "
             f"{self.servers} upgrade --feature {TRANSACTION_VERSION}={MIN_TRANSACTION_VERSION}",
         )
@@ -436,14 +435,14 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
                 fix_prefix + alter_topic_command(self.servers, names[0], "retention.ms", limit),
             )
         elif ages:
-            message = "no topic deletes records before absence_limit is over"
+            message = "no topic deletes records that are newer than absence_limit"
             yield Finding("retention", Level.OK, message)
         if sizes:
             yield Finding(
                 "retention by size",
                 Level.NOTE,
-                f"retention.bytes of {format_names(sizes)} deletes records by size, however young, "
-                "those of a branch in doubt too",
+                f"retention.bytes of {format_names(sizes)} deletes records by size regardless of "
+                "their age, including those of in-doubt transactions",
                 fix_prefix + alter_topic_command(self.servers, sizes[0], "retention.bytes", -1),
             )
 
@@ -468,33 +467,36 @@ class KafkaCheckRules(msgspec.Struct, frozen=True):
             for transaction in transactions
             if transaction not in ours and transaction not in logs
         ]
-        other_logs_label = "of other decision logs" if self.log else "of decision logs"
-        counts = {"ours": len(ours), other_logs_label: len(logs), "of others": len(others)}
+        other_logs_label = "from other decision logs" if self.log else "from Syncpoint"
+        counts = {
+            "from this decision log": len(ours),
+            other_logs_label: len(logs),
+            "from other applications": len(others),
+        }
         message = f"{pluralize(len(transactions), 'transaction')} open"
         if transactions:
             message += ": " + ", ".join(
                 f"{number} {owner}" for owner, number in counts.items() if number
             )
-            message += f"; the oldest for {_format_oldest_age(transactions)}"
+            message += f"; the oldest has been open for {_format_oldest_age(transactions)}"
         yield Finding("open transactions", Level.OK, message)
         if old := _older_than(ours, limit):
             yield Finding(
                 "old transactions",
                 Level.NOTE,
-                f"{len(old)} of ours are open for longer than the longest deadline ({limit:g} s), "
-                f"the oldest for {_format_oldest_age(old)}: read_committed readers of "
-                "their topics wait",
-                "run `syncpoint recover`, which says why if it cannot end them",
+                f"{pluralize(len(old), 'transaction')} from this decision log still open after "
+                f"max_timeout ({limit:g} s), blocking read_committed consumers; the oldest has "
+                f"been open for {_format_oldest_age(old)}",
+                "run `syncpoint recover`, which reports the reason if it cannot resolve them",
             )
         if old := _older_than([*logs, *others], limit):
             oldest = max(old, key=_age_seconds)
             yield Finding(
                 "foreign transactions",
                 Level.NOTE,
-                f"{len(old)} that are not ours are open for longer than {limit:g} s, the oldest, "
-                f"{oldest.transactional_id!r}, for {_format_oldest_age(old)}: "
-                "read_committed readers of their "
-                "topics wait",
+                f"{pluralize(len(old), 'transaction')} from outside this decision log still open "
+                f"after {limit:g} s, blocking read_committed consumers; the oldest, "
+                f"{oldest.transactional_id!r}, has been open for {_format_oldest_age(old)}",
                 "find the program that began them: only it knows whether to commit or to abort",
             )
 
@@ -513,14 +515,14 @@ def _replication_risk(replicas: int, in_sync: int) -> str:
     if in_sync > replicas:
         return "nothing can be written"
     if in_sync == 1:
-        return "records that one broker alone has acknowledged are lost with it"
+        return "records acknowledged by only one broker are lost if it fails"
     if in_sync == replicas:
         return "nothing can be written while one broker is down"
     return ""
 
 
 def _format_replication(replicas: int, in_sync: int) -> str:
-    return f"{pluralize(replicas, 'replica')}, {in_sync} in sync at least"
+    return f"{pluralize(replicas, 'replica')} and min.insync.replicas={in_sync}"
 
 
 def _older_than(
@@ -534,7 +536,7 @@ def _age_seconds(transaction: OpenKafkaTransaction) -> float:
 
 
 def _format_oldest_age(transactions: Sequence[OpenKafkaTransaction]) -> str:
-    return str(timedelta(seconds=round(max(map(_age_seconds, transactions)))))
+    return format_span(max(map(_age_seconds, transactions)) * 1000)
 
 
 def _format_brokers(numbers: Iterable[int]) -> str:

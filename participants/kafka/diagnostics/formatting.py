@@ -35,10 +35,6 @@ def format_duration(milliseconds: float) -> str:
     return f"{milliseconds:.0f} ms"
 
 
-def pluralize(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
-
-
 def format_names(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_NAMES]) + format_overflow(names)
 

@@ -32,6 +32,7 @@ from syncpoint.coordinator.log.base import DecisionRecord, Log, scan_all_records
 from syncpoint.coordinator.log.incidents import LOST_MARKER, MARKER_WRITTEN
 from syncpoint.coordinator.model import Verdict, Xid
 from syncpoint.coordinator.participant import Finding, Level
+from syncpoint.coordinator.time_format import pluralize
 
 from ..client import requests, schemas
 from ..client.cluster import KafkaUnavailable, ProducerIdAndEpoch, RequestRefused, TopicPartition
@@ -40,7 +41,7 @@ from ..client.responses import FENCE_TIMEOUT_MS, is_late_write
 from ..config import KafkaConnectionConfig
 from ..resource_manager import KafkaResourceManager
 from ..twophase.completion import KafkaBranchToken, placeholder_xid
-from .formatting import MAX_NAMES, pluralize
+from .formatting import MAX_NAMES
 from .show import fetch_leader
 
 _Broker = TypeVar("_Broker")
@@ -276,9 +277,8 @@ def hanging_findings(hanging: Sequence[HangingTransaction], servers: str) -> Ite
     if not hanging:
         return
     descriptions = [
-        f"{transaction.topic} {transaction.partition} at offset {transaction.start_offset} "
-        f"({transaction.transactional_id}, "
-        f"{transaction.state})"
+        f"{transaction.topic} partition {transaction.partition} at offset "
+        f"{transaction.start_offset} ({transaction.transactional_id}, {transaction.state})"
         for transaction in hanging[:MAX_NAMES]
     ]
     more = (

@@ -15,7 +15,7 @@ import msgspec
 from syncpoint.coordinator.errors import TransactionError, one_line
 from syncpoint.coordinator.model import Branch
 from syncpoint.coordinator.participant import ResourceBranchState
-from syncpoint.coordinator.time_format import format_clock
+from syncpoint.coordinator.time_format import format_clock, pluralize
 
 from ..client import requests
 from ..client.cluster import KafkaCluster, KafkaUnavailable, TopicPartition
@@ -28,7 +28,7 @@ from ..client.responses import (
 )
 from ..resource_manager import NO_TIMEOUT_MS
 from ..twophase.completion import KafkaBranchToken, get_transactional_id
-from .formatting import alter_topic_command, format_duration, pluralize
+from .formatting import alter_topic_command, format_duration
 
 SHOW_TIMEOUT = 10.0
 RETENTION_WARNING_FRACTION = 0.5

@@ -21,7 +21,7 @@ from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.schema.postgresql import ApplicationSession, PostgresSchema
-from syncpoint.coordinator.time_format import format_hms
+from syncpoint.coordinator.time_format import format_span, pluralize
 
 from ... import lra_table
 from ..connection import capacity
@@ -69,8 +69,10 @@ RESTORE_DETECTION_FUNCTIONS = frozenset(REQUIRED_FUNCTIONS[-3:])
 one-phase COMMIT whose response is lost is never reported as committed.
 """
 OPTIONAL_FUNCTIONS = {
-    RESTORE_DETECTION_FUNCTIONS: "an older copy of the server in its place would not be noticed, "
-    "or a COMMIT whose response is lost would have an unknown outcome",
+    RESTORE_DETECTION_FUNCTIONS: (
+        "a restore from an older copy of the server would not be detected, or a COMMIT whose "
+        "response is lost would have an unknown outcome"
+    ),
     frozenset({"pg_conf_load_time"}): "a write that a read-only server refuses is not retried",
 }
 """The functions that transactions work without, and the consequence of lacking each group."""
@@ -258,7 +260,7 @@ async def _probe_pooler_capacity(factory: ConnectionFactory, maximum: int) -> in
 
 INSPECTION_TIMEOUT = 20.0
 _FIXES = {
-    "42501": "run what `syncpoint check --role-sql` prints",
+    "42501": "run the SQL that `syncpoint check --role-sql` prints",
     "57014": "raise the statement_timeout of the server, the database or the role",
 }
 
@@ -283,15 +285,15 @@ async def check_database(
         problem, fix = explain_connect_error(factory.dsn, str(error))
     except QueryFailed as error:
         problem = f"{factory.dsn} answers: {factory.dsn.redact(str(error))}"
-        fix = _FIXES.get(error.sqlstate, "see the log of the server")
+        fix = _FIXES.get(error.sqlstate, "check the server's log")
     except DatabaseUnavailable as error:
         problem = str(error)
-        fix = "correct what makes the engine's connections, or start the server"
+        fix = "correct the engine's connection settings or creator function, or start the server"
     except ConfigurationError as error:
         problem, _, fix = str(error).partition(". Fix: ")
     except TimeoutError:
         problem = f"{factory.dsn} does not answer within {INSPECTION_TIMEOUT:g} s"
-        fix = f"look at the server and at the network to it{capacity.UNRESPONSIVE_HINT}"
+        fix = f"check the server and the network{capacity.UNRESPONSIVE_HINT}"
     else:
         pools = [pool_size, *other_pool_sizes]
         return list(evaluate_server(server, str(factory.dsn), pools, begin, log, settings))
@@ -363,8 +365,13 @@ def evaluate_server(
         yield Finding("version", Level.NOTE, message, "upgrade to a supported version")
     yield from _check_role(server)
     if problem is None and not server.int_setting("max_prepared_transactions"):
-        message = "max_prepared_transactions is 0: not every transaction can write here"
-        yield Finding("slots", Level.NOTE, message, f"only if they must: {ENABLE_PREPARE}")
+        message = (
+            "max_prepared_transactions is 0: transactions that must prepare this database cannot "
+            "write to it"
+        )
+        yield Finding(
+            "slots", Level.NOTE, message, f"if you need two-phase commit here: {ENABLE_PREPARE}"
+        )
     elif problem is None:
         yield from _check_slots(server, pools)
         if server.prepared is not None:
@@ -389,7 +396,7 @@ def _check_role(server: PostgresSnapshot) -> Iterator[Finding]:
         grants = "; ".join(
             f"GRANT {privilege} TO {quote_identifier(role)}" for privilege in missing
         )
-        message = f"role {role} lacks the right to {', '.join(missing)}"
+        message = f"role {role} lacks {', '.join(missing)}"
         fix = f"as a superuser, in database {server.database}: {grants}"
         forbidden = set(server.forbidden)
         if server.sees_prepared and not forbidden.difference(*OPTIONAL_FUNCTIONS):
@@ -408,15 +415,16 @@ def _check_role(server: PostgresSnapshot) -> Iterator[Finding]:
         yield Finding(
             "role",
             Level.OK,
-            f"role {role} may see prepared branches, may end those that it prepared itself, and "
-            "may end its own sessions",
+            f"role {role} may see prepared transactions, commit or roll back its own, and "
+            "terminate its own sessions",
         )
     if server.other_roles and not server.is_superuser:
         yield Finding(
             "other roles",
             Level.NOTE,
-            f"other processes work here with the adapter as {', '.join(server.other_roles)}: a "
-            f"branch can be ended by the role that prepared it and by a superuser, not by {role}",
+            f"other Syncpoint processes connect as {', '.join(server.other_roles)}: role {role} "
+            "cannot commit or roll back their prepared transactions, since only the owner or a "
+            "superuser can",
             "let all processes that share a decision log connect as one role",
         )
     if server.text_setting("default_transaction_read_only") == "on":
@@ -439,27 +447,28 @@ def _check_slots(server: PostgresSnapshot, pools: Sequence[int]) -> Iterator[Fin
         "standbys first; or lower pool_size"
     )
     message = (
-        f"max_prepared_transactions is {slots}, of which {usable} are usable after the reserve"
+        f"max_prepared_transactions is {slots}, of which {pluralize(usable, 'is', 'are')} usable "
+        "(the rest are kept in reserve)"
     )
     if by_slots == 0:
-        demand = f"the {sum(pools)} of {'one pool' if len(pools) == 1 else 'its pools'}"
+        demand = f"the {sum(pools)} that one process needs"
         yield _must_change(
-            "slots", f"{message}: less than {demand}{_format_database_count(pools)}", fix
+            "slots", f"{message}: fewer than {demand}{_format_database_count(pools)}", fix
         )
     elif by_slots < by_connections:
         yield Finding(
             "slots",
             Level.NOTE,
-            f"{message}: enough for {_format_processes(by_slots)} of "
-            f"{_format_pool_sizes(pools)} at full load; "
-            f"max_connections has room for {by_connections}. Further ones wait for slots",
+            f"{message}: enough for {_format_processes(by_slots)} with "
+            f"{_format_pool_sizes(pools)} at full load; max_connections has room for "
+            f"{by_connections}. With more processes, transactions wait for a free slot",
             fix,
         )
     else:
         yield Finding(
             "slots",
             Level.OK,
-            f"{message}: enough for {_format_processes(by_slots)} of {_format_pool_sizes(pools)}",
+            f"{message}: enough for {_format_processes(by_slots)} with {_format_pool_sizes(pools)}",
         )
 
 
@@ -477,21 +486,21 @@ def _check_branches(
     ]
     ours = [branch for branch in in_log if branch.here]
     counts = {
-        "ours": len(ours),
-        "ours in other databases of this server": len(in_log) - len(ours),
-        "of other decision logs" if log else "of decision logs": len(in_other_logs),
-        "of others": len(prepared) - len(in_log) - len(in_other_logs),
+        "from this decision log": len(ours),
+        "from this decision log in other databases of this server": len(in_log) - len(ours),
+        "from other decision logs" if log else "from Syncpoint": len(in_other_logs),
+        "from other applications": len(prepared) - len(in_log) - len(in_other_logs),
     }
-    message = f"{len(prepared)} of {slots} slots are in use"
+    message = f"{len(prepared)} of {pluralize(slots, 'prepared transaction slot')} in use"
     if prepared:
         message += ": " + ", ".join(
             f"{count} {category}" for category, count in counts.items() if count
         )
-        message += f"; the oldest for {format_hms(prepared[0].age)}"
+        message += f"; the oldest was prepared {format_span(prepared[0].age * 1000)} ago"
     if len(prepared) >= slots:
         fix = (
-            "run `syncpoint recover`; the programs that prepared the others must end those; or "
-            "raise the setting"
+            "run `syncpoint recover`, and have other applications finish their own prepared "
+            "transactions; or raise max_prepared_transactions"
         )
         yield _must_change("branches", message, fix)
     else:
@@ -501,18 +510,19 @@ def _check_branches(
         yield Finding(
             "old branches",
             Level.NOTE,
-            f"{len(old)} of ours are prepared for longer than the longest deadline ({limit:g} s), "
-            f"the oldest for {format_hms(old[0].age)}: they hold their locks and hold back vacuum",
+            f"{pluralize(len(old), 'transaction')} from this decision log still prepared after "
+            f"max_timeout ({limit:g} s), holding locks and delaying vacuum; the oldest was "
+            f"prepared {format_span(old[0].age * 1000)} ago",
             "run `syncpoint recover`, which reports the reason if it cannot resolve them",
         )
     if old := [branch for branch in prepared if branch not in in_log and branch.age > limit]:
         yield Finding(
             "foreign branches",
             Level.NOTE,
-            f"{len(old)} that are not ours are prepared for longer than {limit:g} s, the oldest, "
-            f"{old[0].gid!r}, for {format_hms(old[0].age)} by {_describe_owner(old[0])}: "
-            "they hold their locks "
-            "and a slot each, and hold back vacuum",
+            f"{pluralize(len(old), 'transaction')} from outside this decision log still prepared "
+            f"after {limit:g} s, holding locks and slots and delaying vacuum; the oldest, "
+            f"{old[0].gid!r}, was prepared {format_span(old[0].age * 1000)} ago by "
+            f"{_describe_owner(old[0])}",
             "find the program that prepared them: only it knows whether to COMMIT PREPARED or "
             "ROLLBACK PREPARED",
         )
@@ -521,32 +531,32 @@ def _check_branches(
     if owners := sorted({branch.owner for branch in ours if branch.owner} - {server.role}):
         yield _must_change(
             "owners",
-            f"branches of ours were prepared by {', '.join(owners)}, and role {server.role} may "
-            "not end them",
+            f"transactions from this decision log were prepared by {', '.join(owners)}, so role "
+            f"{server.role} cannot commit them or roll them back",
             f"connect as {owners[0]} in every process that shares the decision log",
         )
     if orphaned := [branch for branch in ours if branch.owner is None]:
         yield _must_change(
             "dropped role",
-            f"{len(orphaned)} of ours were prepared by {_describe_owner(orphaned[0])}: only a "
-            "superuser may end "
-            "them",
+            f"only a superuser can commit or roll back {pluralize(len(orphaned), 'transaction')} "
+            f"from this decision log, prepared by {_describe_owner(orphaned[0])}",
             "run `syncpoint recover` once with the url of a superuser",
         )
 
 
 def _describe_owner(branch: PreparedTransactionRow) -> str:
-    return "a role that was dropped since" if branch.owner is None else f"role {branch.owner}"
+    return "a role that has since been dropped" if branch.owner is None else f"role {branch.owner}"
 
 
 def _check_connections(server: PostgresSnapshot, pools: Sequence[int]) -> Iterator[Finding]:
     limit = _connection_limit(server)
     needed = _total_connections(pools)
     message = (
-        f"{limit} connections are open to role {server.role}, {server.sessions} of the "
-        "server's are "
-        f"in use now; one process takes up to {needed} ({_format_pool_sizes(pools)} and "
-        f"{COMPLETION_CONNECTIONS} to end branches{', each' if len(pools) > 1 else ''})"
+        f"role {server.role} may open {pluralize(limit, 'connection')}, and the server has "
+        f"{server.sessions} in use; one process needs up to {needed} "
+        f"({_format_pool_sizes(pools)}, plus "
+        f"{COMPLETION_CONNECTIONS}{' each' if len(pools) > 1 else ''} to finish prepared "
+        "transactions)"
     )
     if limit < needed:
         yield _must_change("connections", message, CONNECTION_LIMIT_HINT)
@@ -562,19 +572,19 @@ def _check_pooler(server: PostgresSnapshot) -> Iterator[Finding]:
     if server.shared:
         yield _must_change(
             "pooler",
-            "a pooler such as pgbouncer sits between and shares sessions (pool_mode = "
-            "transaction): a prepared branch of an enlisted connection or a called service keeps "
-            "no server connection, so transactions that wait for its rows can take them all and "
-            "block its COMMIT PREPARED until one of them times out",
-            "connect to the server itself; or set pool_mode = session for this database",
+            "connections go through a pooler, such as pgbouncer, that shares sessions (pool_mode "
+            "= transaction): a prepared branch of an enlisted connection or a called service "
+            "keeps no server connection, so transactions that wait for its rows can exhaust the "
+            "pool and block its COMMIT PREPARED until one of them times out",
+            "connect directly to the server; or set pool_mode = session for this database",
         )
     elif server.has_pooler:
         yield Finding(
             "pooler",
             Level.NOTE,
-            "a pooler such as pgbouncer sits between: no shared session was observed",
-            "make sure that it has pool_mode = session for this database; better, connect to the "
-            "server itself, since the adapter has a pool of its own",
+            "connections go through a pooler, such as pgbouncer; no shared session was observed",
+            "make sure that it has pool_mode = session for this database; better, connect "
+            "directly to the server, since Syncpoint has its own pool",
         )
 
 
@@ -582,7 +592,7 @@ def _check_lock_waits(server: PostgresSnapshot) -> Iterator[Finding]:
     effect = "a deadlock across databases lasts until one of its transactions times out"
     if server.has_pooler:
         message = f"the pooler hides which server process waits for a lock: {effect}"
-        fix = "connect to the server itself; or set the participant's lock_timeout"
+        fix = "connect directly to the server; or set the participant's lock_timeout"
         yield Finding("deadlocks", Level.NOTE, message, fix)
     elif not server.sees_waits:
         role = quote_identifier(server.role)
@@ -610,18 +620,16 @@ def _check_pooler_size(server: PostgresSnapshot, pool_size: int) -> Iterator[Fin
         yield Finding(
             "pooler size",
             Level.NOTE,
-            f"the pooler gives {available} connections at a time just now, which all "
-            "processes share; "
-            f"one process takes up to {needed} (pool_size {pool_size} and "
-            f"{COMPLETION_CONNECTIONS} to "
-            "end branches). The transactions of others wait meanwhile",
+            f"the pooler currently allows {pluralize(available, 'connection')} at a time for all "
+            f"processes, but one process needs up to {needed} (pool_size {pool_size}, plus "
+            f"{COMPLETION_CONNECTIONS} to finish prepared transactions), so transactions may wait",
             f"set default_pool_size of the pooler to {needed} for each process, or lower pool_size",
         )
     else:
         yield Finding(
             "pooler size",
             Level.OK,
-            f"the pooler gives the {needed} connections that one process takes at most",
+            f"the pooler allows the {needed} connections that one process needs at full load",
         )
 
 
@@ -644,9 +652,8 @@ def _check_durability(server: PostgresSnapshot) -> Iterator[Finding]:
         yield Finding(
             "synchronous_commit",
             Level.OK,
-            f"it is {synchronous} by "
-            f"default{_describe_source(server, 'synchronous_commit')}; the adapter "
-            "sets it on for its own transactions",
+            f"it is set to {synchronous}{_describe_source(server, 'synchronous_commit')}; "
+            "Syncpoint turns it on for its own transactions",
         )
 
 
@@ -655,12 +662,13 @@ def _check_standbys(server: PostgresSnapshot) -> Iterator[Finding]:
     if names:
         yield Finding("standbys", Level.OK, f"synchronous_standby_names is {names!r}")
         return
-    attached = f"{server.standbys} attached" if server.standbys else "none is attached just now"
+    attached = f"{server.standbys} connected" if server.standbys else "none connected"
     yield Finding(
         "standbys",
         Level.NOTE,
-        f"no standby is synchronous ({attached}): where one is promoted, branches whose vote was "
-        "given may be gone, and committed ones may be prepared again or gone",
+        f"no standby is synchronous ({attached}): if an asynchronous standby is promoted, "
+        "prepared transactions may be lost, and committed transactions may be lost or reappear "
+        "as prepared",
         "set synchronous_standby_names if a standby may ever be promoted; without standbys there "
         "is nothing to do",
     )
@@ -677,44 +685,55 @@ def _check_timeouts(
     shorter = [name for name in limits if 0 < server.int_setting(name) < settings.timeout * 1000]
     for name in shorter:
         message = (
-            f"{name} is {server.int_setting(name) / 1000:g} "
-            f"s{_describe_source(server, name)}, shorter than the "
-            f"deadline of a transaction ({settings.timeout:g} s)"
+            f"{name} is {server.int_setting(name) / 1000:g} s{_describe_source(server, name)}, "
+            f"shorter than Syncpoint's transaction timeout ({settings.timeout:g} s)"
         )
         if name == "transaction_timeout":
             message += ": the server ends the session in the middle of the transaction"
             yield _must_change(
-                name, message, f"{_reset_hint(server, name, '0')}; or lower the setting timeout"
+                name,
+                message,
+                f"{_reset_hint(server, name, '0')}; or lower Syncpoint's `timeout` setting",
             )
         elif name == "idle_in_transaction_session_timeout":
-            message += "; every branch sets its own from its deadline, so this one has no effect"
+            message += (
+                "; Syncpoint sets its own value in each transaction, so this setting has no effect"
+            )
             yield Finding(name, Level.OK, message)
         else:
             message += ": a statement that takes longer fails, and its transaction is rolled back"
             fix = f"if that is not intended: {_reset_hint(server, name, '0')}"
             yield Finding(name, Level.NOTE, message, fix)
     if not shorter:
-        yield Finding("timeouts", Level.OK, f"none is below the deadline ({settings.timeout:g} s)")
+        yield Finding(
+            "timeouts",
+            Level.OK,
+            "no server timeout is shorter than Syncpoint's transaction timeout "
+            f"({settings.timeout:g} s)",
+        )
     if idle := server.int_setting("idle_session_timeout"):
         yield Finding(
             "idle_session_timeout",
             Level.OK,
-            f"the server closes pooled connections that are idle for {idle / 1000:g} s; the "
-            "adapter replaces them",
+            f"the server closes pooled connections that are idle for {idle / 1000:g} s; Syncpoint "
+            "replaces them",
         )
 
 
 def _check_clock(server: PostgresSnapshot) -> Iterator[Finding]:
     skew = abs(server.ahead)
     if skew - server.unsure <= MAX_CLOCK_SKEW:
-        yield Finding("clock", Level.OK, f"{skew:.1f} s from this machine's")
+        yield Finding(
+            "clock", Level.OK, f"the server's clock differs from this machine's by {skew:.1f} s"
+        )
         return
     yield Finding(
         "clock",
         Level.NOTE,
-        f"the server's is {skew:.1f} s {'ahead of' if server.ahead > 0 else 'behind'} this "
-        "machine's: ages are shown wrong by as much, outcomes do not depend on it",
-        "let both machines follow a time server (NTP)",
+        f"the server's clock is {skew:.1f} s {'ahead of' if server.ahead > 0 else 'behind'} this "
+        "machine's: displayed ages are off by that amount, but transaction outcomes are not "
+        "affected",
+        "synchronize both clocks with NTP",
     )
 
 
@@ -766,7 +785,7 @@ def _describe_source(server: PostgresSnapshot, setting: str) -> str:
         "database": f" by ALTER DATABASE {quote_identifier(server.database)}",
         "database user": f" by ALTER ROLE {quote_identifier(server.role)} IN DATABASE",
         "client": " by the url or PGOPTIONS",
-        "session": " by what sets its connections up",
+        "session": " by `configure` or an engine listener",
     }.get(server.values[setting].source, "")
 
 
@@ -784,7 +803,7 @@ def _reset_hint(server: PostgresSnapshot, setting: str, value: str) -> str:
 
 
 def _format_processes(count: int) -> str:
-    return f"{count} process{'' if count == 1 else 'es'}"
+    return pluralize(count, "process", "processes")
 
 
 def _format_version(number: int) -> str:

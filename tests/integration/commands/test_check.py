@@ -94,7 +94,9 @@ def test_check_changes_nothing_while_service_runs(
         _, findings = read_report(capsys)
         assert os.listdir(config.parent / "syncpoint.db.members") == members
         assert stage.prepared() == prepared
-    assert ": 1 ours; the oldest for" in findings["accounts"]["branches"]["message"]
+    assert (
+        ": 1 from this decision log; the oldest was" in findings["accounts"]["branches"]["message"]
+    )
     assert "syncpoint.db" in findings["decision log"]["place"]["message"]
     assert main(["recover", "--config", str(config)]) == 0
 
@@ -106,7 +108,7 @@ def test_check_reports_unfinished_decision(
     assert main(["check", "--config", str(config), "--json"]) == 0
     _, findings = read_report(capsys)
     unfinished = findings["decision log"]["unfinished"]["message"]
-    assert "1 decisions have incomplete branches" in unfinished
+    assert "1 decision has incomplete branches" in unfinished
     assert main(["recover", "--config", str(config)]) == 0
     assert stage.prepared() == []
 

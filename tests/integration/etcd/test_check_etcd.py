@@ -82,7 +82,7 @@ async def test_check_counts_unfinished_decisions(etcd: EmbeddedEtcd) -> None:
 @pytest.mark.parametrize(
     ("name", "value", "message"),
     [
-        ("colour", b"blue", "holds keys of something else, such as"),
+        ("colour", b"blue", "holds another application's keys, such as"),
         ("log", b"blue", "no decision log of Syncpoint"),
         ("log", b'{"syncpoint": "decision log", "format": 9}', "made by a newer version"),
     ],

@@ -183,7 +183,7 @@ async def _assert_check_fix_unblocks_readers(servers: str, topic: str, branch: B
     assert await stable_offset_lag(servers, topic) > 0
     (finding,) = await _lost_markers(servers)
     assert finding.level is Level.MUST_CHANGE
-    assert f"{topic} 0 at offset 0 ({branch.xid}, CompleteCommit)" in finding.message
+    assert f"{topic} partition 0 at offset 0 ({branch.xid}, CompleteCommit)" in finding.message
     assert await run_admin_commands(servers, finding.fix) == 1
     assert await read_committed(servers, topic) == []
     assert await _lost_markers(servers) == []

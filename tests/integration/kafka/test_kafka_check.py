@@ -280,14 +280,18 @@ async def test_check_counts_open_transactions_by_owner(broker: Brokers, topic: s
     try:
         findings = await run_check(broker.bootstrap_servers)
         message = findings["open transactions"].message
-        for count in ("1 ours", "1 of other decision logs", "1 of others"):
+        for count in (
+            "1 from this decision log",
+            "1 from other decision logs",
+            "1 from other applications",
+        ):
             assert count in message
         assert "lost markers" not in findings, "they are open on both sides"
         # timing: the transactions must be older than this limit
         impatient = Settings(timeout=1e-3, timeout_max=1e-3)
         findings = await run_check(broker.bootstrap_servers, settings=impatient)
-        assert findings["old transactions"].message.startswith("1 of ours")
-        assert findings["foreign transactions"].message.startswith("2 that are not ours")
+        assert findings["old transactions"].message.startswith("1 transaction from this")
+        assert findings["foreign transactions"].message.startswith("2 transactions from outside")
     finally:
         for producer in producers:
             await producer.abort_transaction()

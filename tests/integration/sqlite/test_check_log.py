@@ -99,7 +99,7 @@ async def test_check_reads_current_state_of_open_log(path: Path) -> None:
     for number in (1, 2):
         await commit(log, identity, time.time_ns() // 1_000_000 + number * 1000)
         before = contents(path.parent)
-        assert f"{number} decisions" in run_check(path)["unfinished"].message
+        assert f"{number} decision" in run_check(path)["unfinished"].message
         assert contents(path.parent) == before
     await log.close()
 
@@ -118,8 +118,8 @@ async def test_check_notes_old_unfinished_decisions(path: Path) -> None:
     assert must_change(findings) == set()
     assert findings["unfinished"].level is findings["incidents"].level is NOTE
     assert (
-        "1 decisions" in findings["unfinished"].message
-        and "2:00:" in findings["unfinished"].message
+        "1 decision has" in findings["unfinished"].message
+        and "is 2 h old" in findings["unfinished"].message
     )
     assert "syncpoint recover" in findings["unfinished"].fix
     assert run_check(path, Settings(timeout_max=8000))["unfinished"].level is OK
@@ -149,7 +149,7 @@ def test_check_reports_invalid_path(path: Path) -> None:
     [
         (("CREATE TABLE mine (a)",), "another application"),
         (("PRAGMA user_version = 99",), "version 99"),
-        (("PRAGMA journal_mode = delete",), "journal is not a write-ahead log"),
+        (("PRAGMA journal_mode = delete",), "has changed journal_mode"),
         (("DELETE FROM log",), "damaged"),
     ],
 )

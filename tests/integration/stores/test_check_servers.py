@@ -39,7 +39,7 @@ async def test_check_notes_single_zookeeper_server(zookeeper: EmbeddedZooKeeper)
 
 async def test_check_notes_single_consul_server(consul: EmbeddedConsul) -> None:
     findings = await run_check(consul.url(new_prefix()))
-    assert any("1 Consul servers hold the log" in finding.message for finding in findings)
+    assert any("1 Consul server holds the log" in finding.message for finding in findings)
     assert Level.MUST_CHANGE not in levels(findings).values()
 
 

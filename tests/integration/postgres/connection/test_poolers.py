@@ -214,5 +214,5 @@ async def test_check_compares_the_size_of_the_pooler(
 
     assert (await size_finding(1)).level is Level.OK
     small = await size_finding(2)
-    assert small.level is Level.NOTE and "gives 5 connections" in small.message
+    assert small.level is Level.NOTE and "allows 5 connections" in small.message
     assert "default_pool_size of the pooler to 6" in small.fix

@@ -64,5 +64,5 @@ async def test_check_rejects_pooler_in_transaction_mode(database: str) -> None:
         finding = (await findings(url))["pooler"]
     assert finding.level is Level.MUST_CHANGE and "pool_mode = transaction" in finding.message
     assert "block its COMMIT PREPARED" in finding.message
-    assert "connect to the server itself" in finding.fix
+    assert "connect directly to the server" in finding.fix
     assert query(database, "SELECT 1") == [(1,)]

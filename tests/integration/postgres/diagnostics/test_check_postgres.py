@@ -65,9 +65,9 @@ def must_change_subjects(findings: dict[str, Finding]) -> set[str]:
 
 def as_role(url: str, role: str) -> str:
     """The url for a new role that may only log in."""
-    query(url, f"CREATE ROLE {role} LOGIN PASSWORD 'app'")
+    query(url, f"CREATE ROLE {role} LOGIN PASSWORD 's3cret'")
     parts = psycopg.conninfo.conninfo_to_dict(url)
-    return f"postgresql://{role}:app@127.0.0.1:{parts['port']}/{parts['dbname']}"
+    return f"postgresql://{role}:s3cret@127.0.0.1:{parts['port']}/{parts['dbname']}"
 
 
 def gid(log: LogId) -> str:
@@ -146,7 +146,7 @@ async def test_check_reports_unsafe_server_settings(misconfigured_server: Embedd
     assert "ALTER SYSTEM SET max_prepared_transactions = 100" in findings["slots"].fix
     assert "12 connections" in findings["connections"].message
     assert "up to 14" in findings["connections"].message
-    assert "the adapter sets it on" in findings["synchronous_commit"].message
+    assert "Syncpoint turns it on" in findings["synchronous_commit"].message
     for name in ("fsync", "full_page_writes"):
         sql, _, reload = findings[name].fix.partition("; ")
         query(misconfigured_server.url(), sql)
@@ -161,7 +161,7 @@ async def test_check_notes_fewer_slots_than_connections(
 ) -> None:
     findings = await run_check(misconfigured_server.url(), pool_size=2)
     assert findings["slots"].level is NOTE
-    assert "enough for 1 process of pool_size 2" in findings["slots"].message
+    assert "enough for 1 process with pool_size 2" in findings["slots"].message
     assert "max_connections has room for 2" in findings["slots"].message
 
 
@@ -174,7 +174,8 @@ async def test_check_reports_exhausted_slots(misconfigured_server: EmbeddedServe
         roll_back_prepared(misconfigured_server.url())
     assert "branches" in must_change_subjects(findings)
     assert (
-        "4 of 4 slots are in use: 4 of others; the oldest for 0:0" in findings["branches"].message
+        "4 of 4 prepared transaction slots in use: 4 from other applications; the oldest was"
+        in findings["branches"].message
     )
 
 
@@ -244,12 +245,15 @@ async def test_check_counts_branches_by_owner(fresh: str) -> None:
     url = as_role(fresh, "worker")
     for name in (gid(LOG), gid(LOG), gid(OTHER_LOG), "somebody"):
         prepare(url, name)
-    expected = "4 of 64 slots are in use: 2 ours, 1 of other decision logs, 1 of others; the oldest"
+    expected = (
+        "4 of 64 prepared transaction slots in use: 2 from this decision log, 1 from other "
+        "decision logs, 1 from other applications; the oldest"
+    )
     findings = await run_check(url)
     assert expected in findings["branches"].message and must_change_subjects(findings) == set()
     assert not {"old branches", "foreign branches", "owners"} & findings.keys()
     unknown = (await run_check(url, log=None))["branches"].message
-    assert "3 of decision logs, 1 of others" in unknown
+    assert "3 from Syncpoint, 1 from other applications" in unknown
 
 
 async def test_check_reports_old_branches_with_fix(fresh: str) -> None:
@@ -257,9 +261,9 @@ async def test_check_reports_old_branches_with_fix(fresh: str) -> None:
         prepare(fresh, name)
     findings = await run_check(fresh, settings=Settings(max_timeout=0.000001))
     assert findings["old branches"].level is findings["foreign branches"].level is NOTE
-    assert findings["old branches"].message.startswith("1 of ours are prepared for longer")
+    assert findings["old branches"].message.startswith("1 transaction from this decision log still")
     assert "syncpoint recover" in findings["old branches"].fix
-    assert findings["foreign branches"].message.startswith("2 that are not ours")
+    assert findings["foreign branches"].message.startswith("2 transactions from outside")
     assert "ROLLBACK PREPARED" in findings["foreign branches"].fix
 
 
@@ -288,14 +292,15 @@ async def test_check_reports_connection_limits(fresh: str) -> None:
     query(fresh, "ALTER ROLE limited CONNECTION LIMIT 8")
     findings = await run_check(url)
     assert must_change_subjects(findings) == {"connections"}
-    assert "8 connections are open to role limited" in findings["connections"].message
+    assert "role limited may open 8 connections" in findings["connections"].message
     assert (await run_check(url, pool_size=4))["connections"].message.endswith(
         "room for 1 process at full load"
     )
     shared = await run_check(url, pool_size=2, colocated_pool_sizes=[3])
     assert must_change_subjects(shared) == {"connections"}
     expected = (
-        "up to 13 (pool_size 2 and 3 in 2 databases of this server and 4 to end branches, each)"
+        "up to 13 (pool_size 2 and 3 in 2 databases of this server, plus 4 each to finish "
+        "prepared transactions)"
     )
     assert expected in shared["connections"].message
 
@@ -310,7 +315,9 @@ async def test_databases_of_one_server_share_its_slots(postgres_server: Embedded
     async with shop:
         assert [item.at_once for item in pair] == [usable // 2] * 2
     messages = [item.message for one in reports for item in one.findings if item.subject == "slots"]
-    assert all("the 2000 of its pools in 2 databases of this server" in item for item in messages)
+    assert all(
+        "the 2000 that one process needs in 2 databases of this server" in item for item in messages
+    )
     assert len(messages) == 2
 
 
@@ -444,7 +451,7 @@ async def test_check_handles_sql_ascii_database(
             findings = await run_check(address, settings=Settings(max_timeout=0.000001))
             assert (
                 must_change_subjects(findings) == set()
-                and "of others" in findings["branches"].message
+                and "from other applications" in findings["branches"].message
             )
         with psycopg.connect(url, autocommit=True) as connection:
             connection.pgconn.exec_(b"ROLLBACK PREPARED 'caf\xe9'")
@@ -459,7 +466,7 @@ async def test_check_reports_branch_of_dropped_role(fresh: str) -> None:
         query(fresh, "DROP ROLE leaver")
     findings = await run_check(as_role(fresh, "stays"), settings=Settings(max_timeout=0.000001))
     assert must_change_subjects(findings) == {"dropped role"}
-    assert "by a role that was dropped since" in findings["foreign branches"].message
+    assert "by a role that has since been dropped" in findings["foreign branches"].message
     assert "url of a superuser" in findings["dropped role"].fix
     assert "dropped role" not in await run_check(fresh)
 
@@ -496,7 +503,7 @@ async def test_check_uses_engine_connections(fresh: str) -> None:
             must_change_subjects(findings) == set()
             and f" at {address}," in findings["connection"].message
         )
-        assert "7 s by what sets its connections up" in findings["statement_timeout"].message
+        assert "7 s by `configure` or an engine listener" in findings["statement_timeout"].message
         assert "listeners of the engine" in findings["statement_timeout"].fix
         assert await participant.waiting([]) == []
         barriers = await participant.barriers.check()

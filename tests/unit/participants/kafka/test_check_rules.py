@@ -151,13 +151,13 @@ def test_shortest_broker_timeout_applies() -> None:
 @pytest.mark.parametrize(
     ("replicas", "in_sync", "said", "fixed"),
     [
-        (1, "1", "1 replica, 1 in sync at least: the loss of one disk", "kafka-reassign"),
-        (2, "1", "2 replicas, 1 in sync at least: records that one broker alone", "kafka-reassign"),
+        (1, "1", "1 replica and min.insync.replicas=1: the loss of one disk", "kafka-reassign"),
+        (2, "1", "2 replicas and min.insync.replicas=1: records acknowledged", "kafka-reassign"),
         (2, "2", "nothing can be written while one broker is down", "kafka-reassign"),
         (
             3,
             "1",
-            "records that one broker alone has acknowledged are lost with it",
+            "records acknowledged by only one broker are lost if it fails",
             "--entity-name",
         ),
         (3, "3", "nothing can be written while one broker is down", "--entity-name"),
@@ -216,7 +216,7 @@ def test_transactional_id_expiration_is_checked() -> None:
     name = "transactional.id.expiration.ms"
     short = with_brokers(broker(1), broker(2, transactional_id_expiration_ms="899999"))
     finding = run_checks(short)[name]
-    assert finding.level is MUST and "the setting retention, 15 min" in finding.message
+    assert finding.level is MUST and "retention setting, 15 min" in finding.message
     assert finding.fix.startswith(f"{name}={DAYS_7_MS} in server.properties")
     day = with_brokers(broker(1, transactional_id_expiration_ms="86400000"))
     assert run_checks(day)[name].level is NOTE
@@ -276,11 +276,12 @@ def test_open_transactions_are_counted_by_owner() -> None:
     ours, other = OpenKafkaTransaction(gid(LOG), 2.0), OpenKafkaTransaction(gid(OTHER_LOG), 1.0)
     findings = run_checks(with_open(ours, other, OpenKafkaTransaction("stream-1", None)))
     assert findings["open transactions"].message == (
-        "3 transactions open: 1 ours, 1 of other decision logs, 1 of others; the oldest for 0:00:02"
+        "3 transactions open: 1 from this decision log, 1 from other decision logs, 1 from other "
+        "applications; the oldest has been open for 2 s"
     )
     assert not findings.keys() & {"old transactions", "foreign transactions"}
     findings = run_checks(with_open(ours, other), log=None)
-    assert "2 of decision logs" in findings["open transactions"].message
+    assert "2 from Syncpoint" in findings["open transactions"].message
     assert run_checks(GOOD)["open transactions"].message == "0 transactions open"
 
 
@@ -289,7 +290,7 @@ def test_old_transactions_are_reported_as_blocking_readers() -> None:
     findings = run_checks(with_open(ours, other))
     assert (
         findings["old transactions"].level is NOTE
-        and "0:05:01" in findings["old transactions"].message
+        and "5 min 1 s" in findings["old transactions"].message
     )
     assert "`syncpoint recover`" in findings["old transactions"].fix
     assert "foreign transactions" not in findings
@@ -298,7 +299,7 @@ def test_old_transactions_are_reported_as_blocking_readers() -> None:
     )
     assert "old transactions" not in findings
     finding = findings["foreign transactions"]
-    assert finding.level is NOTE and "'stream-1', for 0:15:00" in finding.message
+    assert finding.level is NOTE and "'stream-1', has been open for 15 min" in finding.message
     assert "recover" not in finding.fix, "those of others are not ours to end"
 
 
@@ -308,7 +309,10 @@ def test_hanging_transactions_are_reported_with_fix() -> None:
     ]
     finding = run_checks(msgspec.structs.replace(GOOD, hanging=lost))["lost markers"]
     assert finding.level is MUST
-    assert f"orders 4 at offset 120 ({gid(LOG)}, CompleteCommit) and 2 others" in finding.message
+    assert (
+        f"orders partition 4 at offset 120 ({gid(LOG)}, CompleteCommit) and 2 others"
+        in finding.message
+    )
     assert "--topic orders --partition 0 --start-offset 120;" in finding.fix
     assert "lost markers" not in run_checks(GOOD)
 
