@@ -49,6 +49,7 @@ from ..api.endpoints import ACTION_ENDPOINTS, ActionEndpoint, APIContext
 from ..api.overview import build_overview
 from ..api.schemas import ActionResult, Overview
 from ..errors import HTTPProblem
+from .branches import describe_branch
 from .charts import HEIGHT, WIDTH, build_charts
 from .next_steps import list_problems, recommend_action
 from .saga_chart import build_saga_chart
@@ -83,6 +84,7 @@ class Dashboard:
             "words": lambda value: value if isinstance(value, str) else format_value(value),
             "typed_result": format_typed_result,
             "line": one_line,
+            "branch_state": describe_branch,
             "labelled": apply_labels,
             "step_label": label_step,
             "segment": lambda text: quote(text, safe=""),

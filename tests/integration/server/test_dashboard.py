@@ -199,3 +199,26 @@ def test_saga_page_keeps_traceback_open_while_it_refreshes(tmp_path, browser):
             expect(page.locator("#last-traceback pre")).to_be_visible()
             expect(page.locator(".lane.step .value pre").first).to_be_visible()
             assert page.evaluate("document.documentElement.scrollWidth") <= 390
+
+
+def test_folded_details_stay_open_across_live_updates(
+    config: Path,
+    stage: DatabaseEnvironment,
+    running: Daemon,
+    browser: Browser,
+    executor: ThreadPoolExecutor,
+) -> None:
+    left = executor.submit(leave_prepared, config, *stage.databases, account=ACCOUNT, commit=True)
+    with open_page(browser, running.url) as page:
+        start_session(page, running.token("ann", Role.READER))
+        page.goto(f"/transactions/{left.result()[0].transaction}")
+        expect(page.locator(".truth [data-label=State]")).to_have_text(["committed"] * 2)
+        for path, selector in ((page.url, ".truth dd"), ("/participants", ".findings .finished")):
+            page.goto(path)
+            folded = page.locator(selector)
+            expect(folded.first).to_be_hidden()
+            page.locator(".fold > summary").first.click()
+            trigger_live_update(page)
+            expect(folded.first).to_be_visible()
+            expect(folded.last).to_be_hidden()
+        expect(page.locator(".fold .state:not(.finished)")).to_have_count(0)

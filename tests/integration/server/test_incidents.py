@@ -249,8 +249,8 @@ def test_incident_of_in_doubt_branch_ends_with_blocked_session_proceeding(
         expect(rows).to_have_count(2)
         for row, name in zip(rows.all(), ("accounts", "ledger"), strict=True):
             expect(row).to_contain_text(name)
-            expect(row.locator("td").nth(1)).to_have_text("nothing")
-            expect(row.locator("td").nth(2)).to_contain_text("prepared")
+            expect(row.locator("td").nth(1)).to_contain_text("prepared")
+            expect(row.locator("dt:text-is('Log record') + dd")).to_have_text("nothing")
         expect(page.locator("code", has_text=QUERY)).to_be_visible()
         assert not blocked.done()
 
