@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from .engine.engine import TransactionEngine
 from .engine.recovery import SweepResult
-from .errors import ConfigurationError, CoordinatorClosed, TransactionError
+from .errors import LIFESPAN_HINT, ConfigurationError, CoordinatorClosed, TransactionError
 from .locks.lock import BlockingLock
 from .model import Status
 from .participant import Participant
@@ -146,7 +146,8 @@ class BlockingCoordinator:
         with self._lock:
             if self._closed:
                 raise CoordinatorClosed(
-                    "the coordinator was closed: open it again with coordinator.blocking.open()"
+                    "the coordinator was closed: open it again with coordinator.blocking.open(). "
+                    + LIFESPAN_HINT
                 )
             if self._was_forked:
                 raise TransactionError(

@@ -21,7 +21,7 @@ from .engine.recovery import SweepResult
 from .engine.recovery.sweeps import RECOVERY_WAIT_SECONDS, RecoveryLoop
 from .engine.registration import Registrar
 from .engine.statistics.stats import CoordinatorStats
-from .errors import ConfigurationError, CoordinatorClosed, TransactionError
+from .errors import LIFESPAN_HINT, ConfigurationError, CoordinatorClosed, TransactionError
 from .locks.lock import AsyncLock, check_seconds
 from .log import open_log
 from .log.base import CLOSE_SECONDS, ColocatedLog, Log, LogIdentity
@@ -481,7 +481,8 @@ class Coordinator:
         """
         if self._engine is None:
             raise CoordinatorClosed(
-                "the coordinator is not open: use it inside `async with coordinator:`"
+                "the coordinator is not open: use it inside `async with coordinator:`. "
+                + LIFESPAN_HINT
             )
         if self._pid != os.getpid():
             raise TransactionError(

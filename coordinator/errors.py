@@ -404,6 +404,9 @@ class SagaPurged(TransactionError):
         self.saga = saga
 
 
+LIFESPAN_HINT = "In a test of an ASGI application, use `with TestClient(app):` to run its lifespan"
+
+
 class CoordinatorClosed(TransactionError):
     """The coordinator is closing or is not open. Applications catch it as `TransactionError`."""
 

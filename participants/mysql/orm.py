@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 from syncpoint.adapter import ConfigurationError, Transaction, TransactionError
 
-from ..orm.interface import SQLParticipant, Statement, run_coroutine
+from ..orm.interface import ROLLBACK_FIXTURE_HINT, SQLParticipant, Statement, run_coroutine
 from ..orm.tracer_proxies import unwrap_proxy
 from ..sql_scanner import split_statements
 from .branch import MySQLBranch
@@ -107,7 +107,7 @@ class MySQLORMDatabase:
         if effect:
             raise ConfigurationError(
                 f"{self._name} cannot enlist the connection: it is in a transaction that {effect}. "
-                f"Fix: {_FIX}"
+                f"Fix: {_FIX}. {ROLLBACK_FIXTURE_HINT}"
             )
         return ()
 

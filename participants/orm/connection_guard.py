@@ -38,7 +38,7 @@ from .guard import (
     guards,
     other_transaction_error,
 )
-from .interface import SQLDatabase, is_branch_over
+from .interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over
 from .participant_pool import dispose_copies
 from .session_savepoint import SessionSavepoint
 from .shared_connection import (
@@ -286,7 +286,8 @@ class ConnectionGuard(Guard):
         if self.requires_commit and self.handle.has_uncommitted_writes and not is_in_block:
             reason = (
                 "the function returned with writes that it had sent but not committed, which "
-                "auto_enlist='strict' does not store: call commit(), or raise an exception"
+                "auto_enlist='strict' does not store: call commit(), or raise an exception. "
+                + ROLLBACK_FIXTURE_HINT
             )
             self.transaction.doom(TransactionAborted(reason))
 

@@ -293,9 +293,17 @@ def reject_autocommit(value: bool) -> None:
         )
 
 
+ROLLBACK_FIXTURE_HINT = (
+    "If a test fixture began a transaction to roll it back, "
+    "use syncpoint.testing.rolled_back instead"
+)
+
+
 def open_transaction_error(problem: str, fix: str) -> ConfigurationError:
     """Return the error for a session or connection whose transaction a branch cannot take over."""
-    return ConfigurationError(f"the connection has an open transaction that {problem}. {fix}")
+    return ConfigurationError(
+        f"the connection has an open transaction that {problem}. {fix}. {ROLLBACK_FIXTURE_HINT}"
+    )
 
 
 class StatementHistory:

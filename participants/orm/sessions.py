@@ -52,7 +52,7 @@ from .connection_guard import ConnectionGuard, begin_guarded, listen
 from .expiry import expire_deferred
 from .guard import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
 from .handover import SessionHandover, apply_settings, hand_over_connection
-from .interface import ORMReader, SQLDatabase, Statement, admit
+from .interface import ROLLBACK_FIXTURE_HINT, ORMReader, SQLDatabase, Statement, admit
 from .late_work import watch_if_aborted
 from .participant_pool import ParticipantPool
 from .session_guard import SessionGuard
@@ -433,7 +433,8 @@ def _enlist_session(
     if isinstance(bind, Connection) and bind.in_transaction() and not is_shared:
         raise ConfigurationError(
             "the Connection to which the session is bound has an open transaction, whose work so "
-            "far would not be part of this one: commit it, or enlist before its first statement"
+            "far would not be part of this one: commit it, or enlist before its first statement. "
+            + ROLLBACK_FIXTURE_HINT
         )
     with scope.lock_handover():
         handover = SessionHandover(session, bind, database)
