@@ -74,7 +74,7 @@ from .log.incidents import incident_kind
 from .members.base import RELEASE
 from .model import Outcome, TransactionId, id_floor, id_time_ms
 from .participant import PreparedSlotReporter
-from .runtime.scheduling import now_ms
+from .runtime.scheduling import system_ms
 
 PREFIX = "syncpoint"
 
@@ -172,7 +172,7 @@ def _in_doubt(state: MetricsSnapshot) -> MetricValues:
 
 def _oldest_in_doubt_age(state: MetricsSnapshot) -> MetricValues:
     """Return the age in seconds of each participant's oldest in-doubt transaction, by its id."""
-    now = now_ms()
+    now = system_ms()
     return {
         (name,): max(now - id_time_ms(min(transactions, default=id_floor(now))), 0) / 1000
         for name, transactions in state.in_doubt.items()
@@ -180,7 +180,7 @@ def _oldest_in_doubt_age(state: MetricsSnapshot) -> MetricValues:
 
 
 def _oldest_overdue_age(state: MetricsSnapshot) -> MetricValues:
-    now = now_ms()
+    now = system_ms()
     return {
         place: max(now - id_time_ms(min(transactions)), 0) / 1000
         for place, transactions in state.sweep._overdue.items()

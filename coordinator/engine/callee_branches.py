@@ -22,6 +22,7 @@ import msgspec
 
 from ..events import ReportHeuristic
 from ..model import Branch, BranchId, BranchOutcomeKind, Verdict
+from ..runtime.scheduling import bind_clock
 from .driver import TransactionDriver
 from .recovery.rules import get_branch_verdict
 
@@ -53,7 +54,7 @@ class CalleeBranches:
 
     def __init__(self, engine: TransactionEngine) -> None:
         self._engine = engine
-        self._now = engine.loop.time
+        self._now = bind_clock(engine.loop)
         self._followed: dict[str, dict[BranchId, _FollowedBranch]] = {}
 
     def follow(self, branch: Branch, driver: TransactionDriver) -> None:

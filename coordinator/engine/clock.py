@@ -32,11 +32,16 @@ class CheckedClock:
 
     Readings advance with the event loop's monotonic clock, so a jump of the local clock is noticed
     without another request. A server whose clock is ahead has no effect.
+
+    The two local clocks differ only while an application's test freezes or moves the time.
     """
 
-    def __init__(self, local_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, local_ms: Callable[[], int], system_ms: Callable[[], int] | None = None
+    ) -> None:
         self._local_ms = local_ms
-        self._monotonic = asyncio.get_running_loop().time
+        self._system_ms = system_ms or local_ms
+        self._loop = asyncio.get_running_loop()
         self._offsets: dict[str, float] = {}
         """By server: its time minus the monotonic time, in milliseconds."""
         self._latest_offset: float | None = None
@@ -44,28 +49,34 @@ class CheckedClock:
 
     def now_ms(self) -> int:
         """Return the time for timers: the local one, unless it is ahead of every server's."""
-        return self._limit(self._latest_offset)
+        return self._limit(self._local_ms(), self._latest_offset)
+
+    def system_ms(self) -> int:
+        """Return the time for the age of a transaction id, with the same limit as `now_ms`."""
+        return self._limit(self._system_ms(), self._latest_offset)
 
     def expiry_ms(self) -> int:
         """Return the time by which data is deleted: at most that of half of the servers."""
-        return self._limit(statistics.median_low(self._offsets.values()) if self._offsets else None)
+        return self._limit(min(self._local_ms(), self._system_ms()), self._median_offset())
 
-    def _limit(self, offset: float | None) -> int:
-        local_ms = self._local_ms()
+    def _median_offset(self) -> float | None:
+        return statistics.median_low(self._offsets.values()) if self._offsets else None
+
+    def _limit(self, local_ms: int, offset: float | None) -> int:
         if offset is None:
             return local_ms
-        server_ms = int(self._monotonic() * 1000 + offset)
+        server_ms = int(self._loop.time() * 1000 + offset)
         return server_ms if local_ms - server_ms > TOLERANCE_MS else local_ms
 
     async def refresh(self, log: Log, participants: Iterable[object], horizon_ms: int) -> None:
         """Read the servers' clocks unless that was done recently. Failures are ignored."""
-        if self._offsets and self._monotonic() - self._refreshed_at < CLOCK_REFRESH_SECONDS:
+        if self._offsets and self._loop.time() - self._refreshed_at < CLOCK_REFRESH_SECONDS:
             return
         sources = [source for source in participants if isinstance(source, ClockSource)]
         url = log.location
         if url is None and not sources:
             return
-        started = self._refreshed_at = self._monotonic()
+        started = self._refreshed_at = self._loop.time()
 
         async def read_log() -> None:
             for number, server_ms in enumerate(await read_server_clocks(url)):
@@ -79,7 +90,8 @@ class CheckedClock:
         # A server that is behind the log's horizon is wrong itself, and must not delay timers.
         plausible = [o for o in self._offsets.values() if o + started * 1000 >= horizon_ms - 1000]
         self._latest_offset = max(plausible, default=None)
-        ahead_ms = self._local_ms() - self.expiry_ms()
+        system_ms = self._system_ms()
+        ahead_ms = system_ms - self._limit(system_ms, self._median_offset())
         if ahead_ms > TOLERANCE_MS:
             message = (
                 "this machine's clock is {seconds:d} s ahead of its servers', so data expires by "

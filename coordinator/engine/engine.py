@@ -70,7 +70,7 @@ from ..runtime import failpoint
 from ..runtime.log_setup import emit, log_transaction, retry_level
 from ..runtime.payloads import Payloads
 from ..runtime.retry import Backoff, RetryMode
-from ..runtime.scheduling import log_task_failure, now_ms, run_background_job, stop_tasks
+from ..runtime.scheduling import log_task_failure, now_ms, run_background_job, stop_tasks, system_ms
 from . import transaction_logging
 from .aborts import AbortRecorder
 from .branch_sessions import BranchSessionLister
@@ -171,7 +171,7 @@ class TransactionEngine:
         self.branch_prefixes = generate_branch_prefixes()
         self.newest_id = id_floor(identity.created_ms)
         self.horizon = id_floor(identity.created_ms)
-        self.clock = CheckedClock(now_ms)
+        self.clock = CheckedClock(now_ms, system_ms)
         self._completions: list[CompletionRecord] = []
         self._running_flushes = 0
         self._has_completions = asyncio.Event()

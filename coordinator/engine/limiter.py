@@ -31,7 +31,7 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Generic, TypeVar
 
-from ..runtime.scheduling import get_deadline_timer
+from ..runtime.scheduling import bind_clock, get_deadline_timer
 
 MIN_IDLE_SECONDS = 0.005
 MAX_IDLE_SECONDS = 0.5
@@ -67,7 +67,7 @@ class ConcurrencyLimiter:
         self, limit: int = 8, *, max_slots: int, cpu_clock: Callable[[], float] = time.process_time
     ) -> None:
         loop = asyncio.get_running_loop()
-        self.clock = loop.time
+        self.clock = bind_clock(loop)
         self._call_at = loop.call_at
         self._min_limit = limit
         self._max_slots = max(1, max_slots)

@@ -25,7 +25,7 @@ from ..model import FINISHED, Branch, MemberId
 from ..participant import Participant, Promotable
 from ..runtime.log_setup import emit
 from ..runtime.retry import Backoff
-from ..runtime.scheduling import now_ms
+from ..runtime.scheduling import system_ms
 from .names import find_service
 
 logger = logging.getLogger("syncpoint.recovery")
@@ -54,7 +54,7 @@ class Registrar:
         # The directory comes first, so that the loser of a race does not overwrite the key.
         key = await self._add_member(participant, identity)
         try:
-            await self._log.register(key, identity, now_ms())
+            await self._log.register(key, identity, system_ms())
         except ConfigurationError:  # an earlier release has given the key to its own resource
             key = await self._add_member(participant, identity, has_conflict=True)
         if not self._service:

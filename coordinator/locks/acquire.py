@@ -42,7 +42,7 @@ from ..log.journal import get_run
 from ..model import LOCKS, Claim, MemberId, RunId, TransactionId, id_floor, id_time_ms
 from ..runtime.log_setup import emit, retry_level
 from ..runtime.retry import Backoff, jitter
-from ..runtime.scheduling import now_ms, run_background_job
+from ..runtime.scheduling import run_background_job, system_ms
 from .waiters import MAX_POLL_SECONDS, LockWaiter, get_waiters
 
 logger = logging.getLogger("syncpoint.locks")
@@ -277,7 +277,7 @@ class LockAcquisition:
             self._last_holder = current
             clock_ms = heartbeat.clock_ms
             if not heartbeat.count:  # estimated from other clocks, and this machine's may be ahead
-                clock_ms = min(clock_ms, self._engine.clock.now_ms())
+                clock_ms = min(clock_ms, self._engine.clock.system_ms())
             self._expires_at = self._record_expiry(
                 current, now + seconds_remaining(current, clock_ms)
             )
@@ -359,7 +359,7 @@ async def release(engine: TransactionEngine, name: str, held: KeyAttempt) -> boo
     If the first attempt fails, it is retried in the background until it succeeds, the ttl ends or
     the coordinator closes.
     """
-    expires = engine.loop.time() + seconds_remaining(held, now_ms())
+    expires = engine.loop.time() + seconds_remaining(held, system_ms())
     engine.releasing.add((name, held.transaction))
     successors = _successors.setdefault((engine, name, held.transaction), [])
     try:

@@ -18,7 +18,7 @@ from ..log.base import KeyAttempt
 from ..model import HeldLock, LogId
 from ..runtime.aliases import alias_attribute
 from ..runtime.loop_thread import run_or_undo
-from ..runtime.scheduling import now_ms
+from ..runtime.scheduling import system_ms
 from . import acquire
 
 RELEASE_WAIT_SECONDS = 1.0
@@ -157,7 +157,7 @@ class Lock:
         held = [HeldLock(name, entry.transaction) for name, entry in self._held.items()]
         for entry in held:
             # After the retention period, resources may purge later tokens and accept this one.
-            if now_ms() - entry.token > self._retention_ms * 3 // 4:
+            if system_ms() - entry.token > self._retention_ms * 3 // 4:
                 raise self._report_lost(
                     entry.name, "it was not renewed for so long that it is forgotten"
                 )
@@ -252,7 +252,7 @@ class Lock:
         }
         # After the ttl a takeover is likely, and the caller must learn of it even from a slow log.
         has_expired = not all(
-            acquire.seconds_remaining(attempt, now_ms()) for attempt in held.values()
+            acquire.seconds_remaining(attempt, system_ms()) for attempt in held.values()
         )
         await asyncio.wait(releases.values(), timeout=None if has_expired else RELEASE_WAIT_SECONDS)
         # A later result is ignored: by then this object may be in use for another block.

@@ -17,7 +17,7 @@ from ..config import Settings
 from ..errors import LogUnavailable
 from ..model import Claim, LogId, RunId, SagaStart, TransactionId, Verdict
 from ..participant import Finding, Level, LogCheck
-from ..runtime.scheduling import now_ms
+from ..runtime.scheduling import system_ms
 from . import base
 from .base import (
     CompletionRecord,
@@ -45,7 +45,7 @@ _freezes: dict[LogState, Future[None]] = {}
 
 def new_log_state() -> LogState:
     """Return an empty log state with a new identity."""
-    return LogState(LogIdentity(LogId(secrets.token_hex(8)), now_ms()))
+    return LogState(LogIdentity(LogId(secrets.token_hex(8)), system_ms()))
 
 
 @timed

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from ..errors import LogFull, LogUnavailable
 from ..model import TransactionId, id_time_ms
-from ..runtime.scheduling import now_ms, run_background_job
+from ..runtime.scheduling import run_background_job, system_ms
 from .base import Log, for_background
 from .check import TOLERANCE_MS
 from .journal import Journal
@@ -127,7 +127,7 @@ class RetentionRegistry:
 
     def use(self, *names: str) -> None:
         """Note a write under these settings, and renew the periods in the background if due."""
-        if now_ms() >= self._renew_at_ms or not self._used.issuperset(names):
+        if system_ms() >= self._renew_at_ms or not self._used.issuperset(names):
             self._used.update(names)
             self._is_due.set()
 
@@ -154,7 +154,7 @@ class RetentionRegistry:
 
         await self._update(extend)
         if self._is_recorded(self._used, _MARGIN_MS):  # unless `use` has just added a setting
-            self._renew_at_ms = now_ms() + _MARGIN_MS // 2
+            self._renew_at_ms = system_ms() + _MARGIN_MS // 2
             self._is_due.clear()
 
     async def run(self) -> None:
@@ -164,7 +164,7 @@ class RetentionRegistry:
         )
 
     def _build_periods(self, names: Iterable[str], ahead_ms: int) -> list[RetentionPeriod]:
-        until_ms = now_ms() + ahead_ms
+        until_ms = system_ms() + ahead_ms
         return [RetentionPeriod(name, self._own_ms[name], until_ms) for name in names]
 
     def _is_recorded(self, names: Iterable[str], ahead_ms: int) -> bool:
@@ -198,7 +198,9 @@ class RetentionRegistry:
             return
         for oldest in (await journal.sagas(None, 1)).runs:
             past = [p for p in past if p.until_ms <= id_time_ms(TransactionId(oldest.start.run))]
-        ended = {period: replace(period, sagas_ended_ms=now_ms() + TOLERANCE_MS) for period in past}
+        ended = {
+            period: replace(period, sagas_ended_ms=system_ms() + TOLERANCE_MS) for period in past
+        }
         with suppress(LogFull):  # the purge can still free older data
             await self._update(lambda: [ended.get(period, period) for period in self._periods])
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from ..errors import ConfigurationError, LogUnavailable
 from ..model import MemberId
 from ..runtime.log_setup import emit, retry_level
-from ..runtime.scheduling import now_ms
+from ..runtime.scheduling import system_ms
 from .base import RELEASE, Heartbeat, Membership, drop_disconnected
 from .drain import DrainState
 from .duties import Duties, can_sweep, find_unmonitored
@@ -160,7 +160,7 @@ class ClusterView:
 
     def build_heartbeat(self) -> Heartbeat:
         """Return this member's next heartbeat."""
-        clock_ms = now_ms()
+        clock_ms = system_ms()
         self.latest_clock_ms = max(self.latest_clock_ms, clock_ms)
         self._heartbeat_count += 1
         heartbeat = Heartbeat(

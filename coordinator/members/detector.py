@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from ..errors import ConfigurationError, TransactionError
 from ..model import MemberId
+from ..runtime.scheduling import bind_clock
 from ..stores.base import KeyValueStore
 from ..stores.operations import (
     GetResult,
@@ -262,7 +263,7 @@ class MemberView:
 
     async def watch(self, seconds: float | None) -> dict[MemberId, Heartbeat]:
         """Return the live members; wait up to `seconds` for a write by each unconfirmed one."""
-        clock = asyncio.get_running_loop().time
+        clock = bind_clock(asyncio.get_running_loop())
         started = clock()
         while True:
             await self._refresh()

@@ -14,7 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 from ..errors import LogUnavailable
-from ..runtime.scheduling import run_background_job
+from ..runtime.scheduling import bind_clock, run_background_job
 from .duties import CALL, EXTRA_ROUNDS, LOG_PROBLEM, TURN_ROUNDS, Duties
 
 
@@ -185,7 +185,7 @@ class ElectedJob:
             self._rounds_left -= 1
 
     async def _wait(self, pause: Pause) -> None:
-        clock = asyncio.get_running_loop().time
+        clock = bind_clock(asyncio.get_running_loop())
         earliest = clock() + pause.min_seconds
         if pause.seconds <= 0 or self._is_woken.is_set():
             await asyncio.sleep(pause.min_seconds)  # yields, even if the rounds never do

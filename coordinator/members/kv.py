@@ -16,7 +16,7 @@ from msgspec.structs import astuple, replace
 
 from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError
 from ..model import MemberId
-from ..runtime.scheduling import now_ms, stop_tasks
+from ..runtime.scheduling import stop_tasks, system_ms
 from ..stores.base import KeyValueStore, opened
 from ..stores.operations import (
     Delete,
@@ -171,7 +171,7 @@ class KVMembership:
                 raise LogUnavailable("the coordinator is closed: no lock can be taken")
             self._registration_due = self._registration_due or 0.0
             started = clock()
-            local_ms = now_ms()
+            local_ms = system_ms()
             rounds.active_until = started + HOLDER_ACTIVE_SECONDS
             if started < self._registration_due:
                 return
@@ -200,7 +200,7 @@ class KVMembership:
                 return heartbeat
             # Its clock is unknown. The slowest one that is known errs in the holder's favor.
             clocks = [alive[name].clock_ms for name in alive if view.recall(name)]
-            clock_ms = min([now_ms(), *filter(None, clocks)])
+            clock_ms = min([system_ms(), *filter(None, clocks)])
             return Heartbeat(clock_ms, 0, host=registration.host, process=registration.process.pid)
 
     def has_changes(self) -> bool:

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from ..errors import ConfigurationError, LogFull, LogUnavailable, TransactionError
 from ..model import MemberId
-from ..runtime.scheduling import run_background_job
+from ..runtime.scheduling import bind_clock, run_background_job
 from ..stores.base import KeyValueStore, is_transient
 from ..stores.operations import (
     Delete,
@@ -93,7 +93,7 @@ class MemberRounds(MemberView):
         self.roster = Roster()
         self.active_until = -math.inf
         self.usual_timeout = MIN_REQUEST_SECONDS
-        self._clock = asyncio.get_running_loop().time
+        self._clock = bind_clock(asyncio.get_running_loop())
         self._keeps_versions = keeps_versions
         self._is_quiet = keeps_versions
         self._old_reader_until = -math.inf

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from ..errors import LogUnavailable
 from ..model import MemberId
+from ..runtime.scheduling import bind_clock
 
 POLL_SECONDS = 0.25
 
@@ -19,7 +20,7 @@ async def wait_for_member_failure(
 
     `list_alive` returns the current members. New members are added to `alive`.
     """
-    clock = asyncio.get_running_loop().time
+    clock = bind_clock(asyncio.get_running_loop())
     deadline = clock() + seconds
     while True:
         await asyncio.sleep(max(min(deadline - clock(), POLL_SECONDS), 0))

@@ -200,6 +200,7 @@ class LoopThread:
     def __init__(self, name: str) -> None:
         self.is_greenlet = greenlets.is_gevent_active()
         self.loop = greenlets.create_event_loop()
+        _exempt_from_freezegun(self.loop)
         self.loop.set_default_executor(_FallbackExecutor(thread_name_prefix=name))
         self._thread = threading.Thread(target=self.loop.run_forever, name=name, daemon=True)
         self._thread.start()
@@ -219,6 +220,23 @@ class LoopThread:
             loop.call_later(_CLEANUP_POLL_SECONDS, self._stop_after_cleanup, deadline)
         else:
             loop.call_soon(loop.stop)  # a transport closes its socket in the next iteration
+
+
+def _exempt_from_freezegun(loop: asyncio.AbstractEventLoop) -> None:
+    """Keep the timers of Syncpoint's own loop running while an application's test freezes time.
+
+    freezegun moves `time.monotonic` ahead by decades, so a timer that is set meanwhile would not
+    fire even after the test. uvloop does not use that function.
+    """
+    real_monotonic = getattr(sys.modules.get("freezegun.api"), "real_monotonic", None)
+    if real_monotonic is None or not isinstance(loop, asyncio.BaseEventLoop):
+        return
+
+    def read_clock() -> float:
+        clock = monotonic  # another thread may replace it
+        return float(real_monotonic() if clock.__module__ == "freezegun.api" else clock())
+
+    loop.time = read_clock  # type: ignore[method-assign]
 
 
 # Blocking calls from an event loop.

@@ -10,8 +10,11 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import Context, copy_context
 from functools import partial
+from operator import methodcaller
 from time import monotonic
 from typing import Any, TypeVar
+
+from uuid_utils import uuid1
 
 from .log_setup import describe_error_type, emit, format_traceback_locations
 from .retry import exponential_delay
@@ -35,8 +38,22 @@ EARLY_TIMER_SECONDS = 0.001
 
 
 def now_ms() -> int:
-    """Return the wall clock in Unix milliseconds. For ids and display, never for safety."""
+    """Return the application's wall clock in Unix milliseconds, for timers and display."""
     return int(time.time() * 1000)
+
+
+def system_ms() -> int:
+    """Return the system's wall clock in Unix milliseconds, for comparisons with ids.
+
+    Ids get their time in native code, which freezegun and time-machine do not patch. This reads
+    the clock the same way. A version 7 UUID would hide that the clock has been set back.
+    """
+    return uuid1(1).timestamp  # any node number avoids the lookup of a MAC address
+
+
+def bind_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
+    """Return `loop.time` in a form that can be stored: freezegun replaces the method."""
+    return partial(methodcaller("time"), loop)
 
 
 class DeadlineTimer:
@@ -50,7 +67,7 @@ class DeadlineTimer:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._call_at = loop.call_at
-        self._now = loop.time
+        self._now = bind_clock(loop)
         self._deadlines: dict[object, tuple[float, Callable[[], object]]] = {}
         self._handle: asyncio.TimerHandle | None = None
         self._fires_at = 0.0

@@ -31,7 +31,7 @@ from syncpoint.coordinator.log.incidents import is_restore, pending_promotions
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import Branch, TransactionId, Xid, id_floor
 from syncpoint.coordinator.participant import BranchStateReporter
-from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.runtime.scheduling import system_ms
 from syncpoint.saga.core.model import AttemptRetried, CompensationStarted, StepStarted
 from syncpoint.saga.journal import store
 from syncpoint.saga.journal.envelopes import with_payload_codec
@@ -76,7 +76,7 @@ async def take_snapshot(
         LogUnavailable: The log did not respond.
     """
     first = await _collect(coordinator, include_finished, only, previous or ClusterSnapshot())
-    youngest = id_floor(now_ms() - IN_DOUBT_AFTER_MS)
+    youngest = id_floor(system_ms() - IN_DOUBT_AFTER_MS)
     unconfirmed = [
         first.completing[transaction]
         for transaction in first.completing.keys() - first.overdue
@@ -167,7 +167,7 @@ def _track_completing(
     if only is not None:
         completing &= {only}
     snapshot.completing = {each: previous.completing.get(each, now) for each in completing}
-    youngest = id_floor(now_ms() - IN_DOUBT_AFTER_MS)
+    youngest = id_floor(system_ms() - IN_DOUBT_AFTER_MS)
     snapshot.overdue = {
         transaction
         for transaction, since in snapshot.completing.items()

@@ -30,7 +30,7 @@ from ...model import TransactionId
 from ...participant import BranchActivity, CallReporter, LockWaitReporter, Participant
 from ...runtime.log_setup import describe_error_type, emit
 from ...runtime.payloads import Payloads
-from ...runtime.scheduling import run_background_job
+from ...runtime.scheduling import bind_clock, run_background_job
 from ..branch_sessions import MAX_PUBLISHED_SESSIONS
 from ..driver import BEFORE_PROPOSAL, TransactionDriver
 from .wait_graph import Deadlock, Wait, Waiter, WaitReport, find_deadlocks
@@ -79,7 +79,7 @@ class DeadlockDetector:
         self._members = members
         self._payloads = payloads
         self._delay = delay
-        self._now = asyncio.get_running_loop().time
+        self._now = bind_clock(asyncio.get_running_loop())
         self._reporters: dict[str, LockWaitReporter] = {}
         self._callers: dict[str, CallReporter] = {}
         self._open: dict[DeadlockCandidate, None] = {}

@@ -45,7 +45,7 @@ from ...members.jobs import ElectedJob, Pause, RoundResult
 from ...model import Branch, MemberId, Outcome, Phase, TransactionId, id_floor
 from ...participant import Participant
 from ...runtime.log_setup import emit, log_branch, log_transaction
-from ...runtime.scheduling import now_ms, run_concurrently
+from ...runtime.scheduling import run_concurrently, system_ms
 from ..driver import TransactionDriver
 from ..engine import TransactionEngine
 from . import FailedAttempts, SweepResult
@@ -81,6 +81,8 @@ STARTUP_WAIT_SECONDS = 2.0
 """How long closing waits for the commits that this process found unfinished when it opened."""
 HOUSEKEEPING_SECONDS = 5.0
 MARKER_CHECK_SECONDS = 30.0
+AWAITED_WARNING_SECONDS = 10.0
+"""How long another service's workers get to finish a dead one's commit before a warning."""
 
 ProgressCallback = Callable[[int, int], None]
 
@@ -227,7 +229,7 @@ class RecoveryLoop:
         overdue = [
             record
             for record in (await self._read_records((), report)).values()
-            if is_overdue_commit(record, engine.participants, now_ms())
+            if is_overdue_commit(record, engine.participants, system_ms())
             and any(map(self._is_local, list_pending(record)))
             and record.transaction not in engine.drivers
         ]
@@ -375,7 +377,7 @@ class RecoveryLoop:
         # Watermarks use the state from before the scan: a transaction that is in flight now may
         # prepare after its participant was listed.
         members_before = engine.cluster.known_members
-        started_ms = smallest_clock_ms(members_before, now_ms())
+        started_ms = smallest_clock_ms(members_before, system_ms())
         scans = await self._observe(report, kind is SweepKind.ELECTED, is_housekeeping_due)
         if not dry_run:
             await self._end_overdue_sessions(scans)
@@ -453,7 +455,7 @@ class RecoveryLoop:
     ) -> None:
         """Add the old, decided transactions that the previous sweep also found unfinished."""
         completing = find_completing((branch.xid.transaction for branch in seen), records, alive)
-        youngest = id_floor(now_ms() - IN_DOUBT_AFTER_MS)
+        youngest = id_floor(system_ms() - IN_DOUBT_AFTER_MS)
         overdue = {each for each in completing & self._completing if each < youngest}
         self._completing = completing
         left = overdue & report.in_doubt
@@ -479,17 +481,17 @@ class RecoveryLoop:
         """
         reports_all = kind is SweepKind.REQUESTED or self._engine.always_sweeps
         left = set()
-        awaited: set[str] = set()
+        awaited: set[tuple[TransactionId, str]] = set()
         for case in cases:
             if can_advance(case, self._is_local):
                 continue
             pending = list_pending(case.record)
             orphaned = {branch.participant for branch in pending if branch.xid.member not in alive}
-            awaited |= orphaned
+            awaited |= {(case.transaction, name) for name in orphaned}
             if not (orphaned and reports_all):
                 left.add(case.transaction)
         if not reports_all:
-            self._logger.warn_awaited(awaited)
+            self._logger.warn_awaited(awaited, self._engine.loop.time())
         self._left_to_others = left
         return [case for case in cases if case.transaction not in left]
 
@@ -705,7 +707,7 @@ class RecoveryLoop:
                 None,
                 "prepared, but the log has forgotten transactions of that age: a restored backup, "
                 "a late promotion, or a pause longer than the retention",
-                now_ms(),
+                system_ms(),
             )
             await self._engine.log.report(incident)
             log_args = logger, logging.ERROR, branch.participant, branch.xid
@@ -761,6 +763,7 @@ class RecoveryLogger:
         self._last_warnings: dict[str, str] = {}
         self._previously_seen: Set[TransactionId] = set()
         self._awaited: Set[str] = set()
+        self._awaited_since: dict[tuple[TransactionId, str], float] = {}
 
     def warn(self, subject: str, reason: str, **fields: Any) -> None:
         """Warn once for each new reason, so that a long outage does not fill the disk."""
@@ -772,8 +775,14 @@ class RecoveryLogger:
         """Note that a problem is resolved, so that its next occurrence is logged again."""
         self._last_warnings.pop(subject, None)
 
-    def warn_awaited(self, names: Set[str]) -> None:
-        """Warn once for each participant of another service that a dead owner's commits need."""
+    def warn_awaited(self, waits: Set[tuple[TransactionId, str]], now: float) -> None:
+        """Warn once for each participant of another service that a commit has long waited for."""
+        self._awaited_since = {wait: self._awaited_since.get(wait, now) for wait in waits}
+        names = {
+            name
+            for (_, name), since in self._awaited_since.items()
+            if now - since >= AWAITED_WARNING_SECONDS
+        }
         for name in sorted(names - self._awaited):
             reason = (
                 "commits of a stopped process wait for this participant of another service: "

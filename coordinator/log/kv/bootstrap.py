@@ -23,7 +23,7 @@ import msgspec
 from ...errors import ConfigurationError, one_line
 from ...model import LogId, id_floor, id_time_ms
 from ...runtime.log_setup import emit
-from ...runtime.scheduling import now_ms
+from ...runtime.scheduling import system_ms
 from ...stores.base import KeyValueStore, StoreIdentity
 from ...stores.operations import Compare, Get, GetResult, KeyValue, KVTransaction, Put
 from ...stores.postgresql.url import PostgresURL
@@ -181,7 +181,7 @@ async def record_rollback(
             return
         # A wrong clock must not keep the finding from being stored.
         horizon_ms = id_time_ms(parse_horizon(horizon.first))
-        present_ms = max(now_ms(), horizon_ms, opened.created_ms, decided_ms) + 1
+        present_ms = max(system_ms(), horizon_ms, opened.created_ms, decided_ms) + 1
         raised = stamp_label(label, origin, present_ms)
         incident = await _describe_restore(client, layout, label, cause, present_ms)
         unchanged = (
@@ -266,7 +266,7 @@ async def _find_or_create(
     label_pair = await client.get(Get(layout.identity))
     if label_pair.pairs:
         return label_pair.pairs[0]
-    created_ms = now_ms()
+    created_ms = system_ms()
     server_ms = min(await read_server_clocks(location), default=created_ms)
     if created_ms - server_ms > TOLERANCE_MS:
         created_ms = server_ms  # A horizon in the future would stop every correct clock.
@@ -334,7 +334,7 @@ async def _raise_after_restore(
     new_id: LogId | None = None,
 ) -> None:
     """Keep decisions made after the backup from being made again; a `cause` becomes an incident."""
-    present_ms = now_ms() + 1  # ids of the current millisecond may be in use
+    present_ms = system_ms() + 1  # ids of the current millisecond may be in use
     present = pack_transaction(id_floor(present_ms))
     newer = Get(layout.records.key(present), layout.records.end, limit=PAGE_SIZE, keys_only=True)
     horizon, later = await read_snapshot(client, Get(layout.horizon), newer)
@@ -388,7 +388,7 @@ async def lower_horizon(
         if not labels or not horizons:
             return False
         label = read_label(labels[0], location, may_be_sealed=True)
-        present_ms = now_ms() + 1
+        present_ms = system_ms() + 1
         newest_ms = await _find_newest_record(client, layout, present_ms)
         ahead_ms = max(id_time_ms(parse_horizon(horizons[0])), newest_ms)
         if ahead_ms < present_ms:

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...runtime.scheduling import now_ms
+from ...runtime.scheduling import bind_clock, system_ms
 from ...stores.operations import Get, GetResult, KeyValue
 from ..polls import poll_epoch
 from .store import KeyRange, LogStore
@@ -60,9 +60,9 @@ class IndexGaps:
         self.purged: dict[tuple[bytes, tuple[KeyRange, ...]], bytes] = {}
         self._store = store
         self._detect_old_snapshot = detect_old_snapshot
-        self._clock = asyncio.get_running_loop().time
+        self._clock = bind_clock(asyncio.get_running_loop())
         self._checked_at = self._clock()
-        self._since_ms = now_ms() - LOOKBACK_MS
+        self._since_ms = system_ms() - LOOKBACK_MS
         layout = store.layout
         by_due_time = _TimeIndex(layout.due.start, _DUE_TIME_BYTES)
         without_due_time = _TimeIndex(by_due_time.key(0), _ID_TIME_BYTES)
@@ -82,7 +82,7 @@ class IndexGaps:
         if not self.has_old_snapshot:
             return []
         first_ms = max(self._since_ms, 1)
-        end_ms = max(now_ms() - RECENT_MS, first_ms)
+        end_ms = max(system_ms() - RECENT_MS, first_ms)
         gaps = []
         for group in self._groups:
             if any(group.overlaps(get, first_ms, end_ms) for get in gets):
@@ -108,7 +108,7 @@ class IndexGaps:
         self._checked_at = self._clock()
         self.has_old_snapshot = await self._detect_old_snapshot()
         if not self.has_old_snapshot:
-            self._since_ms = now_ms() - LOOKBACK_MS
+            self._since_ms = system_ms() - LOOKBACK_MS
             self.purged.clear()
 
     async def _rewind(self, group: _IndexGroup, first_ms: int, end_ms: int) -> None:

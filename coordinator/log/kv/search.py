@@ -15,7 +15,7 @@ from contextlib import aclosing
 
 from msgspec.structs import replace
 
-from ...runtime.scheduling import now_ms
+from ...runtime.scheduling import system_ms
 from ...stores.operations import Get, GetResult, KeyValue
 from ..codec import TRANSACTION_BYTES
 from ..journal import RunSearch, SagaRun, ScannedStart, contains_any, pack_number
@@ -181,7 +181,7 @@ async def _iter_windows(
     high = search.high
     span = 10_000 * _MILLISECOND
     # Windows before the present are bounded, and one window normally covers all after it.
-    now = min(max(now_ms() * _MILLISECOND, low), high)
+    now = min(max(system_ms() * _MILLISECOND, low), high)
     reader = _RangeReader(store, containing)
     while low < high:
         if search.newest_first:

@@ -24,7 +24,7 @@ import msgspec
 from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...model import LogId, id_floor, id_time_ms
 from ...runtime.posix import fsync_path
-from ...runtime.scheduling import now_ms
+from ...runtime.scheduling import system_ms
 from ...time_format import format_clock
 from ..codec import pack_transaction, unpack_transaction
 from ..incidents import restore_incident
@@ -436,7 +436,7 @@ def _verify_and_raise_horizon(
                 f"{replaced.log}: name a backup of that one, or move its file away first"
             )
         # Ids of the current millisecond may be in use.
-        present_ms = now_ms() + 1
+        present_ms = system_ms() + 1
         newest_ms = max(summary.newest_ms, replaced.newest_ms)
         if newest_ms >= present_ms:
             raise ConfigurationError(

@@ -20,7 +20,7 @@ import msgspec
 from ...errors import ConfigurationError
 from ...model import Claim, LogId, id_floor
 from ...runtime.posix import fsync_path
-from ...runtime.scheduling import now_ms
+from ...runtime.scheduling import system_ms
 from ..base import (
     METADATA_NAME,
     PERMANENT_TIMEOUT_MS,
@@ -350,7 +350,7 @@ def lower_horizon(path: Path) -> bool:
             fix = "end all processes that use it, and try again"
             raise file.unusable_log_error(path, "another process has it open", fix) from error
         ahead_ms = read_summary(connection, path).newest_ms
-        present_ms = now_ms() + 1
+        present_ms = system_ms() + 1
         if ahead_ms < present_ms:
             return False
         identity = file.read_identity(connection, path)

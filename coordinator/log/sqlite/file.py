@@ -20,7 +20,7 @@ import apsw
 from ...errors import ConfigurationError, one_line
 from ...model import LogId, TransactionId, id_floor
 from ...runtime.posix import fsync_path
-from ...runtime.scheduling import now_ms
+from ...runtime.scheduling import system_ms
 from ..base import METADATA_NAME, LogIdentity
 from ..codec import pack_transaction, unpack_transaction
 from . import schema
@@ -294,7 +294,7 @@ def read_schema_version(connection: apsw.Connection, path: Path) -> int:
 
 def _create_tables(connection: apsw.Connection) -> None:
     """Create the schema and the identity of a new log in one transaction."""
-    created_ms = now_ms()
+    created_ms = system_ms()
     with connection:
         connection.execute(schema.TABLES)
         connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")

@@ -21,6 +21,7 @@ from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.retention import purge_sagas
 from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.marks import long_except
+from tests.support.system_clock import follow_patched_time
 from tests.support.waiting import PATIENCE
 
 DAY_MS = 86_400_000
@@ -31,6 +32,7 @@ def id_at(unix_ms):
 
 
 def set_clock_ahead(patch):
+    follow_patched_time(patch)
     real_ns = time.time_ns
     patch.setattr(time, "time_ns", lambda: real_ns() + 2 * DAY_MS * 1_000_000)
     patch.setattr(time, "time", lambda: time.time_ns() / 1e9)

@@ -22,11 +22,13 @@ import time
 from collections.abc import Callable
 
 import msgspec
+import pytest
 
 from syncpoint.coordinator.runtime import failpoint
 from tests.faults.timing import pace, pace_blocking
 from tests.faults.torture.failover.model import CRASH_EXIT_CODE, ClientPlan, Kind
 from tests.faults.torture.failover.workload import Workload
+from tests.support.system_clock import follow_patched_time
 
 WORKERS: tuple[tuple[Kind, ...], ...] = (
     ("transfer",),
@@ -42,6 +44,7 @@ PAUSE_MAX = 0.5
 
 def skew_clock(seconds: float) -> None:
     """Shift the wall clock of this process."""
+    follow_patched_time(pytest.MonkeyPatch())
     real_time_ns = time.time_ns
     time.time_ns = lambda: real_time_ns() + int(seconds * 1e9)
     time.time = lambda: time.time_ns() / 1e9

@@ -269,7 +269,7 @@ async def test_waiter_whose_clock_is_ahead_honours_the_ttl_of_a_holder_it_never_
     await silent.register_holder(86_400)
     silent._keepalive_task.cancel()
     monkeypatch.setattr(kv, "MIN_FAILURE_TIMEOUT", 0.05)
-    monkeypatch.setattr(kv, "now_ms", lambda: int(tomorrow * 1000))
+    monkeypatch.setattr(kv, "system_ms", lambda: int(tomorrow * 1000))
     latecomer = await join(shelf, WATCHER, Heartbeat(int(tomorrow * 1000), 1))
     monkeypatch.setattr(other.engine().members, "find_holder", latecomer.find_holder)
     async with one.lock("a", ttl=60):

@@ -25,6 +25,7 @@ from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import MemberId, TransactionId, id_floor, id_time_ms
 from syncpoint.testing import Memory, lose_answer
+from tests.support.system_clock import follow_patched_time
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
 
@@ -173,6 +174,7 @@ async def test_lock_held_for_days_is_renewed_or_lost(
     async with Coordinator("memory:", cluster="a", settings=settings) as coordinator:
         with pytest.raises(ConfigurationError, match="43200"):
             coordinator.lock("a", ttl=43_201)
+        follow_patched_time(monkeypatch)
         real = time.time
         with pytest.raises(LockLost, match="not renewed"):
             async with coordinator.lock("a", ttl=43_200) as lock:

@@ -279,3 +279,20 @@ async def test_half_commit_becomes_in_doubt_by_age_and_keeps_its_version(
     old = await take_snapshot(shop.daemon, previous=young)
     assert [view.state for view in (*young.views, *old.views)] == ["in-flight", "in-doubt"]
     assert young.views[0].version == old.views[0].version
+
+
+@pytest.mark.parametrize(("outage_seconds", "warnings"), [(6, 0), (120, 1)])
+async def test_client_warns_of_stopped_service_only_after_lasting_wait(
+    shop, caplog, outage_seconds, warnings
+):
+    orders = await shop.start_orders()
+    stock = await shop.start("stock")
+    await commit_half(orders, stock)
+    await stock.close()
+    await orders.close()
+    await shop.start("orders")
+    await asyncio.sleep(outage_seconds)
+    await shop.start("stock")
+    await asyncio.sleep(120)
+    assert not shop.stores["stock"].prepared
+    assert caplog.text.count("commits of a stopped process wait") == warnings

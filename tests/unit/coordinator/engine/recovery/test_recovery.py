@@ -387,7 +387,7 @@ async def test_clock_set_back_rejects_new_transactions(monkeypatch: pytest.Monke
         engine = bench.engine
         ahead_ms = int(time.time() * 1000) + int(engine.settings.retention * 1000)
         with monkeypatch.context() as patched:
-            patched.setattr("syncpoint.coordinator.members.cluster.now_ms", lambda: ahead_ms)
+            patched.setattr("syncpoint.coordinator.members.cluster.system_ms", lambda: ahead_ms)
             engine.cluster.build_heartbeat()
         with pytest.raises(LogUnavailable, match="has said"):
             engine.generate_id()
