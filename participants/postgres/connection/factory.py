@@ -42,9 +42,10 @@ _LOGIN_ERROR_HINTS = {
     "no pg_hba.conf entry": "allow this host, user and database in the server's pg_hba.conf",
     "role": "create the role with what `syncpoint check --role-sql` prints, or correct the user "
     "in the url",
-    "database": "create it with CREATE DATABASE, or correct the url",
     "permission denied for database": "run what `syncpoint check --role-sql` prints",
     "the database system is": "wait until it accepts connections, then try again",
+    # Last, because the first match applies and other messages contain this word.
+    "database": "create it with CREATE DATABASE, or correct the url",
 }
 
 # The server's message, or libpq's if a password was requested and none is configured.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import socket
 import subprocess
@@ -90,6 +91,14 @@ async def test_open_reports_missing_password(
 ) -> None:
     message = await get_open_error(database.replace(f":{postgres_server.password}", ""))
     assert "is refused by" in message and "put a password into the url" in message
+
+
+async def test_open_advises_waiting_for_a_restarting_server() -> None:
+    with EmbeddedServer() as server, psycopg.connect(server.url()):
+        os.kill(server.process_id, signal.SIGTERM)  # the open session holds up this shutdown
+        await until(lambda: "smart shutdown" in server.log_tail())
+        message = await get_open_error(server.url())
+    assert "the database system is" in message and "wait until it accepts" in message
 
 
 async def test_open_reports_missing_database(postgres_server: EmbeddedServer) -> None:
