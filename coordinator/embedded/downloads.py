@@ -11,7 +11,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from time import sleep
 from typing import TypeVar
@@ -63,15 +63,26 @@ def install_conda_package(package: str, release: str, cache: Path) -> Path:
 def _install(package: str, release: str, target: Path) -> None:
     """Install into a temporary directory, and rename that to `target` atomically."""
 
+    async def download(staging: Path, abandoned: Future[None]) -> None:
+        task = asyncio.create_task(_download_conda_package(package, release, staging, target))
+        interruption = asyncio.wrap_future(abandoned)
+        interruption.add_done_callback(lambda _: task.cancel())
+        try:
+            await task
+        finally:
+            interruption.cancel()  # detaches it from this loop, which is about to close
+
     def install() -> None:
         with (
             tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as directory,
             ThreadPoolExecutor(1) as executor,  # the caller's thread may run an event loop
         ):
             staging = Path(directory)
-            executor.submit(
-                asyncio.run, _download_conda_package(package, release, staging, target)
-            ).result()
+            abandoned: Future[None] = Future()
+            try:
+                executor.submit(asyncio.run, download(staging, abandoned)).result()
+            finally:
+                abandoned.cancel()  # or Ctrl-C would wait for the whole download
             (staging / "programs").rename(target)
 
     try:

@@ -36,9 +36,12 @@ class Broker(ClusterNode):
         (self._directory / "properties").write_text("".join(lines))
 
     def _format(self, command: Sequence[str], cluster_id: str) -> subprocess.Popen[bytes]:
-        return self._run(
+        """Start the storage tool as this node's process, so that `close` ends it too."""
+        self._launch(
             [*command, "kafka.tools.StorageTool", "format", "-t", cluster_id, "-c", "properties"]
         )
+        assert self._process is not None
+        return self._process
 
 
 class Brokers(EmbeddedCluster[Broker]):

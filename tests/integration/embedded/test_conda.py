@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import signal
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -56,6 +59,21 @@ def test_newest_version_of_release_is_installed_once(
 
 async def test_install_works_inside_running_event_loop(cache: Path) -> None:
     assert (downloads.install_conda_package("db", "19", cache) / "bin" / "serve").exists()
+
+
+def test_interrupt_cancels_download(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def stall(*_: object) -> None:
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(downloads, "_download_conda_package", stall)
+    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            downloads.install_conda_package("db", "18", cache)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert remaining_files(cache) == []
 
 
 def test_missing_package_is_reported(cache: Path) -> None:
