@@ -40,7 +40,7 @@ app = typer.Typer(
     cls=LazyGroup,
     help=(
         "Distributed transactions for Python: all or nothing, even after a crash.\n\nNew here? "
-        "`syncpoint demo` shows what it does."
+        "`syncpoint demo` shows what it does, and `syncpoint dev` starts servers for your code."
     ),
     epilog=(
         "Errors are one line on stderr. An invalid option or file exits 2, Ctrl-C 130.\n\n"

@@ -22,6 +22,10 @@ class _Entry(NamedTuple):
 
 
 COMMANDS = {
+    "dev": _Entry(
+        "syncpoint._operations.cli.demo:app",
+        "Start temporary PostgreSQL and Kafka servers for development, until Ctrl-C.",
+    ),
     "demo": _Entry(
         "syncpoint._operations.cli.demo:app",
         "Demonstrate a crash and its recovery on two real PostgreSQL servers.",
@@ -128,6 +132,17 @@ GROUPS = {
 }
 """Command groups, each with all the commands of its application."""
 
+HELP_SECTIONS = {
+    "Try and develop": ("dev", "demo", "bench"),
+    "Set up and run": ("check", "schema", "barrier", "worker", "serve"),
+    "Inspect": ("list", "show", "find", "members", "due"),
+    "Repair transactions": ("recover", "resolve", "forget"),
+    "Manage sagas, Kafka and locks": ("sagas", "schedules", "outbox", "consumers", "locks"),
+    "Back up and restore": ("drain", "backup", "log"),
+    "Control access": ("token", "audit"),
+}
+"""The headings of `syncpoint --help`, each with its commands in order."""
+
 
 class LazyGroup(TyperGroup):
     """The root group: `COMMANDS`, `GROUPS`, and any commands that a program adds to `app`."""
@@ -154,11 +169,20 @@ class _LazyCommands(UserDict[str, Any]):
         return self.data[name]
 
     def with_placeholders(self) -> _LazyCommands:
-        """Return a copy in which the commands that are not loaded have only a summary."""
-        commands = _LazyCommands(self.data)
-        for name, entry in self.data.items():
-            if isinstance(entry, _Entry):
-                commands[name] = TyperCommand(name, help=entry.summary)
+        """Return the commands in their help sections. Those not loaded have only a summary."""
+        commands = _LazyCommands()
+        for section, names in HELP_SECTIONS.items():
+            for name in names:
+                if name not in self.data:  # a program has removed it
+                    continue
+                entry = self.data[name]
+                if isinstance(entry, _Entry):
+                    commands[name] = TyperCommand(name, help=entry.summary)
+                else:
+                    commands[name] = copy.copy(entry)
+                commands[name].rich_help_panel = section
+        for name, added in self.data.items():
+            commands.setdefault(name, added)
         return commands
 
 

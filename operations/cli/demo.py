@@ -1,7 +1,9 @@
-"""`syncpoint demo` and `syncpoint bench`: commands that start their own database servers."""
+"""`syncpoint dev`, `demo` and `bench`: commands that start their own database servers."""
 
 from __future__ import annotations
 
+import signal
+import sys
 from typing import Annotated, Literal
 
 import typer
@@ -9,10 +11,42 @@ import typer
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.posix import require_posix
 
-from .loader import requires_extra
+from ..signals import set_handler
+from .loader import DEFAULT_FILE, requires_extra
 from .options import Json, command
 
 app = typer.Typer()
+
+
+@command(app)
+def dev(
+    databases: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[DATABASE]...", help="The databases to create.", show_default="app"
+        ),
+    ] = None,
+    no_kafka: Annotated[bool, typer.Option("--no-kafka", help="Start only PostgreSQL.")] = False,
+) -> int:
+    """Start temporary PostgreSQL and Kafka servers for development, until Ctrl-C.
+
+    Creates Syncpoint's tables, and writes `syncpoint.toml` with a participant for each database,
+    and `events` for Kafka. The first database has the decision log and the outbox. Prepared
+    transactions are enabled only with several databases. Topics are created at first use. Runs no
+    recovery and no relay.
+
+    Ctrl-C deletes the data and the file. If you wrote or edited the file, the command keeps it
+    and refuses to start.
+
+    Requires the `demo` extra. Exits 0 after a clean stop, 1 if a server exits.
+    """
+    require_posix("`syncpoint dev`")
+    with requires_extra("demo"):
+        from syncpoint._demo import dev as dev_servers
+
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # `nohup` ignores it
+        set_handler(signal.SIGHUP, lambda number, _: sys.exit(128 + number))
+    return dev_servers.run(DEFAULT_FILE.absolute(), databases or ["app"], with_kafka=not no_kafka)
 
 
 @command(app)

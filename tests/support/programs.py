@@ -73,7 +73,7 @@ def _server(name: str, cluster: str) -> str:
 PROGRAMS: Mapping[str, Program] = {
     "PostgreSQL": Program(
         _server("postgres|postgresql|paxos", r"(EmbeddedServer|\w+_servers)")
-        + r"|^module .*test_(demo|bench|cost|tutorial|manual)",
+        + r"|^module .*test_(dev\b|demo|bench|cost|tutorial|manual)",
         lambda: find_binaries(postgres.new_server().major),
     ),
     "PostgreSQL 13": _postgresql(13),
@@ -85,7 +85,7 @@ PROGRAMS: Mapping[str, Program] = {
     "MySQL": Program(r"EmbeddedMySQL\(MYSQL", EmbeddedMySQL(MYSQL).prepare),
     "Kafka": Program(
         r"^fixture \w+_brokers|^parameter .* kafka$|^module .*(/kafka/|_kafka\.py|test_demo)"
-        r"|^module tests/(faults/.*(torture|shop)|released/test_manual|.*test_tutorial)",
+        r"|^module tests/(faults/.*(torture|shop)|released/test_manual|.*test_(tutorial|dev\b))",
         VersionedBrokers().prepare,
     ),
     "Kafka 3.9": _kafka("3.9"),

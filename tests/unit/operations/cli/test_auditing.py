@@ -30,7 +30,7 @@ READ_ONLY = {
     "sagas list", "sagas show", "sagas export", "sagas replay", "schedules list",
     "token list", "audit list", "audit verify", "backup dump", "backup restore-point",
 }  # fmt: skip
-SERVICES = {"serve", "worker", "outbox relay", "demo", "bench"}
+SERVICES = {"serve", "worker", "outbox relay", "dev", "demo", "bench"}
 TABLE_SETUP = {"schema", "log create", "outbox create", "barrier create", "locks create"}
 NOT_AUDITED = READ_ONLY | SERVICES | TABLE_SETUP
 WITH_OWN_TEST = {

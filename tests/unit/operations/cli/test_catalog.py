@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from pkgutil import resolve_name
 
 import pytest
 import typer
 from typer.testing import CliRunner
 
-from syncpoint._operations.cli.catalog import COMMANDS
+from syncpoint._operations.cli.catalog import COMMANDS, GROUPS, HELP_SECTIONS
 from syncpoint.coordinator.cli import app
 
 
@@ -18,6 +19,15 @@ def test_catalog_has_the_summary_of_every_declared_command() -> None:
         for name, command in typer.main.get_group(resolve_name(location)).commands.items():
             declared[name] = command.help.partition("\n\n")[0]
     assert declared == {name: entry.summary for name, entry in COMMANDS.items()}
+
+
+def test_help_lists_every_command_under_its_task() -> None:
+    output = CliRunner().invoke(app, ["--help"]).output
+    output = re.sub(r"\x1b\[[0-9;]*m", "", output)
+    _options, *panels = re.findall(r"╭─ (.*?) ─(.*?)╰", output, re.DOTALL)
+    listed = [(title, tuple(re.findall(r"│ (\w+)", body))) for title, body in panels]
+    assert listed == list(HELP_SECTIONS.items())
+    assert sorted(name for _, names in listed for name in names) == sorted(COMMANDS | GROUPS)
 
 
 def test_app_works_as_a_group_of_another_program() -> None:
@@ -32,3 +42,4 @@ def test_program_can_add_its_own_command(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(app, "registered_commands", [])
     app.command("greet")(lambda: None)
     assert {"greet", "recover"} <= typer.main.get_group(app).commands.keys()
+    assert "greet" in CliRunner().invoke(app, ["--help"]).output
