@@ -83,6 +83,14 @@ class Reader:
             expected = expected.replace(":7979", ":...") + "..."
             command.read_until(expected)
             assert output_matches(expected, command.output), f"$ {line}\n{command.output}"
+        elif comment == "stop it with Ctrl-C":
+            # Without stderr, the leading `...` is not needed and cannot hide a wrong record.
+            command = self._start(f"{text} 2>stderr.txt")
+            expected = expected.removeprefix("...\n")
+            command.read_until(expected)
+            assert output_matches(expected, command.output), f"$ {line}\n{command.output}"
+            command.process.send_signal(signal.SIGINT)
+            assert command.wait() == 0, command.output
         else:
             self._run(text, expected, repeat=comment == "after a few seconds")
 
