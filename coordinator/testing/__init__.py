@@ -7,6 +7,7 @@
     rolled_back                        run a whole test in a transaction that is rolled back
     clean_log                          give the application an empty log for each test
     deliver                            run a Kafka handler on one record, without a broker
+    sent_records                       return the Kafka records that a test has sent
     mock_step, mock_compensation       replace the code of a step, and keep its options
     retry_limit                        fail a test whose saga would retry forever
     saga_clock                         a fake clock, so that a two-day sleep takes milliseconds
@@ -50,6 +51,7 @@ from .mocks import (
 )
 from .retries import RetryLimitExceeded, retry_limit
 from .rollback import rolled_back, rolled_back_blocking
+from .sent import SentRecord, sent_records, sent_records_blocking
 
 __all__ = [
     "FAST_SETTINGS",
@@ -67,6 +69,7 @@ __all__ = [
     "ResponseLost",
     "RetryLimitExceeded",
     "SagaClock",
+    "SentRecord",
     "assert_atomic",
     "assert_atomic_blocking",
     "assert_replays",
@@ -85,6 +88,8 @@ __all__ = [
     "rolled_back",
     "rolled_back_blocking",
     "saga_clock",
+    "sent_records",
+    "sent_records_blocking",
     "unreachable",
     "vote_no",
 ]

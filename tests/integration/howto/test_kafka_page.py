@@ -28,10 +28,10 @@ from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
 SHOP, RELAY, ORDERED, PREPARED, SASL, PARTITIONER = page.blocks(TEXT, "python")
-HANDLER, LIFESPAN, HANDLER_TEST = page.blocks(page.guide("consuming"), "python")
+HANDLER, LIFESPAN = page.blocks(page.guide("consuming"), "python")
 CREATE_TABLES, WORKER = page.blocks(page.guide("consuming"), "sh")[0].splitlines()
 OUTBOX_COMMANDS, ACLS, CHECK, RECOVERY = page.blocks(TEXT, "sh")
-OUTBOX = 'events = Kafka("events", servers, mode="outbox", outbox=ledger, ordered=True)\n'
+OUTBOX = 'events = Kafka("events", servers, outbox=ledger, ordered=True)\n'
 ENTRIES = "SELECT account, amount FROM entry"
 BACKLOG = "SELECT 1 FROM syncpoint_outbox"
 
@@ -88,12 +88,9 @@ async def test_order_is_sent_and_consumed(
     assert await read_values(broker.bootstrap_servers, topic) == [b"42"]
 
 
-async def test_handler_is_tested_and_run_by_worker(
-    load_shop, second_database, broker, topic, tmp_path
-):
-    shop = load_shop(broker.bootstrap_servers, topic, OUTBOX, HANDLER + HANDLER_TEST)
+async def test_handler_is_run_by_worker(load_shop, second_database, broker, topic, tmp_path):
+    shop = load_shop(broker.bootstrap_servers, topic, OUTBOX, HANDLER)
     run_command(tmp_path, CREATE_TABLES)
-    await shop["test_book"]()
     async with shop["coordinator"]:
         await shop["place"]("43")
     worker = await asyncio.create_subprocess_exec(

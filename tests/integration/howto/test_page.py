@@ -10,6 +10,7 @@ from tests.integration.howto.serving import ACCOUNTS, COMMANDS, EXAMPLES, LEDGER
 FRAMEWORKS = ("fastapi", "django", "flask", "celery")
 CONFIGURATION = "gunicorn.conf.py"  # run by test_flask
 DJANGO_PROJECT = "shop/"  # run by test_django_page
+KAFKA_TESTS = "test_services.py"  # run by test_postgresql_and_kafka_page
 CONTAINERS = "test_containers.py"
 
 
@@ -30,7 +31,7 @@ def test_framework_commands_and_tables_match_tests() -> None:
     ("name", "directory"), [("testing", "testing"), ("writing-a-participant", "spool")]
 )
 def test_guide_snippets_match_example_directory(name: str, directory: str) -> None:
-    page.assert_excerpts(page.guide(name), EXAMPLES / directory, ignore=CONTAINERS)
+    page.assert_excerpts(page.guide(name), EXAMPLES / directory, ignore=(CONTAINERS, KAFKA_TESTS))
 
 
 def test_testcontainers_fixture_matches_docker_test() -> None:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
-import runpy
 import secrets
 import shlex
 import socket
@@ -21,35 +21,40 @@ import psycopg
 import pytest
 from sqlalchemy import make_url
 
-from syncpoint.kafka import Relay
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.howto import page
 from tests.integration.howto.serving import ROOT, TIMEOUT, kill_all
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import NewBrokers, read_committed, read_visible
 from tests.support.servers.postgres import query
 from tests.support.waiting import until
 
 TEXT = page.guide("postgresql-and-kafka")
-[INSTALL, *EXPORTS], SETUP, [WEB, RELAY], [CURL] = map(str.splitlines, page.blocks(TEXT, "sh"))
-BLOCKED = "SELECT 1 FROM pg_stat_activity WHERE usename = user AND wait_event_type = 'Lock'"
+[INSTALL, *EXPORTS], [_, *CREATE_TABLES, _], SETUP, [WEB, WORKER], [CURL], [PYTEST] = map(
+    str.splitlines, page.blocks(TEXT, "sh")
+)
+FILES = dict(page.snippets(TEXT))
+BLOCKED = """
+SELECT 1 FROM pg_stat_activity JOIN pg_locks USING (pid)
+ WHERE usename = user AND wait_event_type = 'Lock' AND relation = 'orders'::regclass"""
 
 
 class Reader:
-    """Follows the guide in a directory, with its own addresses and topic name."""
+    """Follows the guide in a directory, with its own addresses."""
 
-    def __init__(self, directory: Path, url: str, stack: ExitStack) -> None:
+    def __init__(self, directory: Path, url: str, billing_url: str, stack: ExitStack) -> None:
         self.directory, self.url, self.stack = directory, url, stack
+        self.billing_url = billing_url
         self.listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
 
     def set_up(self, brokers: Brokers, topic: str) -> None:
         self.servers, self.topic = brokers.bootstrap_servers, topic
         names = [re.split("[ =]", line)[1] for line in EXPORTS]
-        self.variables = dict(zip(names, (self.url, self.servers), strict=True))
-        [(file, code)] = page.snippets(TEXT)
-        (self.directory / file).write_text(code.replace('send("orders"', f'send("{topic}"'))
-        with psycopg.connect(self.url) as conn:
-            conn.execute(*page.blocks(TEXT, "sql"))
+        self.variables = dict(zip(names, (self.url, self.billing_url, self.servers), strict=True))
+        for file, code in FILES.items():
+            (self.directory / file).write_text(code)
+        assert self.start("python -c", "\n".join(CREATE_TABLES)).wait(TIMEOUT) == 0
 
     def start(self, command: str, *arguments: str) -> subprocess.Popen[bytes]:
         program, *words = shlex.split(command)
@@ -74,22 +79,46 @@ class Reader:
             return await client.request(method, url)
 
     async def assert_orders(self, **orders: int) -> None:
-        """Assert that the table and the topic have exactly these orders."""
+        """Assert that both tables and the topic have exactly these orders."""
         await until(lambda: not query(self.url, "SELECT 1 FROM syncpoint_outbox"), timeout=TIMEOUT)
         records = await read_committed(self.servers, self.topic)
-        assert [(r.key.decode(), int(r.value)) for r in records] == list(orders.items())
+        sent = [(record.key.decode(), json.loads(record.value)["quantity"]) for record in records]
+        assert sent == list(orders.items())
         assert query(self.url, "SELECT * FROM orders ORDER BY id") == list(orders.items())
+        invoices = [(id, 10 * quantity) for id, quantity in orders.items()]
+        select = "SELECT * FROM invoices ORDER BY id"
+        await until(lambda: query(self.billing_url, select) == invoices, timeout=TIMEOUT)
 
 
-@pytest.fixture
-def reader(stock_server: EmbeddedServer, tmp_path: Path) -> Iterator[Reader]:
+def create_owned_database(stock_server: EmbeddedServer) -> str:
     name = f"owner_{secrets.token_hex(4)}"
     with psycopg.connect(stock_server.url(), autocommit=True) as conn:
         conn.execute(f"CREATE ROLE {name} LOGIN PASSWORD 'secret'".encode())
         conn.execute(f"CREATE DATABASE {name} OWNER {name}".encode())
     url = make_url(stock_server.url(name)).set(username=name, password="secret")
+    return url.render_as_string(hide_password=False)
+
+
+@pytest.fixture
+def reader(stock_server: EmbeddedServer, tmp_path: Path) -> Iterator[Reader]:
+    shop, billing = (create_owned_database(stock_server) for _ in range(2))
     with ExitStack() as stack:
-        yield Reader(tmp_path, url.render_as_string(hide_password=False), stack)
+        yield Reader(tmp_path, shop, billing, stack)
+
+
+@pytest.fixture
+def brokers(new_brokers: NewBrokers) -> Brokers:
+    """A broker with Kafka's default limit for transactions."""
+    return new_brokers(settings={"transaction.max.timeout.ms": "900000"})
+
+
+def test_services_have_at_most_60_lines() -> None:
+    assert len((FILES["shop.py"] + FILES["billing.py"]).splitlines()) <= 60
+
+
+def test_testing_guide_quotes_the_tests() -> None:
+    name = "test_services.py"
+    assert dict(page.snippets(page.guide("testing")))[name] in FILES[name]
 
 
 def test_install_command_names_existing_extras() -> None:
@@ -99,44 +128,38 @@ def test_install_command_names_existing_extras() -> None:
 
 
 async def test_order_commits_with_its_record_or_not_at_all(
-    reader: Reader, broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
+    reader: Reader, brokers: Brokers
 ) -> None:
-    """Only the service is a process here, to save time. The long test runs every command."""
-    reader.set_up(broker, topic)
-    for name, value in reader.variables.items():
-        monkeypatch.setenv(name, value)
-    shop = runpy.run_path(str(reader.directory / "shop.py"))
-    await shop["events"].outbox.create()
+    reader.set_up(brokers, brokers.create_topic("orders"))
+    for command in SETUP:
+        assert reader.start(command).wait(TIMEOUT) == 0
+    reader.start(WORKER)
     web = reader.start_web()
     for _ in range(2):
         assert (await reader.order("a", 3)).json() == {"order": "a"}
     assert (await reader.order("b", 0)).status_code == 500
+    await reader.assert_orders(a=3)
 
     # The request waits between its two writes.
     with psycopg.connect(reader.url) as conn:
-        conn.execute("LOCK orders")
+        conn.execute("LOCK syncpoint_outbox IN SHARE MODE")
         request = asyncio.create_task(reader.order("c", 5))
         await until(lambda: query(reader.url, BLOCKED))
         kill_all(web)
         with pytest.raises(httpx.TransportError):
             await request
-    async with shop["lifespan"](shop["app"]):
-        await Relay(shop["coordinator"], shop["events"]).once()
+    reader.variables["KAFKA_SERVERS"] = CLOSED_ADDRESS
+    assert reader.start(PYTEST).wait(TIMEOUT) == 0
     await reader.assert_orders(a=3)
 
 
 @pytest.mark.long
 async def test_service_and_relay_survive_kills_on_default_broker(
-    reader: Reader, new_brokers: NewBrokers
+    reader: Reader, brokers: Brokers
 ) -> None:
-    brokers = new_brokers(settings={"transaction.max.timeout.ms": "900000"})
     reader.set_up(brokers, brokers.create_topic("orders"))
     for command in SETUP:
         assert reader.start(command).wait(TIMEOUT) == 0
-    web = reader.start_web()
-    assert (await reader.order("a", 3)).status_code == 200
-    assert (await reader.order("b", 0)).status_code == 500
-    kill_all(web)
 
     # The relay dies after it has published the record, and before it deletes the row.
     with psycopg.connect(reader.url) as conn:
@@ -149,15 +172,16 @@ async def test_service_and_relay_survive_kills_on_default_broker(
         )
         conn.commit()
         conn.execute("LOCK pin")
-        relay = reader.start(RELAY)
+        web = reader.start_web()
+        assert (await reader.order("a", 3)).status_code == 200
         await until(lambda: read_visible(reader.servers, "orders"))
-        kill_all(relay)
+        kill_all(web)
 
     brokers.stop()
     reader.start_web()
     assert (await reader.order("a", 3)).json() == {"order": "a"}
     assert (await reader.order("b", 4)).status_code == 200
     brokers.start()
-    relays = [reader.start(RELAY) for _ in range(2)]
+    processes = [reader.start_web(), reader.start(WORKER)]
     await reader.assert_orders(a=3, b=4)
-    assert [relay.poll() for relay in relays] == [None, None]
+    assert [process.poll() for process in processes] == [None, None]

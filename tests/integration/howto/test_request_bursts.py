@@ -20,7 +20,6 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.integration.howto import page
 from tests.integration.howto.serving import ExampleDatabases, load, serving
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE
@@ -84,18 +83,15 @@ async def send_burst(app: FastAPI, get_session: Any, endpoint: Any, send: Any) -
     assert [each.text for each in responses if each.status_code != 200] == []
 
 
-async def test_kafka_guide_serves_a_burst(
-    shop: ExampleDatabases, broker: Brokers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def test_session_and_outbox_serve_a_burst(
+    shop: ExampleDatabases, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    guide = page.guide("postgresql-and-kafka")
-    [(file, code)] = page.snippets(guide)
-    (tmp_path / file).write_text(code)
     url = shop.urls[0]
     query(url, "DROP TABLE IF EXISTS orders, syncpoint_outbox")
-    query(url, *page.blocks(guide, "sql"))
+    query(url, "CREATE TABLE orders (id text PRIMARY KEY, quantity integer)")
     monkeypatch.setenv("DATABASE_URL", url)
     monkeypatch.setenv("KAFKA_SERVERS", broker.bootstrap_servers)
-    service = runpy.run_path(str(tmp_path / file))
+    service = runpy.run_path(str(Path(__file__).with_name("session_shop.py")))
     await service["events"].outbox.create()
     await send_burst(
         service["app"],
