@@ -145,7 +145,7 @@ def _build_queries(coordinator: Coordinator) -> list[tuple[Outbox, str]]:
 
 
 def _list_outboxes(coordinator: Coordinator) -> list[Outbox]:
-    from syncpoint.participants.kafka import Kafka
+    from syncpoint.participants.kafka.participant import Kafka
 
     if not isinstance(coordinator, Coordinator):
         raise ConfigurationError(
