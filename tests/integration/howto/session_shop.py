@@ -1,4 +1,5 @@
 """A FastAPI service that writes a row with the request's session, and sends a record."""
+
 from __future__ import annotations
 
 import os
