@@ -14,7 +14,7 @@ from operator import methodcaller
 from time import monotonic
 from typing import Any, TypeVar
 
-from uuid_utils import uuid1
+from uuid_utils import uuid1, uuid7
 
 from .log_setup import describe_error_type, emit, format_traceback_locations
 from .retry import exponential_delay
@@ -33,6 +33,8 @@ MAX_JOB_BACKOFF_SECONDS = 0.25
 TICK_SECONDS = 0.5
 MIN_PAUSE_SHARE = 0.75
 """The part of a pause that remains when it is shortened to reach a tick."""
+SAME_CLOCK_MS = 10
+"""Two successive readings that differ by less are taken to be of one clock."""
 EARLY_TIMER_SECONDS = 0.001
 """A timer may fire early by the resolution of its loop's clock, and still counts as on its tick."""
 
@@ -45,9 +47,12 @@ def now_ms() -> int:
 def system_ms() -> int:
     """Return the system's wall clock in Unix milliseconds, for comparisons with ids.
 
-    Ids get their time in native code, which freezegun and time-machine do not patch. This reads
-    the clock the same way. A version 7 UUID would hide that the clock has been set back.
+    Ids get their time in native code, which freezegun and time-machine do not patch.
     """
+    application_ms = now_ms()
+    if abs(application_ms - (uuid7().int >> 80)) < SAME_CLOCK_MS:
+        return application_ms
+    # Either time is patched, or the clock was set back, which only a version 7 UUID hides.
     return uuid1(1).timestamp  # any node number avoids the lookup of a MAC address
 
 

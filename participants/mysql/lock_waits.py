@@ -67,8 +67,8 @@ class LockWaitReader:
         self._database = database
         self._recovery = recovery
         self._lock = asyncio.Lock()
-        self._now = asyncio.get_running_loop().time
-        now = self._now()
+        self._loop = asyncio.get_running_loop()
+        now = self._loop.time()
         self._paused_until = now
         self._shared_until = now
         self._hidden_until = now
@@ -79,12 +79,12 @@ class LockWaitReader:
         """See `LockWaitReporter.read_lock_waits`."""
         async with self._lock:
             try:
-                waits = await self._read_all() if self._now() >= self._hidden_until else {}
+                waits = await self._read_all() if self._loop.time() >= self._hidden_until else {}
             except ServerError as error:
                 if error.code not in ACCESS_DENIED:
                     raise
                 waits = {}
-                self._hidden_until = self._now() + RECHECK_SECONDS
+                self._hidden_until = self._loop.time() + RECHECK_SECONDS
         found = [waits.pop(session) for session in sessions if session in waits]
         for wait in found:  # the list grows
             found.extend(waits.pop(session) for session in wait.sessions if session in waits)
@@ -122,7 +122,7 @@ class LockWaitReader:
     async def _read_snapshot(self) -> Rows:
         """Return the transactions and their waits, or nothing if the server's cache is stale."""
         delay = "0"
-        if self._now() < self._shared_until:
+        if self._loop.time() < self._shared_until:
             delay = f"{TICK_SECONDS} - unix_timestamp(now(6)) % {TICK_SECONDS}"
         own = f"{_READER}{secrets.token_hex(8)}'"
         waits = _WAITS.format(*(_MARIADB_WAITS if self._database.is_mariadb else _MYSQL_WAITS))
@@ -131,15 +131,15 @@ class LockWaitReader:
         rows = await self._database.run(partial(self._run_listed, query, pause=delay == "0"))
         readers = [row[-1].startswith(own) for row in rows if row[-1].startswith(_READER)]
         if readers != [True]:
-            self._shared_until = self._now() + RECHECK_SECONDS
+            self._shared_until = self._loop.time() + RECHECK_SECONDS
         return rows if any(readers) else []
 
     async def _run_listed(self, query: str, session: ServerSession, *, pause: bool) -> Rows:
         try:
             await session.execute(*_BEGIN)
-            await asyncio.sleep(self._paused_until - self._now() if pause else 0)
+            await asyncio.sleep(self._paused_until - self._loop.time() if pause else 0)
             rows = await session.execute(query)
-            self._paused_until = self._now() + PAUSE_SECONDS
+            self._paused_until = self._loop.time() + PAUSE_SECONDS
             await session.execute("COMMIT AND NO CHAIN NO RELEASE")
         except BaseException:
             session.close()  # it is in a transaction, and would not notice a new global privilege

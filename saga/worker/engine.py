@@ -29,6 +29,7 @@ from syncpoint.coordinator.members.jobs import ElectedJob, RoundResult
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.scheduling import (
+    bind_clock,
     run_background_job,
     stop_tasks,
     wait_with_timeout,
@@ -202,7 +203,7 @@ class SagaEngine:
             LogUnavailable: The saga may have started.
         """
         context = SagaContext(self._variables, saga.name, body.context)
-        clock = asyncio.get_running_loop().time
+        clock = bind_clock(asyncio.get_running_loop())
         timeout = self.engine.settings.timeout
         queued_at = clock()
         async with self._start_slots:

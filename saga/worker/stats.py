@@ -16,6 +16,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit
+from syncpoint.coordinator.runtime.scheduling import bind_clock
 
 from ..core.events import CallCompleted, EntryRecorded, HeartbeatDue, JournalLoaded, SagaInput
 from ..core.failing import FailureKind, FailureThreshold
@@ -185,7 +186,7 @@ class SagaCensusJob:
         self._host = host
         self._functions = functions
         self._stats = host.engine.stats.sagas
-        self._clock = host.engine.loop.time
+        self._clock = bind_clock(host.engine.loop)
         self._job = ElectedJob(host.engine.duties, "saga-census", self._list_duties)
         self._monitor = SagaMonitor()
         self._cursor = QueueCursor()

@@ -7,7 +7,6 @@ import os
 import re
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -23,19 +22,6 @@ def reset_memory_logs() -> None:
     log = sys.modules.get("syncpoint.coordinator.log")
     if log is not None:
         log._named_memory_logs.clear()
-
-
-@pytest.fixture(autouse=True)
-def follow_virtual_clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Put `system_ms` on the virtual clock, which in releases up to 0.7.0 does not patch it."""
-    scheduling = sys.modules.get("syncpoint.coordinator.runtime.scheduling")
-    if scheduling is not None and request.node.get_closest_marker("virtual_clock"):
-        monkeypatch.setattr(
-            scheduling,
-            "uuid1",
-            lambda _: SimpleNamespace(timestamp=scheduling.now_ms()),
-            raising=False,
-        )
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -24,7 +24,6 @@ import anyio.to_thread
 import pytest
 from uuid_utils import uuid7
 
-from tests.support.system_clock import follow_patched_time
 from tests.support.waiting import PATIENCE
 
 virtual_clock = pytest.mark.virtual_clock
@@ -95,7 +94,6 @@ class VirtualClockLoop(VirtualLoop):
         self._patches.setattr(anyio.to_thread, "run_sync", self._run_anyio_job)
         for name in _LAZY_MODULES:
             importlib.import_module(f"syncpoint.coordinator.{name}")
-        follow_patched_time(self._patches)
         clock = _TimeModule(self)
         replacements = [
             ("time", time, clock),

@@ -22,7 +22,7 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError, o
 from syncpoint.coordinator.runtime.connecting import CONNECT_SECONDS, Connector
 from syncpoint.coordinator.runtime.posix import MAX_IDLE_SECONDS, enable_keepalive
 from syncpoint.coordinator.runtime.retry import Backoff
-from syncpoint.coordinator.runtime.scheduling import IdleTimeout, get_deadline_timer
+from syncpoint.coordinator.runtime.scheduling import IdleTimeout, bind_clock, get_deadline_timer
 
 from ..config import Address, KafkaConnectionConfig
 from . import aiokafka_compat
@@ -408,7 +408,7 @@ class RequestRetryBudget:
     __slots__ = ("_backoff", "_clock", "_deadline")
 
     def __init__(self, seconds: float) -> None:
-        self._clock = asyncio.get_running_loop().time
+        self._clock = bind_clock(asyncio.get_running_loop())
         self._deadline = self._clock() + seconds
         self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
 

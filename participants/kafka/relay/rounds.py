@@ -31,7 +31,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.participant import OptionalPrepare
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
-from syncpoint.coordinator.runtime.scheduling import run_background_job
+from syncpoint.coordinator.runtime.scheduling import bind_clock, run_background_job
 from syncpoint.coordinator.transaction.context import required
 
 from ..client.failures import is_record_error, topic_error
@@ -176,7 +176,7 @@ class Relay:
         self._coordinator._require_engine()
         delay = MIN_POLL_INTERVAL
         slowdown = 1
-        clock = asyncio.get_running_loop().time
+        clock = bind_clock(asyncio.get_running_loop())
         active_until = -math.inf
 
         async def publish() -> None:
@@ -224,7 +224,7 @@ class Relay:
         if self._is_polling:
             return await self._publish_pending()
         self._floor.request_full_search()  # no later poll would find a row below the floor
-        clock = asyncio.get_running_loop().time
+        clock = bind_clock(asyncio.get_running_loop())
         self._retry_cutoff = clock()
         try:
             published = await self._publish_pending()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms
-from syncpoint.coordinator.runtime.scheduling import run_background_job
+from syncpoint.coordinator.runtime.scheduling import bind_clock, run_background_job
 
 from ..polling import next_poll_delay
 
@@ -71,7 +71,7 @@ class _SharedPoll:
 
     async def _run(self) -> None:
         engine = self._engine
-        clock = asyncio.get_running_loop().time
+        clock = bind_clock(asyncio.get_running_loop())
         delay = self._interval
 
         async def poll() -> None:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.jobs import Pause
+from syncpoint.coordinator.runtime.scheduling import bind_clock
 
 from ...journal.store import WOKEN_AHEAD, advance_due_time, get_ahead_ms, iter_due_pages
 from ..polling import run_in_batches
@@ -78,7 +79,7 @@ class HeadStartSearch:
     async def list_first(self, room: int) -> list[SagaRun]:
         """Return those that only passed-on sagas and the backlogs of limits precede."""
         host = self._host
-        clock = host.engine.loop.time
+        clock = bind_clock(host.engine.loop)
         began = clock()
         if began < self._list_at:
             return []

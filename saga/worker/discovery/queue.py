@@ -35,6 +35,7 @@ from syncpoint.coordinator.members.duties import CALL, HELP_SECONDS
 from syncpoint.coordinator.members.jobs import ElectedJob, Pause, RoundResult
 from syncpoint.coordinator.model import MemberId, RunId, SagaStart
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, emit, retry_level
+from syncpoint.coordinator.runtime.scheduling import bind_clock
 from syncpoint.coordinator.values import stored
 
 from ...core.model import (
@@ -404,7 +405,7 @@ class WorkQueue:
     async def _iter_pages(self, size: int) -> AsyncIterator[Sequence[SagaRun]]:
         """Yield the sagas that are due soon, from the cursor on. On a test's clock, yield all."""
         host = self._host
-        clock = self._engine.loop.time
+        clock = bind_clock(self._engine.loop)
         began = clock()
         now_ms = host.clock.now_ms()
         first_ms = PASSED_ON

@@ -34,6 +34,7 @@ from syncpoint.coordinator.runtime.log_setup import (
     format_traceback_locations,
     retry_level,
 )
+from syncpoint.coordinator.runtime.scheduling import bind_clock
 
 from ...core.model import JournalEntry, OwnerChanged
 from ...core.service import ServiceIdentity
@@ -203,7 +204,7 @@ class SagaScanner:
 
     async def _list_members(self) -> Mapping[MemberId, Heartbeat]:
         """Return the live members. Waiting for their heartbeats does not count as scan time."""
-        clock = asyncio.get_running_loop().time
+        clock = bind_clock(asyncio.get_running_loop())
         started_at = clock()
         try:
             alive = await self._engine.cluster.read_members(promptly=True)
@@ -479,7 +480,7 @@ class SagaScanner:
 
     async def _reconcile(self) -> None:
         """Check every unfinished saga's due time, or one page if this process is not elected."""
-        clock = asyncio.get_running_loop().time
+        clock = bind_clock(asyncio.get_running_loop())
         began = clock()
         after = None if self._host.is_elected() else self._reconciled_to
         with polling(self._get_poll_epoch()), suppress(LogUnavailable):  # the next scan retries

@@ -20,6 +20,7 @@ from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.members.duties import TURN_SPACING
 from syncpoint.coordinator.members.jobs import Pause, RoundResult
 from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime.scheduling import bind_clock
 
 from ...core.model import JournalEntry, SagaParked, TakeoverNoted, TakeoverStage, WriterToken
 from ...core.state import SagaJournalState
@@ -302,7 +303,7 @@ class SagaTakeovers:
             return least.trial(others_wait=len(self._suspects) > len(group))
 
         least = min((s.crashes for s in group.values()), key=lambda c: c.survived_trials)
-        clock = asyncio.get_running_loop().time
+        clock = bind_clock(asyncio.get_running_loop())
         await run_in_batches(resume, list(group))
         began = clock()
         while is_running() and clock() - began < seconds():
