@@ -11,6 +11,7 @@ from aiokafka import AIOKafkaProducer
 
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.participants.kafka.embedded import Brokers
+from syncpoint.participants.kafka.producer.sender import BatchSender
 from syncpoint.participants.kafka.twophase import transactional_ids
 from tests.support.participants.kafka.sending import (
     RequestRecorder,
@@ -161,11 +162,13 @@ async def test_batches_and_records_keep_call_order(store: SendingService) -> Non
     assert last.result().offset == 10
 
 
-async def test_aborted_records_are_invisible(store: SendingService) -> None:
+async def test_aborted_records_are_invisible(store: SendingService, monkeypatch) -> None:
     with pytest.raises(ZeroDivisionError):
         async with store.coordinator.transaction(timeout=PATIENCE):
             written = await store.events.send(store.topic, b"written")
             await written
+            # Only a flush sends the next record, or `linger_ms` would race with the abort.
+            monkeypatch.setattr(BatchSender, "_wait_until_ready", lambda self: self._ready.wait())
             waiting = await store.events.send(store.topic, b"waiting")
             raise ZeroDivisionError
     with pytest.raises(TransactionAborted, match="ended before"):
