@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
+from datetime import date
 from typing import Any
 
 import msgspec
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.values import plain
-from syncpoint.coordinator.values.hints import reachable_classes
+from syncpoint.coordinator.values.hints import UnionMember, describe, field_annotations
 from syncpoint.coordinator.values.records import is_pydantic
 
 _NON_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
+_STRING_FOR_FLOAT = re.compile(r"Expected `[^`]*float[^`]*`, got `str`")
 _SUPPORTED = "a dict, a list, a dataclass, or a Pydantic or msgspec model"
 
 
@@ -60,12 +63,23 @@ def _to_builtins(value: object) -> object:
         return [_to_builtins(item) for item in value]
     if is_pydantic(type(value)):  # msgspec would ignore the aliases of a Pydantic dataclass
         return _to_builtins(_dump_model(value))
-    return _to_builtins(msgspec.to_builtins(value, enc_hook=_dump_model))
+    return _to_builtins(msgspec.to_builtins(value, enc_hook=_convert_unsupported))
+
+
+def _convert_unsupported(value: object) -> object:
+    """Convert models, and the subclasses that msgspec rejects, such as freezegun's datetime."""
+    if is_pydantic(type(value)):
+        return _dump_model(value)
+    if isinstance(value, date):
+        return re.sub(r"\+00:00$", "Z", value.isoformat())
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    raise _UnsupportedType(f"unsupported type {type(value).__name__}")
 
 
 def _dump_model(value: Any) -> object:
-    if not is_pydantic(type(value)):
-        raise _UnsupportedType(f"unsupported type {type(value).__name__}")
     serializer = value.__pydantic_serializer__
     return serializer.to_python(value, mode="json", by_alias=True, round_trip=True)
 
@@ -95,31 +109,45 @@ def create_deserializer(value_type: object) -> Callable[[bytes | None], object]:
 
 
 def _create_decoder(value_type: Any) -> Callable[[bytes], object]:
-    if _is_read_by_pydantic(value_type):
+    classes = _list_outermost_classes(value_type)
+    if _is_read_by_pydantic(classes):
         validate: Callable[[bytes], object] = plain.pydantic_adapter(value_type).validate_json
         return validate
     if isinstance(msgspec.inspect.type_info(value_type), msgspec.inspect.CustomType):
         raise TypeError("unsupported type")  # or every record would be a bad record
+    if any(is_pydantic(cls) and dataclasses.is_dataclass(cls) for cls in classes):
+        raise TypeError("a Pydantic dataclass is not validated inside a struct or plain dataclass")
     strict = msgspec.json.Decoder(value_type, dec_hook=plain.read_model)
     lax = msgspec.json.Decoder(value_type, dec_hook=plain.read_model, strict=False)
 
     def decode(data: bytes) -> object:
         try:
             return strict.decode(data)
-        except msgspec.ValidationError:
-            if not any(f'"{text}"'.encode() in data for text in _NON_FINITE.values()):
+        except msgspec.ValidationError as error:
+            has_non_finite = any(f'"{text}"'.encode() in data for text in _NON_FINITE.values())
+            if not (has_non_finite and _STRING_FOR_FLOAT.match(str(error))):
                 raise
         return lax.decode(data)  # only this mode reads a float from a string
 
     return decode
 
 
-def _is_read_by_pydantic(value_type: Any) -> bool:
+def _is_read_by_pydantic(classes: set[type]) -> bool:
     """Return False for a struct or plain dataclass, which msgspec writes even if it has models."""
-    if is_pydantic(value_type):
-        return True
-    classes = reachable_classes(value_type)
-    has_struct = any(issubclass(cls, msgspec.Struct) for cls in classes)
-    if has_struct or dataclasses.is_dataclass(value_type):
+    others = [cls for cls in classes if not is_pydantic(cls)]
+    if any(issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls) for cls in others):
         return False
     return any(map(is_pydantic, classes))
+
+
+def _list_outermost_classes(value_type: Any) -> set[type]:
+    """Return the classes that a type names, except those that only Pydantic's types contain."""
+    classes: set[type] = set()
+    annotations = [value_type]
+    for annotation in annotations:  # grows while it is read
+        for member in describe(annotation).members:
+            classes.add(member.cls)
+            if not is_pydantic(member.cls):
+                parts = *member.args, *field_annotations(UnionMember(member.cls)).values()
+                annotations += [part for part in parts if part not in annotations]
+    return classes

@@ -28,7 +28,7 @@ CLEANUP_SECONDS = 5.0
 """The time that a cancelled consumer has to release its positions and leave its group."""
 
 
-def run_consumers(coordinator: Coordinator, *, relay: bool = False) -> ConsumerService:
+def run_consumers(coordinator: Coordinator, *, relay: bool = False) -> Any:
     """Run the handlers that have been declared with `Kafka.consumer` before this call.
 
     `await run_consumers(coordinator)` runs them until it is cancelled or the coordinator closes.
@@ -60,7 +60,7 @@ def run_consumers(coordinator: Coordinator, *, relay: bool = False) -> ConsumerS
             "no consumer is declared on this coordinator's participants: first import the modules "
             "that use @events.consumer(...)"
         )
-    return ConsumerService(coordinator, jobs)
+    return _ConsumerService(coordinator, jobs)
 
 
 def _create_relays(coordinator: Coordinator) -> list[Relay]:
@@ -84,8 +84,8 @@ class _KafkaJob(NamedTuple):
     drain: Callable[[], Awaitable[None]] | None = None
 
 
-class ConsumerService(Coroutine[Any, Any, None]):
-    """The result of `run_consumers`: await it, run it as a task, or use it in `async with`."""
+class _ConsumerService(Coroutine[Any, Any, None]):
+    """The result of `run_consumers`. `asyncio.create_task` would reject a mere awaitable."""
 
     def __init__(self, coordinator: Coordinator, jobs: list[_KafkaJob]) -> None:
         self._block = _supervise(coordinator, jobs)
@@ -106,15 +106,12 @@ class ConsumerService(Coroutine[Any, Any, None]):
         return self._coroutine.__await__()
 
     def send(self, value: Any) -> Any:
-        """Resume the coroutine; see `Coroutine.send`."""
         return self._coroutine.send(value)
 
     def throw(self, *exception: Any) -> Any:
-        """Raise an exception in the coroutine; see `Coroutine.throw`."""
         return self._coroutine.throw(*exception)
 
     def close(self) -> None:
-        """Close the coroutine; see `Coroutine.close`."""
         self._coroutine.close()
 
 

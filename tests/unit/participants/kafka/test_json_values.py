@@ -10,11 +10,14 @@ import sys
 import traceback
 from datetime import UTC, datetime
 from decimal import Decimal
+from types import MappingProxyType
 from uuid import UUID
 
+import freezegun
 import msgspec
 import pydantic
 import pytest
+from django.utils.safestring import SafeString
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.kafka import Kafka
@@ -65,6 +68,9 @@ FIELDS = {"id": UUID(int=7), "at": datetime(2030, 1, 2, 3, 4, 5, 6, UTC), "lines
         ({"é": [1, None, "NaN", 2**70]}, dict),
         ({UUID(int=1): LINE}, dict[UUID, Line]),
         ([Coupon(couponCode="a")], list[Coupon]),
+        (Parcel(**FIELDS), Parcel | None),
+        ([Parcel(**FIELDS)], list[Parcel]),
+        (MappingProxyType({"note": SafeString("a")}), dict),
         (LINE, Cart | Line),
         (None, Cart | None),
     ],
@@ -73,6 +79,19 @@ def test_value_round_trips_as_standard_json(value, value_type):
     data = encode_json(value, None)
     json.loads(data, parse_constant=pytest.fail)
     assert create_deserializer(value_type)(data) == value
+
+
+def test_frozen_times_are_encoded_like_real_ones():
+    at = FIELDS["at"]
+    expected = encode_json([at, at.date()], None)
+    with freezegun.freeze_time(at):
+        now = datetime.now(UTC)
+        assert encode_json([now, now.date()], None) == expected
+
+
+def test_text_that_spells_nan_does_not_relax_validation():
+    with pytest.raises(ValueError, match=r"Expected `int`.*\$\[1\]"):
+        create_deserializer(tuple[str, int])(b'["NaN", "3"]')
 
 
 def test_nan_round_trips_as_a_string():
@@ -102,6 +121,7 @@ def test_tombstone_needs_an_optional_type(cls):
     [
         {"value_type": "Cart"},
         {"value_type": json.loads},
+        {"value_type": dataclasses.make_dataclass("Offer", [("coupon", Coupon)])},
         {"value_type": json.JSONDecoder},
         {"value_type": Cart, "value_deserializer": int},
     ],
