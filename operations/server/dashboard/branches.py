@@ -27,10 +27,17 @@ def describe_branch(branch: BranchDetail, phase: str, decisions: Iterable[Operat
     The transaction's decision alone proves nothing: an incident or an operator may have ended the
     branch differently, and a restore may have made it prepared again.
     """
-    is_manual = any(decision.subject.endswith(f":{branch.branch}") for decision in decisions)
+    is_manual = any(_is_decided_by(decision, branch) for decision in decisions)
     if phase in _OUTCOMES and _has_ended(branch, phase) and not (branch.evidence or is_manual):
         return _OUTCOMES[phase]
     return _REPORTS.get(branch.holds, branch.holds)
+
+
+def _is_decided_by(decision: OperatorDecision, branch: BranchDetail) -> bool:
+    if ":" in decision.subject:
+        return decision.subject.endswith(f":{branch.branch}")
+    # An operator who decides a whole transaction may be wrong about its last resource.
+    return branch.recorded != "ended"
 
 
 def _has_ended(branch: BranchDetail, phase: str) -> bool:

@@ -32,3 +32,10 @@ def test_branch_outcome_needs_proof(phase, recorded, holds, evidence, is_manual,
     branch = BranchDetail("ledger", "1", recorded, holds, evidence, {})
     decision = OperatorDecision("gid:1" if is_manual else "gid:2", None, "repaired", "ann", 0)
     assert describe_branch(branch, phase, [decision]) == expected
+
+
+@pytest.mark.parametrize("phase", ["committed", "aborted"])
+def test_operator_decision_does_not_prove_outcome_of_last_resource(phase):
+    branch = BranchDetail("ledger", "1", "to be ended", GONE, "", {})
+    decision = OperatorDecision("transaction-id", None, "assumed", "ann", 0)
+    assert describe_branch(branch, phase, [decision]) == GONE
