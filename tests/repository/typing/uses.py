@@ -21,7 +21,7 @@ from syncpoint import (
     django,
 )
 from syncpoint.coordinator.engine.recovery import SweepResult
-from syncpoint.kafka import ConsumedRecord, Consumer, ConsumerService, Kafka, run_consumers
+from syncpoint.kafka import ConsumedRecord, Consumer, Kafka
 from syncpoint.mysql import MySQL
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
@@ -281,8 +281,6 @@ async def typed_values(events: Kafka) -> None:
 
     await deliver(coordinator, bill, json=Purchase(quantity=1))
     assert_type(deliver(coordinator, cache, None), None)
-    async with assert_type(run_consumers(coordinator), ConsumerService):
-        assert_type(await run_consumers(coordinator), None)
 
 
 async def django_participants() -> None:
