@@ -228,13 +228,16 @@ def _exempt_from_freezegun(loop: asyncio.AbstractEventLoop) -> None:
     freezegun moves `time.monotonic` ahead by decades, so a timer that is set meanwhile would not
     fire even after the test. uvloop does not use that function.
     """
-    real_monotonic = getattr(sys.modules.get("freezegun.api"), "real_monotonic", None)
-    if real_monotonic is None or not isinstance(loop, asyncio.BaseEventLoop):
+    # A test module may import freezegun after the coordinator has opened.
+    may_freeze = any(name in sys.modules for name in ("freezegun", "pytest", "unittest"))
+    if not may_freeze or not isinstance(loop, asyncio.BaseEventLoop):
         return
 
     def read_clock() -> float:
         clock = monotonic  # another thread may replace it
-        return float(real_monotonic() if clock.__module__ == "freezegun.api" else clock())
+        if clock.__module__ == "freezegun.api":
+            clock = sys.modules["freezegun.api"].real_monotonic
+        return clock()
 
     loop.time = read_clock  # type: ignore[method-assign]
 

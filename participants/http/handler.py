@@ -42,7 +42,7 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.participant import Participant
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.coordinator.runtime.log_setup import emit, get_sqlstate, log_transaction
-from syncpoint.coordinator.runtime.scheduling import now_ms
+from syncpoint.coordinator.runtime.scheduling import system_ms
 from syncpoint.coordinator.runtime.temporary_errors import walk_causes
 from syncpoint.coordinator.transaction import tasks
 from syncpoint.coordinator.transaction.context import current
@@ -149,7 +149,7 @@ class CallHandler:
             status = 403 if isinstance(error, InvalidSignature) else 400
             raise _reject(status, f"header refused: {error}") from error
         _require_same_log(engine, call.log)
-        age = (now_ms() - id_time_ms(transaction_id)) / 1000
+        age = (system_ms() - id_time_ms(transaction_id)) / 1000
         max_timeout = engine.settings.max_timeout
         if transaction_id < engine.horizon or age > 2 * max_timeout:
             raise _reject(

@@ -11,7 +11,7 @@ from django.test import TestCase
 from syncpoint import Coordinator, Settings
 from syncpoint.django import participant
 from syncpoint.kafka import Kafka
-from syncpoint.testing import deliver, rolled_back_blocking
+from syncpoint.testing import deliver, rolled_back_blocking, sent_records_blocking
 from tests.support.waiting import PATIENCE
 
 WAITS_FOR_INPUT = 2
@@ -56,4 +56,6 @@ class BillingTest(TestCase):
         with rolled_back_blocking(coordinator):
             deliver(coordinator, bill, b"20")
             assert Handled.objects.filter(number=20).exists()
+            assert sent_records_blocking(coordinator)[-1].json() == 21
+        assert [record.json() for record in sent_records_blocking(coordinator)] == [7, 8]
         assert sorted(row.number for row in Handled.objects.all()) == [5, 6, 7]
