@@ -228,9 +228,7 @@ def _exempt_from_freezegun(loop: asyncio.AbstractEventLoop) -> None:
     freezegun moves `time.monotonic` ahead by decades, so a timer that is set meanwhile would not
     fire even after the test. uvloop does not use that function.
     """
-    # A test module may import freezegun after the coordinator has opened.
-    may_freeze = any(name in sys.modules for name in ("freezegun", "pytest", "unittest"))
-    if not may_freeze or not isinstance(loop, asyncio.BaseEventLoop):
+    if not isinstance(loop, asyncio.BaseEventLoop):
         return
 
     def read_clock() -> float:
