@@ -13,6 +13,7 @@ from contextlib import ExitStack, asynccontextmanager
 import pytest
 from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
 
+from syncpoint.participants.kafka.client.aiokafka_compat import stop_consumer
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.servers.kafka_versions import VersionedBrokers
 from tests.support.waiting import until
@@ -122,4 +123,4 @@ async def _reader(
         await reader.start()
         yield reader
     finally:
-        await reader.stop()
+        await stop_consumer(reader)
