@@ -3,7 +3,7 @@
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	sleeping-sagas waiting-orders order-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
-	torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve
+	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -112,6 +112,9 @@ order-latency: setup  ## RELEASE=0.6.0: compare the time of an order that calls 
 
 consumer-lag: setup  ## RELEASE=0.7.0: compare the lag from a commit to its consumer's handler with that release's
 	@$(BIN)/python -m benchmarks.consumer_lag $(if $(RELEASE),--release $(RELEASE))
+
+relay-cost: setup  ## RELEASE=0.7.0: compare a relay's CPU and its time to a reader with that release's
+	@$(BIN)/python -m benchmarks.relay_cost $(if $(RELEASE),--release $(RELEASE))
 
 consumer-rate: setup  ## compare a consumer's CPU in mode outbox with mode prepared and FastStream; MEMORY=1 measures a large backlog
 	@$(BIN)/python -m benchmarks.consumer_rate $(if $(MEMORY),--memory)

@@ -64,6 +64,15 @@ Listen = Annotated[
     ),
 ]
 
+RoundInterval = Annotated[
+    float | None,
+    typer.Option(
+        metavar="SECONDS",
+        help="The average time between a relay's rounds that are not full. By default 0.15, or 1 "
+        "where each round takes a new transactional id, as on Kafka 3.",
+    ),
+]
+
 LogFormatOption = Annotated[
     LogFormat | None,
     typer.Option(

@@ -28,7 +28,9 @@ CLEANUP_SECONDS = 5.0
 """The time that a cancelled consumer has to release its positions and leave its group."""
 
 
-def run_consumers(coordinator: Coordinator, *, relay: bool = False) -> Any:
+def run_consumers(
+    coordinator: Coordinator, *, relay: bool = False, round_interval: float | None = None
+) -> Any:
     """Run the handlers that have been declared with `Kafka.consumer` before this call.
 
     `await run_consumers(coordinator)` runs them until it is cancelled or the coordinator closes.
@@ -42,19 +44,23 @@ def run_consumers(coordinator: Coordinator, *, relay: bool = False) -> Any:
     Args:
         coordinator: The coordinator. If it is closed, it is opened, and closed again at the end.
         relay: Also run a `Relay` for each participant in mode `outbox`.
+        round_interval: The option of that name for each `Relay`.
 
     Returns:
         A coroutine that is also an asynchronous context manager.
 
     Raises:
-        ConfigurationError: There is nothing to run, or `relay` finds no outbox.
+        ConfigurationError: There is nothing to run, `relay` finds no outbox, or `round_interval`
+            is invalid or given without `relay`.
     """
     jobs = [
         _KafkaJob(partial(each.consumer.run, each.handler), each.consumer._drain)
         for each in list_declared(coordinator)
     ]
     if relay:
-        jobs += [_KafkaJob(each.run) for each in _create_relays(coordinator)]
+        jobs += [_KafkaJob(each.run) for each in _create_relays(coordinator, round_interval)]
+    elif round_interval is not None:
+        raise ConfigurationError("round_interval is an option of the relay: add relay=True")
     if not jobs:
         raise ConfigurationError(
             "no consumer is declared on this coordinator's participants: first import the modules "
@@ -63,9 +69,9 @@ def run_consumers(coordinator: Coordinator, *, relay: bool = False) -> Any:
     return _ConsumerService(coordinator, jobs)
 
 
-def _create_relays(coordinator: Coordinator) -> list[Relay]:
+def _create_relays(coordinator: Coordinator, round_interval: float | None) -> list[Relay]:
     relays = [
-        Relay(coordinator, events)
+        Relay(coordinator, events, round_interval=round_interval)
         for events in coordinator.participants
         if isinstance(events, Kafka) and events._outbox is not None
     ]

@@ -247,6 +247,14 @@ class PostgreSQL(OutageProbe):
         self._require_open()
         return self._database.connection(transaction, None, warns=False)
 
+    async def _try_fetch_outside_transaction(self, query: str) -> Sequence[Sequence[Any]] | None:
+        """Run a query on any idle connection. Return its rows as text, or None if it fails."""
+        try:
+            reply = await self._require_open().completer.execute(query.encode())
+        except (DatabaseUnavailable, ConfigurationError):
+            return None
+        return reply.rows if reply.succeeded else None
+
     def session(self, *, lock: LockHandle | None = None) -> EnlistmentHandle[AsyncSession]:
         """Return the current transaction's SQLAlchemy session for this database.
 

@@ -56,6 +56,11 @@ RETURNING id
 """
 
 
+def intent_participant(name: str) -> str:
+    """Return the column `participant` of an outbox's intent. No participant's name has a tab."""
+    return f"{name}\tbatch"
+
+
 class BatchPublisher:
     """Publishes the batches of an outbox whose database cannot prepare, each exactly once.
 
@@ -81,8 +86,7 @@ class BatchPublisher:
     def __init__(self, coordinator: Coordinator, outbox: Outbox) -> None:
         self._coordinator = coordinator
         self._outbox = outbox
-        # A participant's name is printable, so none has a tab.
-        self._names = {"participant": outbox.name, "intent": f"{outbox.name}\tbatch"}
+        self._names = {"participant": outbox.name, "intent": intent_participant(outbox.name)}
         self._unfinished: RelayBatch | None = None
 
     async def find(self, connection: Any) -> RelayBatch | None:

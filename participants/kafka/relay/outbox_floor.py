@@ -33,10 +33,13 @@ FULL_SEARCH_SECONDS = 10.0
 
 _ROWS = f"FROM {TABLE} WHERE participant = %(participant)s AND id >= %(floor)s::bigint"
 
+SOURCE = """concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
+    pg_relation_filenode({table}), pg_relation_filenode({sequence}))"""
+"""An expression whose value changes when the server, the table or its sequence is replaced."""
+
 # Returns no row if ids are not drawn in order, or if the role may not list locks.
 _INSPECT = f"""
-SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
-                 pg_relation_filenode('{TABLE}'), pg_relation_filenode(seqrelid)),
+SELECT {SOURCE.format(table=f"'{TABLE}'", sequence="seqrelid")},
        txid_snapshot_xmin(txid_current_snapshot()),
        (SELECT id FROM {UNBLOCKED_ROWS} ORDER BY id LIMIT 1),
        (SELECT id {_ROWS} AND cardinality(%(ids)s::bigint[]) > 0 ORDER BY id DESC LIMIT 1)
@@ -72,6 +75,15 @@ class OutboxFloor:
         self._first_unsettled = MIN_ID
         self._pending: tuple[int, int] | None = None
         """The id and the xid from the first two steps."""
+
+    @property
+    def current(self) -> tuple[int, str]:
+        """The floor while no topic is blocked, and the value of `SOURCE` for which it holds."""
+        return self._floor if self._last_read >= MIN_STEP else MIN_ID, self._source
+
+    def is_search_due(self, now: float) -> bool:
+        """Return whether it is time to look for rows below the current floor."""
+        return self._last_read >= MIN_STEP and now >= self._full_search_at
 
     def note_read(self, id: int) -> None:
         """Note the last id of a batch."""

@@ -36,7 +36,6 @@ from syncpoint.coordinator.transaction.context import required
 
 from ..client.failures import is_record_error, topic_error
 from ..client.pool import RequestRetryBudget
-from ..config import SINGLE_USE_ROUND_INTERVAL
 from ..outbox import (
     DELETE_BY_ID,
     LOCK,
@@ -53,6 +52,8 @@ from .batches import (
     BatchPublisher,
 )
 from .outbox_floor import OutboxFloor
+from .pace import ROUND_INTERVAL, RoundPace
+from .probe import OutboxProbe
 from .topic_health import TopicHealth, TopicInspector
 from .waits import TopicWaits
 
@@ -71,8 +72,6 @@ MAX_INSPECTION_BACKOFF = 4.0
 """The limit for a row that is held without a write, which makes its retries cheap."""
 PARTITION_RETRY_SECONDS = 1.0
 """How long a round retries a failing partition before the relay continues without its topic."""
-MAX_BURST_ROUNDS = 3
-"""How many partial rounds may follow each other without a wait, after an idle time."""
 SINGLE_PASS_WAIT_SECONDS = 2.0
 """How long `once` lets a row wait for a transaction, which normally ends within milliseconds."""
 
@@ -113,8 +112,8 @@ class Relay:
         progress: Called after each transaction with the number of records it published.
         round_interval: The average seconds between the rounds of `run` that are not full. Rows
             collect meanwhile, but a full round and the first rounds after an idle time do not wait.
-            The default is 0, or 1 where the brokers keep a new transactional id for each round, as
-            on Kafka 3.
+            The default is 0.15, or 1 where the brokers keep a new transactional id for each round,
+            as on Kafka 3. With 0, steady traffic has the lowest latency, and costs the most CPU.
 
     Raises:
         ConfigurationError: An argument is invalid, or the participant is in another mode.
@@ -146,7 +145,10 @@ class Relay:
         self._outbox = events._outbox
         self._batches = BatchPublisher(coordinator, events._outbox)
         self._floor = OutboxFloor(events.name)
+        self._probe = OutboxProbe(events._outbox, self._floor)
         self._is_polling = False
+        self._is_caught_up = False
+        """True if the latest round took all the rows that were ready."""
         self._has_searched_other_tables = False
         self._max_rows = rows_max
         self._progress = progress
@@ -168,7 +170,9 @@ class Relay:
         """Publish until cancelled. A round whose commit has started still finishes.
 
         Failures are logged and retried, with a backoff of up to a few seconds. An empty table is
-        polled ten times a second after a row, and twice a second after an idle minute.
+        polled ten times a second after a row, and twice a second after an idle minute. Such a poll
+        is one read-only request. A change of the relay's `search_path` or of the table's row
+        security may take effect ten seconds late.
 
         Raises:
             TransactionError: The coordinator is closed.
@@ -183,10 +187,15 @@ class Relay:
             nonlocal delay, slowdown, active_until
             is_active = slowdown == 1 and clock() < active_until
             delay = min(2 * delay, ACTIVE_POLL_INTERVAL if is_active else MAX_POLL_INTERVAL)
-            if await self.once():
+            if await self._needs_round() and await self.once():
                 delay = MIN_POLL_INTERVAL
                 active_until = clock() + ACTIVE_SECONDS
             slowdown = 1
+
+        async def wait() -> None:
+            # Polls continue during a long interval, because a full round does not wait for it.
+            collecting = min(self._pace.seconds_to_wait(clock()), ROUND_INTERVAL)
+            await asyncio.sleep(max(delay * slowdown, collecting))
 
         def report(error: Exception, failures: int) -> None:
             nonlocal slowdown
@@ -198,7 +207,7 @@ class Relay:
             await run_background_job(
                 "relay",
                 publish,
-                lambda: asyncio.sleep(delay * slowdown),
+                wait,
                 immediately=True,
                 expected=(Exception,),
                 report=report,
@@ -236,6 +245,16 @@ class Relay:
         finally:
             self._inspector.reset()
 
+    async def _needs_round(self) -> bool:
+        """Return False if the probe shows that a round would publish nothing."""
+        if self._blocked or self._waits.topics:
+            return True  # their rows may be below the floor, and only a round releases them
+        pending = await self._probe.measure(self._max_rows)
+        if pending is None or pending.rows >= self._max_rows or pending.size >= MAX_BYTES:
+            return True
+        now = asyncio.get_running_loop().time()
+        return pending.rows > 0 and not self._pace.seconds_to_wait(now)
+
     async def _publish_pending(self) -> int:
         published = 0
         rows_max = self._max_rows
@@ -261,6 +280,8 @@ class Relay:
             published += len(rows)
             rows_max = min(2 * rows_max, self._max_rows)
             self._note_published(rows)
+            if self._is_polling and self._is_caught_up and self._pace.interval:
+                return published
 
     async def _publish_with_retry(self, rows_max: int) -> Sequence[OutboxRow]:
         """Repeat a round that an unanswered request aborts, for as long as one round may take."""
@@ -276,6 +297,7 @@ class Relay:
         """Publish the next rows in one transaction, and return them."""
         database = self._outbox.database
         while True:
+            self._is_caught_up = False
             async with self._coordinator.transaction(propagation="requires_new"):
                 connection = await self._outbox._connect()
                 with self._outbox.translate_errors():
@@ -284,6 +306,8 @@ class Relay:
                         return []
                     if not self._has_searched_other_tables:
                         await self._warn_of_other_tables(connection)
+                    if self._is_polling:
+                        await self._probe.renew_if_expired(connection)
                     # An unfinished batch comes first, since its rows may already have been sent.
                     batch = await self._batches.find(connection)
                     if batch is not None:
@@ -329,20 +353,19 @@ class Relay:
     async def _choose_rows(self, connection: Any, rows_max: int) -> list[OutboxRow]:
         """Return the rows of the next round. Raises `_RowRejected` if one cannot be written."""
         rows = await self._fetch_next(connection, rows_max)
-        if not rows or await self._lets_rows_collect(rows, rows_max):
+        size = sum(len(row.record.key or b"") + len(row.record.value or b"") for row in rows)
+        is_partial = len(rows) < rows_max and size < MAX_BYTES
+        if not rows or (is_partial and await self._lets_rows_collect(rows)):
             return []
         health = await self._inspect(rows)
         brokers = health[rows[0].topic].sole_replicas
-        return [
-            self._route(row, health[row.topic])
-            for row in rows
-            if health[row.topic].sole_replicas == brokers
-        ]
+        chosen = [row for row in rows if health[row.topic].sole_replicas == brokers]
+        self._is_caught_up = is_partial and len(chosen) == len(rows) and not self._blocked
+        return [self._route(row, health[row.topic]) for row in chosen]
 
-    async def _lets_rows_collect(self, rows: Sequence[OutboxRow], rows_max: int) -> bool:
-        """Return True if these rows must wait for a later poll, to share a round with more."""
-        size = sum(len(row.record.key or b"") + len(row.record.value or b"") for row in rows)
-        if not self._is_polling or len(rows) >= rows_max or size >= MAX_BYTES:
+    async def _lets_rows_collect(self, rows: Sequence[OutboxRow]) -> bool:
+        """Return True if the rows of a partial round must wait, to share a round with more."""
+        if not self._is_polling:
             return False
         blocked = self._blocked.get(rows[0].topic)
         if blocked is not None and blocked.id == rows[0].id:
@@ -511,30 +534,6 @@ class Relay:
         )
         level = retry_level(failures)
         emit(logger, level, "not-relayed", message, participant=self._kafka.name, reason=reason)
-
-
-class RoundPace:
-    """Limits the average rate of a relay's partial rounds, and allows a short burst."""
-
-    def __init__(self, interval: float | None) -> None:
-        is_number = isinstance(interval, int | float) and not isinstance(interval, bool)
-        if interval is not None and not (is_number and 0 <= interval < math.inf):
-            raise ConfigurationError(
-                f"round_interval is {interval!r}: it must be a number of seconds, 0 or more"
-            )
-        self._interval = interval
-        self._due_at = -math.inf
-        """When the next round would start, if the earlier ones had been evenly spaced."""
-
-    def try_start(self, now: float, *, reuses_ids: bool) -> bool:
-        """Count a round that starts now, or return False if it is too early for one."""
-        interval = self._interval
-        if interval is None:
-            interval = 0.0 if reuses_ids else SINGLE_USE_ROUND_INTERVAL
-        if interval and now < self._due_at - (MAX_BURST_ROUNDS - 1) * interval:
-            return False
-        self._due_at = max(self._due_at, now) + interval
-        return True
 
 
 class BlockedTopic(msgspec.Struct):

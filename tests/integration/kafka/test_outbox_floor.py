@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from syncpoint.participants.kafka.outbox import fetch_rows
-from syncpoint.participants.kafka.relay import outbox_floor, rounds
+from syncpoint.participants.kafka.relay import outbox_floor, probe, rounds
 from tests.support.marks import long
 from tests.support.participants.kafka.outbox import (
     TABLE,
@@ -30,7 +30,7 @@ NEXT_ID = f"SELECT nextval('{TABLE}_id_seq')"
 class Outbox:
     def __init__(self, shop, topic):
         self.database = shop.database
-        self.relay = shop.relay()
+        self.relay = shop.relay(round_interval=0)
         self.relay._is_polling = True  # each `once` is one poll of `run`
         self._topic = topic
 
@@ -42,12 +42,19 @@ class Outbox:
         values = f"'events', '{self._topic}', repeat('x', 200)::bytea"
         insert = f"INSERT INTO {TABLE} (participant, topic, value) SELECT {values}"
         query(self.database, f"{insert} FROM generate_series(1, {count})")
+        assert await self.relay._needs_round()
         assert await self.relay.once() == count
+
+    def count_probe_buffers(self):
+        with psycopg.connect(self.database) as connection:
+            connection.execute(self.relay._probe._build_query(*self.relay._probe._location, 500))
+            return connection.execute(BUFFERS).fetchone()[0]
 
 
 @pytest.fixture
 async def outbox(database, broker, topic, monkeypatch):
     monkeypatch.setattr(outbox_floor, "FULL_SEARCH_SECONDS", inf)
+    monkeypatch.setattr(probe, "LIFETIME_SECONDS", inf)
     shop = Shop(create_outbox_table(database), broker.bootstrap_servers)
     async with shop.coordinator:
         yield Outbox(shop, topic)
@@ -107,8 +114,11 @@ async def test_poll_behind_old_snapshot_reads_few_buffers(outbox, poll, is_analy
         if is_analyzed:
             query(outbox.database, f"VACUUM ANALYZE {TABLE}")
         await until(is_cheap)
+        assert not await outbox.relay._needs_round()
+        assert outbox.count_probe_buffers() < 20
         monkeypatch.setattr(outbox_floor, "MIN_STEP", inf)
         assert await poll() > 300
+        assert outbox.count_probe_buffers() > 300
 
 
 @pytest.mark.parametrize("state", ["open", long("prepared"), "without xid", long("cached id")])
@@ -129,6 +139,7 @@ async def test_row_that_commits_late_is_published(outbox, state):
             finish = outbox.insert_sql()
         await outbox.publish()
         late.execute(finish)
+    assert await outbox.relay._needs_round()
     assert await outbox.relay.once() == 1
 
 
@@ -153,5 +164,6 @@ async def test_full_search_finds_row_with_manual_id(outbox, monkeypatch):
     monkeypatch.setattr(outbox_floor, "FULL_SEARCH_SECONDS", 0)
     await outbox.publish()
     query(outbox.database, outbox.insert_sql(5))
+    assert await outbox.relay._needs_round()
     assert await outbox.relay.once() == 1
     assert rows(outbox.database) == []

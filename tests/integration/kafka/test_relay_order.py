@@ -116,7 +116,7 @@ async def test_writer_that_commits_after_the_read_is_not_overtaken(shop, write, 
 async def test_floor_skips_no_waiting_row(shop, write, topic, monkeypatch):
     monkeypatch.setattr(outbox_floor, "FULL_SEARCH_SECONDS", inf)
     monkeypatch.setattr(outbox_floor, "MIN_STEP", 5)
-    worker = shop.relay(rows_max=10)
+    worker = shop.relay(rows_max=10, round_interval=0)
     worker._is_polling = True  # each `once` is one poll of `run`
     write(1, 50)
     assert await worker.once() == 50

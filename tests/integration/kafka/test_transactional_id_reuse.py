@@ -23,7 +23,7 @@ from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client.cluster import KafkaCluster, ProducerIdAndEpoch
 from syncpoint.participants.kafka.client.requests import TRANSACTION_VERSION
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.relay import rounds
+from syncpoint.participants.kafka.relay import pace, rounds
 from syncpoint.participants.kafka.twophase.completion import is_pooled_id
 from syncpoint.participants.kafka.twophase.transactional_ids import MAX_EPOCH
 from syncpoint.testing import Memory
@@ -229,10 +229,10 @@ async def test_ids_are_not_reused_below_transaction_version_2(
     assert 1 <= len(after) <= 5 and all(is_pooled_id(name, get_log_id(after)) for name in after)
 
 
-async def test_relay_lets_rows_collect_only_while_ids_are_single_use(
+async def test_relay_lets_rows_collect_longer_while_ids_are_single_use(
     broker, topic, downgraded, database, monkeypatch
 ):
-    monkeypatch.setattr(rounds, "SINGLE_USE_ROUND_INTERVAL", 3600)
+    monkeypatch.setattr(pace, "SINGLE_USE_ROUND_INTERVAL", 3600)
     shop = Shop(create_outbox_table(database), broker.bootstrap_servers)
     worker = shop.relay(rows_max=4)
     worker._is_polling = True  # each `once` is one poll of `run`
@@ -257,7 +257,7 @@ async def test_retries_of_a_held_row_do_not_use_up_the_relays_pace(broker, topic
     worker._is_polling = True
     async with shop.coordinator:
         await shop.send(f"{topic}-missing", [("key", 0)])
-        for _ in range(2 * rounds.MAX_BURST_ROUNDS):
+        for _ in range(2 * pace.MAX_BURST_ROUNDS):
             assert await worker.once() == 0
             worker._blocked[f"{topic}-missing"].retry_at = 0
         await shop.send(topic, [("key", 1)])

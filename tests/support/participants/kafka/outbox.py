@@ -55,8 +55,8 @@ class Shop:
             settings=settings,
         )
 
-    def relay(self, rows_max: int = 500) -> Relay:
-        return Relay(self.coordinator, self.events, rows_max=rows_max)
+    def relay(self, rows_max: int = 500, **options: Any) -> Relay:
+        return Relay(self.coordinator, self.events, rows_max=rows_max, **options)
 
     async def send(self, topic: str, keys_and_values: Iterable[tuple[str, int]]) -> None:
         """Send the records in one transaction."""

@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint.kafka import Kafka, Relay
-from syncpoint.participants.kafka.relay.rounds import RoundPace
+from syncpoint.kafka import Kafka, Relay, run_consumers
+from syncpoint.participants.kafka.relay.pace import RoundPace
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.virtual_time import virtual_clock
@@ -40,7 +40,7 @@ async def test_relay_polls_frequently_after_a_row_but_not_after_an_idle_minute(m
 
 @pytest.mark.parametrize(
     ("interval", "reuses_ids", "rounds"),
-    [(None, False, 62), (None, True, 600), (0, False, 600), (5, True, 14)],
+    [(None, False, 62), (None, True, 402), (0, False, 600), (0, True, 600), (5, True, 14)],
 )
 def test_pace_limits_rounds_of_a_busy_minute_but_not_sparse_ones(interval, reuses_ids, rounds):
     pace = RoundPace(interval)
@@ -52,3 +52,12 @@ def test_pace_limits_rounds_of_a_busy_minute_but_not_sparse_ones(interval, reuse
 def test_pace_rejects_invalid_interval(interval):
     with pytest.raises(ConfigurationError, match=r"round_interval is .* number of seconds"):
         RoundPace(interval)
+
+
+@pytest.mark.parametrize(("relay", "message"), [(True, "is -1"), (False, "add relay=True")])
+def test_run_consumers_passes_the_interval_only_to_a_relay(relay, message):
+    ledger = PostgreSQL("ledger", f"postgresql://{CLOSED_ADDRESS}/ledger")
+    events = Kafka("events", CLOSED_ADDRESS, outbox=ledger)
+    coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
+    with pytest.raises(ConfigurationError, match=message):
+        run_consumers(coordinator, relay=relay, round_interval=-1)

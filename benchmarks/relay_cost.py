@@ -1,0 +1,178 @@
+"""Compare the CPU of a relay and its PostgreSQL server with a recorded release.
+
+    python -m benchmarks.relay_cost --seconds 30
+
+Each release has a relay process and a server of its own, with fsync on and the log in the outbox's
+database. This source's rows have `ordered=True`. Rows arrive at random times, the same for both,
+and must be read once and in order. The CPU omits the broker and the session that inserts the rows.
+The busy relays take turns, because a relay that is short of CPU runs fewer rounds.
+
+The targets are 0.8 of 0.7.0's CPU when idle, 0.7 with a row every two seconds, and 0.4 with 100
+rows a second, where the median time to a reader must stay under 150 ms. Needs Linux.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import random
+import statistics
+import subprocess
+import sys
+import time
+import uuid
+from contextlib import ExitStack
+from typing import NamedTuple
+
+import psycopg
+from aiokafka import AIOKafkaConsumer
+
+from syncpoint import Coordinator
+from syncpoint.kafka import Kafka, Relay
+from syncpoint.participants.kafka.embedded import Brokers
+from syncpoint.participants.postgres.embedded import EmbeddedServer
+from syncpoint.postgres import PostgreSQL
+
+BUSY_RATE = 100
+SPARSE_RATE = 0.5
+READ_TIMEOUT = 60.0
+
+
+async def run_relay(servers: str, url: str) -> None:
+    database = PostgreSQL("shop", url)
+    events = Kafka("events", servers, mode="outbox", outbox=database)
+    async with Coordinator(url, cluster="shop", participants=[database, events]) as coordinator:
+        print("open", flush=True)
+        await Relay(coordinator, events).run()
+
+
+class RelayCost(NamedTuple):
+    cores: float
+    lags: list[float]
+
+    def __str__(self) -> str:
+        lag = f", {statistics.median(self.lags) * 1000:.0f} ms" if self.lags else ""
+        return f"{self.cores:.1%} of a core{lag}"
+
+
+class MeasuredRelay:
+    """The relay of a release, or else of this source. It runs until `stack` is closed."""
+
+    def __init__(
+        self, stack: ExitStack, brokers: Brokers, release: str | None, prepared_slots: int
+    ) -> None:
+        # A release runs this file too, and lacks these modules.
+        from syncpoint.participants.kafka.outbox_table import CREATE, ORDERED_DEFINITION
+        from tests.released import versions
+
+        server = stack.enter_context(EmbeddedServer(max_prepared_transactions=prepared_slots))
+        self._brokers = brokers
+        self._url = server.create_database("shop")
+        self._is_ordered = release is None
+        with psycopg.connect(self._url) as connection:
+            connection.execute(ORDERED_DEFINITION.create_sql if self._is_ordered else CREATE)
+            ((pid_file,),) = connection.execute("SELECT pg_read_file('postmaster.pid')")
+
+        python, variables = [sys.executable], dict(os.environ)
+        if release is not None:
+            installed = versions.install_release(versions.HERE / release)
+            python, variables = versions.command(), versions.environment(installed)
+        command = [*python, "-P", __file__, "--relay", brokers.bootstrap_servers, self._url]
+        process = subprocess.Popen(command, env=variables, stdout=subprocess.PIPE)
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        assert process.stdout.readline(), "the relay did not start"
+        self._pids = [process.pid, int(pid_file.split()[0])]
+        self._topic = brokers.create_topic(uuid.uuid4().hex, 1)
+
+    async def measure(self, rate: float, seconds: float) -> RelayCost:
+        generator = random.Random(0)
+        arrivals = sorted(generator.uniform(0, seconds) for _ in range(round(rate * seconds)))
+        servers = self._brokers.bootstrap_servers
+        async with (
+            await psycopg.AsyncConnection.connect(self._url, autocommit=True) as writer,
+            AIOKafkaConsumer(
+                self._topic, bootstrap_servers=servers, isolation_level="read_committed"
+            ) as reader,
+        ):
+            await reader.seek_to_end()
+            await writer.execute("SET synchronous_commit = off")  # one session keeps the rate
+            before = self._read_cpu_seconds(writer)
+            began = time.monotonic()
+            lags, *_ = await asyncio.gather(
+                read_lags(reader, len(arrivals)),
+                self._insert_rows(writer, [began + arrival for arrival in arrivals]),
+                asyncio.sleep(seconds),
+            )
+            elapsed = time.monotonic() - began
+            return RelayCost((self._read_cpu_seconds(writer) - before) / elapsed, lags)
+
+    async def _insert_rows(self, writer: psycopg.AsyncConnection, times: list[float]) -> None:
+        column, value = (", ordered", ", true") if self._is_ordered else ("", "")
+        insert = (
+            f"INSERT INTO syncpoint_outbox (participant, topic, value{column}) "
+            f"VALUES ('events', %s, %s{value})"
+        )
+        for number, due in enumerate(times):
+            await asyncio.sleep(due - time.monotonic())
+            await writer.execute(insert, [self._topic, b"%d %f" % (number, time.monotonic())])
+
+    def _read_cpu_seconds(self, writer: psycopg.AsyncConnection) -> float:
+        from syncpoint._bench.workload import servers_cpu_seconds
+
+        running = servers_cpu_seconds(self._pids) - servers_cpu_seconds([writer.info.backend_pid])
+        # The time of a session that has ended moves to the postmaster's cutime and cstime.
+        with open(f"/proc/{self._pids[1]}/stat") as stat:
+            ended_ticks = stat.read().rpartition(")")[2].split()[13:15]
+        return running + sum(map(int, ended_ticks)) / os.sysconf("SC_CLK_TCK")
+
+
+async def read_lags(reader: AIOKafkaConsumer, count: int) -> list[float]:
+    lags = []
+    for expected in range(count):
+        record = await asyncio.wait_for(reader.getone(), READ_TIMEOUT)
+        number, inserted_at = record.value.split()
+        assert int(number) == expected, f"read row {int(number)} instead of {expected}"
+        lags.append(time.monotonic() - float(inserted_at))
+    return lags
+
+
+def print_row(traffic: str, old: RelayCost, new: RelayCost) -> None:
+    print(f"| {traffic} | {old} | {new} | {new.cores / old.cores:.2f} |", flush=True)
+
+
+async def compare(relays: list[MeasuredRelay], seconds: float) -> None:
+    async def measure_together(rate: float, duration: float) -> list[RelayCost]:
+        return await asyncio.gather(*(relay.measure(rate, duration) for relay in relays))
+
+    await asyncio.sleep(seconds / 3)  # the jobs that follow a start
+    # First, because a relay polls more often for a minute after a row.
+    print_row("idle", *await measure_together(0, seconds))
+    await measure_together(BUSY_RATE, seconds / 3)  # warms up the broker and the relays
+    print_row("a row every two seconds", *await measure_together(SPARSE_RATE, seconds))
+    print_row("100 rows a second", *[await relay.measure(BUSY_RATE, seconds) for relay in relays])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--release", default="0.7.0", help="the baseline")
+    parser.add_argument("--seconds", type=float, default=30, help="for each measurement")
+    parser.add_argument("--max-prepared-transactions", type=int, default=64)
+    parser.add_argument("--relay", nargs=2, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.relay:
+        asyncio.run(run_relay(*options.relay))
+        return
+    with Brokers() as brokers, ExitStack() as stack:
+        relays = [
+            MeasuredRelay(stack, brokers, release, options.max_prepared_transactions)
+            for release in (options.release, None)
+        ]
+        print("CPU of the relay and PostgreSQL, and the median time to a reader\n")
+        print(f"| traffic | {options.release} | this source | ratio of CPU |\n|---|---|---|---|")
+        asyncio.run(compare(relays, options.seconds))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,47 @@
+"""Decide when a relay may start a round that is not full.
+
+A round costs about as much for one row as for dozens, so rows collect under steady traffic.
+"""
+
+from __future__ import annotations
+
+import math
+
+from syncpoint.coordinator.errors import ConfigurationError
+
+from ..config import SINGLE_USE_ROUND_INTERVAL
+
+ROUND_INTERVAL = 0.15
+"""The default `round_interval` where rounds reuse their transactional ids."""
+MAX_BURST_ROUNDS = 3
+"""How many partial rounds may follow each other without a wait, after an idle time."""
+
+
+class RoundPace:
+    """Limits the average rate of a relay's partial rounds, and allows a short burst."""
+
+    def __init__(self, interval: float | None) -> None:
+        is_number = isinstance(interval, int | float) and not isinstance(interval, bool)
+        if interval is not None and not (is_number and 0 <= interval < math.inf):
+            raise ConfigurationError(
+                f"round_interval is {interval!r}: it must be a number of seconds, 0 or more"
+            )
+        self._is_default = interval is None
+        self.interval = ROUND_INTERVAL if interval is None else interval
+        self._due_at = -math.inf
+        """When the next round would start, if the earlier ones had been evenly spaced."""
+
+    def seconds_to_wait(self, now: float) -> float:
+        """Return the time until a partial round may start, or 0."""
+        return max(0.0, self._due_at - (MAX_BURST_ROUNDS - 1) * self.interval - now)
+
+    def try_start(self, now: float, *, reuses_ids: bool) -> bool:
+        """Count a round that starts now, or return False if it is too early for one."""
+        default = ROUND_INTERVAL if reuses_ids else SINGLE_USE_ROUND_INTERVAL
+        if self._is_default and self.interval != default:
+            self.interval = default
+            self._due_at = -math.inf
+        if self.seconds_to_wait(now):
+            return False
+        self._due_at = max(self._due_at, now) + self.interval
+        return True

@@ -1,0 +1,102 @@
+"""Poll the outbox with one read-only request, which costs much less than an empty round.
+
+The probe only tells a relay whether to start a round. It runs on any idle connection of the
+database, whose session may differ from a round's. It therefore names the table that a round has
+found, with its schema, and is not used if row security or a view could hide rows. It expires
+regularly, so a wrong answer delays rows by at most `LIFETIME_SECONDS`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+from typing import Any, NamedTuple
+
+from ..outbox import TABLE, Outbox, fetch_rows
+from .batches import intent_participant
+from .outbox_floor import MIN_ID, SOURCE, OutboxFloor
+
+LIFETIME_SECONDS = 10.0
+
+_LOCATE_TABLE = f"""
+SELECT convert_to(nspname, 'UTF8'), pg_class.oid::bigint,
+       coalesce(pg_get_serial_sequence('{TABLE}', 'id')::regclass::oid::bigint, 0)
+  FROM pg_catalog.pg_class JOIN pg_catalog.pg_namespace ON pg_namespace.oid = relnamespace
+ WHERE pg_class.oid = '{TABLE}'::regclass AND relkind IN ('r', 'p') AND NOT relrowsecurity
+"""
+
+# A serializable read could abort the application's transactions, and a wait for a migration's lock
+# would occupy a connection that commits need. An unfinished batch makes it return no row.
+_MEASURE = """
+SET TRANSACTION ISOLATION LEVEL READ COMMITTED, READ ONLY;
+SET LOCAL lock_timeout = '100ms';
+SELECT count(*), coalesce(sum(size), 0)
+  FROM (SELECT coalesce(octet_length(key), 0) + coalesce(octet_length(value), 0) AS size
+          FROM {table} WHERE participant = {participant} AND id >= '{floor:d}'
+         ORDER BY id LIMIT {rows:d}) AS first
+HAVING NOT EXISTS (SELECT FROM {table} WHERE participant = {intent} AND id = 0)"""
+
+# Escapes mean the same with every `client_encoding` and `standard_conforming_strings`.
+_ESCAPED = re.compile(r"[^A-Za-z0-9_ .-]")
+
+
+class PendingRows(NamedTuple):
+    """The number of the first unpublished rows, and the bytes of their keys and values."""
+
+    rows: int
+    size: int
+
+
+class OutboxProbe:
+    """Measures the unpublished rows of an outbox without a transaction or the relay lock."""
+
+    def __init__(self, outbox: Outbox, floor: OutboxFloor) -> None:
+        self._outbox = outbox
+        self._floor = floor
+        self._location: tuple[bytes, int, int] | None = None
+        """The table's schema, its oid and its sequence's oid."""
+        self._expires_at = -math.inf
+
+    async def renew_if_expired(self, connection: Any) -> None:
+        """Look up the table that a round reads on this connection."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._expires_at:
+            locations = await fetch_rows(connection, _LOCATE_TABLE, {})
+            self._location = locations[0] if locations else None
+            self._expires_at = now + LIFETIME_SECONDS
+
+    async def measure(self, rows_max: int) -> PendingRows | None:
+        """Measure up to `rows_max` rows from the floor on. Return None if only a round can tell."""
+        now = asyncio.get_running_loop().time()
+        if self._location is None or now >= self._expires_at or self._floor.is_search_due(now):
+            return None
+        query = self._build_query(*self._location, rows_max)
+        result = await self._outbox.database._try_fetch_outside_transaction(query)
+        if result is None:
+            self._location = None  # so that a lasting error does not fill the server's log
+        return PendingRows(*map(int, result[0])) if result else None
+
+    def _build_query(self, schema: bytes, table_oid: int, sequence_oid: int, rows_max: int) -> str:
+        floor, source = self._floor.current
+        query = _MEASURE.format(
+            table=f"{_escape_identifier(schema.decode())}.{TABLE}",
+            participant=_escape_literal(self._outbox.name),
+            intent=_escape_literal(intent_participant(self._outbox.name)),
+            floor=floor,
+            rows=rows_max,
+        )
+        if floor == MIN_ID:
+            return query
+        actual_source = SOURCE.format(table=table_oid, sequence=sequence_oid)
+        return f"{query} AND {actual_source} = {_escape_literal(source)}"
+
+
+def _escape_literal(text: str) -> str:
+    escaped = _ESCAPED.sub(lambda match: f"\\U{ord(match[0]):08x}", text)
+    return f"E'{escaped}'"
+
+
+def _escape_identifier(name: str) -> str:
+    escaped = _ESCAPED.sub(lambda match: f"\\+{ord(match[0]):06x}", name)
+    return f'U&"{escaped}"'
