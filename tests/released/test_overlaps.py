@@ -1,4 +1,4 @@
-"""Commits and aborts of a release overlap with those of the present code, on a PostgreSQL log."""
+"""Writes of a release overlap with those of the present code, on a PostgreSQL log."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from tests.integration.overlaps.postgresql_log import (
     client_urls,
     open_postgresql,
 )
+from tests.integration.overlaps.scenarios import SCENARIOS
 from tests.released.versions import ROOT, command, environment
 from tests.support.marks import long_except
 from tests.support.waiting import until
@@ -83,6 +84,24 @@ async def test_decision_is_written_once_beside_a_release(
         report = await check_pairs(log, ["lock"], PAIRS)
     assert report.violations == []
     assert report.overlaps == len(PAIRS) * len(log.hold_points)
+
+
+@pytest.mark.parametrize("release", ["0.7.0"], indirect=True)
+@pytest.mark.parametrize("is_release_held", [True, False])
+@pytest.mark.parametrize(
+    ("scenario", "batch"), [("key", "attempt_in_batch"), ("retry", "next_attempt_in_batch")]
+)
+async def test_batched_attempt_equals_a_serial_order_beside_a_release(
+    release, present, is_release_held, scenario, batch, database
+):
+    setup, operations = SCENARIOS[scenario]
+    singles = [name for name in operations if not name.endswith("_in_batch")]
+    versions = (release, present) if is_release_held else (present, release)
+    pairs = [(name, batch) if is_release_held else (batch, name) for name in singles]
+    async with open_log(database, *versions) as log:
+        report = await check_pairs(log, setup, pairs)
+    assert report.violations == []
+    assert report.overlaps == len(pairs) * len(log.hold_points)
 
 
 @pytest.mark.long

@@ -246,6 +246,24 @@ class Operations:
     def rival_next_attempt(self):
         return self._name_attempt(KEY, THIRD, TXN)
 
+    def attempt_in_batch(self):
+        return self._run_in_batch(self.attempt())
+
+    def rival_attempt_in_batch(self):
+        return self._run_in_batch(self.rival_attempt())
+
+    def next_attempt_in_batch(self):
+        return self._run_in_batch(self.next_attempt())
+
+    def _run_in_batch(self, operation):
+        """Add an attempt and a saga start that the other client neither writes nor purges."""
+        id = model.id_floor(LATER_MS + (1 if self._author == "holder" else 2))
+        return asyncio.gather(
+            operation,
+            self._name_attempt(model.Claim("key", self._author), id, None),
+            self._log.start_saga(model.SagaStart(self._author, id, START.definition)),
+        )
+
     def lock(self):
         return self._name_attempt(LOCK.claim, TICKET, None)
 

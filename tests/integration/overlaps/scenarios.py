@@ -29,10 +29,12 @@ SCENARIOS = {
     ),
     "key": _scenario(
         "",
-        "commit_key, rival_key, colocated rival_key, staged rival_key, attempt, rival_attempt",
+        "commit_key, rival_key, colocated rival_key, staged rival_key, attempt, rival_attempt, "
+        "attempt_in_batch, rival_attempt_in_batch",
     ),
     "retry": _scenario(
-        "attempt", "commit_key, colocated commit_key, next_attempt, rival_next_attempt"
+        "attempt",
+        "commit_key, colocated commit_key, next_attempt, rival_next_attempt, next_attempt_in_batch",
     ),
     "lock": _scenario(
         "lock", "commit_lock, staged commit_lock, take_over_lock, rival_take_over_lock"
@@ -55,7 +57,8 @@ SCENARIOS = {
         "purge_records, purge_keys, abort, commit_key, rival_key, next_attempt",
     ),
     "expired attempt": _scenario(
-        "attempt, lock, raise_horizon", "purge_keys, next_attempt, take_over_lock"
+        "attempt, lock, raise_horizon",
+        "purge_keys, next_attempt, next_attempt_in_batch, take_over_lock",
     ),
     "saga start": _scenario(
         "",

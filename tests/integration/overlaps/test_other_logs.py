@@ -16,6 +16,7 @@ from tests.support.servers.clusters import CLUSTERS, shared_log
 KINDS = ("sqlite", *CLUSTERS)
 SAMPLE = {
     *product(KINDS, ["decision"], ["abort", "commit_key"]),
+    ("etcd", "key", "attempt_in_batch"),
     ("etcd", "waiting saga", "end"),
 } - {("paxos", "decision", "abort")}  # it takes as long as half of the others
 
