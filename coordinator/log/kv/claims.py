@@ -19,6 +19,7 @@ from ..base import KEY_SPACE, PERMANENT_TIMEOUT_MS, KeyAttempt, KeyState
 from ..codec import TRANSACTION_BYTES, unpack_transaction
 from ..journal import STEP_CLAIM_SPACE
 from ..rows import pack_id
+from .journals import GroupWrite
 from .store import (
     UNRESOLVED,
     KeyRange,
@@ -85,7 +86,11 @@ async def peek_attempt(client: KeyValueStore, layout: Keyspace, claim: Claim) ->
 
 
 async def name_attempt(
-    store: LogStore, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
+    store: LogStore,
+    write: GroupWrite,
+    claim: Claim,
+    attempt: KeyAttempt,
+    expected: TransactionId | None,
 ) -> KeyState:
     name = _checked_claim_name(claim)
     id = pack_id(attempt.transaction)
@@ -104,9 +109,12 @@ async def name_attempt(
         compares += begins_with(key, previous)
         if previous != id:
             changes.append(Delete(layout.attempts_by_age.key(previous + name)))
-    (outcome,) = await store.write(KVTransaction(tuple(compares), tuple(changes)))
+    step = KVTransaction(tuple(compares), tuple(changes))
+    # Locks and limits are contended, and would delay the rest of a batch.
+    is_batched = claim.space == KEY_SPACE
+    is_named = await write(step) if is_batched else (await store.write(step))[0].succeeded
     # After a failure, this attempt may still be current if an earlier response was lost.
-    return KeyState(attempt=attempt) if outcome.succeeded else await read_key(store, claim)
+    return KeyState(attempt=attempt) if is_named else await read_key(store, claim)
 
 
 async def attempts(store: LogStore, space: str, after: str, limit: int) -> dict[str, KeyAttempt]:

@@ -350,9 +350,9 @@ class KeyValueLog(ABC):
     async def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
-        return await self._run_write(
-            claims.name_attempt(self._require_open(), claim, attempt, expected)
-        )
+        store = self._require_open()
+        write = self._journal_writes.submit
+        return await self._run_write(claims.name_attempt(store, write, claim, attempt, expected))
 
     async def scan(
         self, after: TransactionId | None, limit: int, *, unfinished_only: bool = True

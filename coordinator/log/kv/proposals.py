@@ -158,7 +158,7 @@ class PendingProposal:
 
 
 class PendingWrite:
-    """A queued write to a journal, with the attributes of a `PendingProposal` that batches use."""
+    """A write in a `JournalQueue`, with the attributes of a `PendingProposal` that batches use."""
 
     def __init__(self, step: KVTransaction, store: LogStore) -> None:
         loop = asyncio.get_running_loop()
@@ -444,7 +444,7 @@ class ProposalQueue(_WriteQueue[PendingProposal]):
 
 
 class JournalQueue(_WriteQueue[PendingWrite]):
-    """The queue of saga starts and entries. In a batch of proposals they would slow those down."""
+    """The queue of saga starts, entries and keys' attempts, which would slow proposals down."""
 
     def submit(self, step: KVTransaction) -> asyncio.Future[bool]:
         """Queue an idempotent write. The result tells whether its conditions held."""

@@ -74,6 +74,7 @@ async def count_violations(database, scenario, held, contending):
         ("put_if_absent", "shared", "decision", "commit", "raise_horizon"),
         ("insert_all", "shared", "decision", "commit_key", "raise_horizon"),
         ("insert_all", "exclusive", "key", "attempt", "commit_key"),
+        ("insert_all", "exclusive", "key", "attempt_in_batch", "commit_key"),
         ("begin_write", "shared", "lock", "commit_lock", "take_over_lock"),
         ("begin_write", "exclusive", "retry", "next_attempt", "rival_next_attempt"),
         ("begin_write", "global", "ended saga", "purge_saga", "commit_step"),
