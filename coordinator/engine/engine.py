@@ -142,7 +142,9 @@ class TransactionEngine:
         self.initial_backoff = settings.initial_backoff
         self.max_backoff = settings.max_backoff
         self.limiter = ConcurrencyLimiter(
-            settings.max_concurrency, max_slots=self._max_concurrency()
+            settings.max_concurrency,
+            max_slots=self._max_concurrency(),
+            participants=lambda: self.participants.values(),
         )
         self.always_sweeps = False
         """True if it sweeps without being elected, as the daemon does for its dashboard."""

@@ -26,10 +26,10 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Generic, TypeVar
+from typing import Generic, Protocol, TypeVar, runtime_checkable
 
 from ..runtime.scheduling import bind_clock, get_deadline_timer
 
@@ -51,6 +51,14 @@ _MAX_LISTED_HOLDERS = 5
 _T = TypeVar("_T")
 
 
+@runtime_checkable
+class LimitExplainer(Protocol):
+    """A participant whose `at_once` can be lower than its configuration suggests."""
+
+    def _explain_limit(self, limit: int) -> str:
+        """Return the cause and the fix if it allows at most `limit` transactions, or else ""."""
+
+
 class ConcurrencyLimiter:
     """FIFO limit on the number of transactions that use the databases concurrently.
 
@@ -61,14 +69,21 @@ class ConcurrencyLimiter:
         max_slots: The size of the smallest pool. Bounds all slots, including suspended ones, and
             can be changed at any time.
         cpu_clock: Returns the CPU time of this process, in seconds.
+        participants: Returns the participants, which may explain `max_slots` after a timeout.
     """
 
     def __init__(
-        self, limit: int = 8, *, max_slots: int, cpu_clock: Callable[[], float] = time.process_time
+        self,
+        limit: int = 8,
+        *,
+        max_slots: int,
+        cpu_clock: Callable[[], float] = time.process_time,
+        participants: Callable[[], Iterable[object]] = tuple,
     ) -> None:
         loop = asyncio.get_running_loop()
         self.clock = bind_clock(loop)
         self._call_at = loop.call_at
+        self._participants = participants
         self._min_limit = limit
         self._max_slots = max(1, max_slots)
         self._set_target(limit)
@@ -257,9 +272,19 @@ class ConcurrencyLimiter:
     def _timeout_message(self, started: float) -> str:
         return (
             f"timed out after {self.clock() - started:.3g} s waiting for a transaction slot "
-            f"(concurrency limit: {self.limit}). Slots are held by: "
+            f"(concurrency limit: {self.limit}). {self._explain_max_slots()}Slots are held by: "
             f"{format_holders(self.holders())}"
         )
+
+    def _explain_max_slots(self) -> str:
+        if self.in_use < self._max_slots:
+            return ""
+        for participant in self._participants():
+            if isinstance(participant, LimitExplainer) and (
+                explanation := participant._explain_limit(self._max_slots)
+            ):
+                return f"{explanation}. "
+        return ""
 
 
 class ConcurrencySlot:

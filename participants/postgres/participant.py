@@ -199,6 +199,16 @@ class PostgreSQL(OutageProbe):
         connections = manager.pool.capacity.limit
         return min(connections, manager.slots.share) if manager.slots.total else connections
 
+    def _explain_limit(self, limit: int) -> str:
+        """Implement `LimitExplainer` for the share of prepared slots."""
+        slots = None if self._manager is None else self._manager.slots
+        if slots is None or not slots.total or slots.share > limit:
+            return ""
+        return (
+            f"{self.name} limits this process to {slots.share}, its share of "
+            f"max_prepared_transactions = {slots.total}: raise that setting, or run fewer processes"
+        )
+
     @property
     def prepared_slots(self) -> tuple[int, int] | None:
         """The server's used and total prepared-transaction slots, or None if not yet known."""

@@ -66,6 +66,7 @@ STORED_HEARTBEAT = {
     "saga_workers": None,
     "problems": [],
     "unreachable": None,
+    "servers": None,
 }
 
 

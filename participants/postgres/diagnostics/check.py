@@ -461,7 +461,8 @@ def _check_slots(server: PostgresSnapshot, pools: Sequence[int]) -> Iterator[Fin
             Level.NOTE,
             f"{message}: enough for {_format_processes(by_slots)} with "
             f"{_format_pool_sizes(pools)} at full load; max_connections has room for "
-            f"{by_connections}. With more processes, transactions wait for a free slot",
+            f"{by_connections}. With more processes on this server, each one's share of the "
+            "slots limits its concurrent transactions, even those that do not prepare",
             fix,
         )
     else:

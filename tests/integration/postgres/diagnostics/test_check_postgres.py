@@ -162,6 +162,7 @@ async def test_check_notes_fewer_slots_than_connections(
     findings = await run_check(misconfigured_server.url(), pool_size=2)
     assert findings["slots"].level is NOTE
     assert "enough for 1 process with pool_size 2" in findings["slots"].message
+    assert "even those that do not prepare" in findings["slots"].message
     assert "max_connections has room for 2" in findings["slots"].message
 
 
