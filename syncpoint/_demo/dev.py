@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import shlex
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -94,8 +95,25 @@ def _print_summary(path: Path, urls: Mapping[str, str], bootstrap_servers: str |
             logging.WARNING,
         )
     print_line(f'In your code: Coordinator.from_config("{path.name}")')
+    if exports := format_exports(urls, bootstrap_servers):
+        print_line("If your code reads environment variables, paste this into each terminal:")
+        for line in exports:
+            print_line(f"  {line}")
     print_line("Next, in another terminal: syncpoint check")
     print_line("Ready. Ctrl-C stops the servers and deletes their data.")
+
+
+def format_exports(urls: Mapping[str, str], bootstrap_servers: str | None) -> list[str]:
+    """Return shell commands that export the addresses, omitting invalid and ambiguous names."""
+    variables = [f"{name.upper().replace('-', '_')}_URL" for name in urls]
+    exports = [
+        f"export {variable}={shlex.quote(url)}"
+        for variable, url in zip(variables, urls.values(), strict=True)
+        if variable.isidentifier() and variables.count(variable) == 1
+    ]
+    if bootstrap_servers is not None:
+        exports.append(f"export KAFKA_SERVERS={shlex.quote(bootstrap_servers)}")
+    return exports
 
 
 def _wait_for_failure(servers: Mapping[str, ServerProcess]) -> str:

@@ -11,13 +11,14 @@ import tempfile
 import tomllib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from itertools import takewhile
 from pathlib import Path
 
 import psycopg
 import pytest
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint._demo import dev_config
+from syncpoint._demo import dev, dev_config
 from syncpoint._demo.environment import open_consumer
 from syncpoint._operations.cli import main
 from syncpoint.coordinator.embedded.process import child_pids, is_process_stopped
@@ -75,8 +76,11 @@ def assert_clean_stop(process: subprocess.Popen[str], number: int, data: Path, c
 
 
 def test_dev_serves_an_outbox_and_new_topics_on_default_settings(start: Start, data: Path) -> None:
-    process = start()
+    process = start(wait_for="Wrote")
+    summary = list(takewhile(lambda line: not line.startswith("Ready."), process.stdout))
     participants = tomllib.loads(CONFIG.read_text())["participants"]
+    assert f"  export APP_URL={participants['app']['url']}\n" in summary
+    assert f"  export KAFKA_SERVERS={participants['events']['bootstrap_servers']}\n" in summary
     assert CONFIG.stat().st_mode & 0o077 == 0
     with psycopg.connect(participants["app"]["url"]) as connection:
         assert connection.execute("SHOW max_prepared_transactions").fetchone() == ("0",)
@@ -158,6 +162,11 @@ def test_dev_rejects_a_database_name_before_starting(name: str, capsys) -> None:
     assert main(["dev", "shop", name]) == 2
     output, errors = capsys.readouterr()
     assert not output and "the database name" in errors
+
+
+def test_dev_exports_only_valid_and_unambiguous_variables() -> None:
+    urls = dict.fromkeys(["My-shop", "1st", "a-b", "A_b"], "url?a&b")
+    assert dev.format_exports(urls, None) == ["export MY_SHOP_URL='url?a&b'"]
 
 
 def test_dev_names_the_missing_extra() -> None:
