@@ -27,7 +27,6 @@ from .log import open_log
 from .log.base import CLOSE_SECONDS, ColocatedLog, Log, LogIdentity
 from .log.url import normalize_log_url
 from .members.base import Membership
-from .members.sharers import Sharers
 from .model import Status, parse_transaction_id
 from .participant import DependentParticipant, Participant, ParticipantBinding
 from .passwords import redacted_repr
@@ -326,6 +325,9 @@ class Coordinator:
             await stop_tasks([task])
             self._recovery_task = None
 
+    def _member_count(self) -> int:
+        return 1 if self._engine is None else self._engine.cluster.member_count
+
     def _reset_after_fork(self) -> None:
         """Drop inherited state in a forked child, which must not touch the parent's sockets."""
         if self._pid != os.getpid():
@@ -362,9 +364,8 @@ class Coordinator:
         seconds: float | None,
     ) -> None:
         notes = LogBackedMetadata(log, members)
-        sharers = Sharers()
         binding = ParticipantBinding(
-            identity.id, generate_member_id(), self.cluster, sharers, notes
+            identity.id, generate_member_id(), self.cluster, self._member_count, notes
         )
         participants = self._substitutes or self.participants
         service = self._given_service or self._saga_service
@@ -387,7 +388,6 @@ class Coordinator:
             self._payloads,
         )
         engine.names.service = self.service
-        engine.cluster.sharers = sharers
         engine.configured = self.participants
         for missing in registry.left_out.values():
             engine.leave_out(missing)

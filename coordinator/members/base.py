@@ -194,8 +194,6 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """Why its background work or its writes keep failing. For display only."""
     unreachable: tuple[str, ...] | None = None
     """The participants that its saga workers cannot connect to. None for releases up to 0.5.0."""
-    servers: tuple[str, ...] | None = None
-    """The servers whose limits it shares. None if unknown, as for releases up to 0.7.0."""
 
 
 class Assignment(msgspec.Struct, frozen=True):
@@ -214,8 +212,6 @@ class Assignment(msgspec.Struct, frozen=True):
     """The `calls` of the roster, if there is one."""
     departures: int = 0
     """Increases when the roster tells a member that does not watch that another one has ended."""
-    server_users: Mapping[str, int] = {}
-    """The result of `count_server_users`, if there is a `member_count`."""
 
 
 class Membership(Protocol):

@@ -17,7 +17,6 @@ from .base import RELEASE, Heartbeat, Membership, drop_disconnected
 from .drain import DrainState
 from .duties import Duties, can_sweep, find_unmonitored
 from .releases import Feature, supports
-from .sharers import Sharers, count_server_users
 
 logger = logging.getLogger("syncpoint.engine")
 
@@ -51,7 +50,6 @@ class ClusterView:
         self._on_read = on_read
         self.drain_state = DrainState(member)
         self.member_count = 1
-        self.sharers = Sharers()
         self.known_members: Mapping[MemberId, Heartbeat] = {}
         """The live members and their heartbeats, as last read."""
         self._roster_departures = 0
@@ -148,17 +146,12 @@ class ClusterView:
         if assignment.is_watcher:
             with suppress(*LOG_ACCESS_ERRORS):  # the heartbeats report an outage
                 await self.live_member_ids()
-        if assignment.member_count:
-            self.member_count = assignment.member_count
-            self.sharers.update(self.member_count, assignment.server_users)
-        else:
-            self.recount_members()
+        self.member_count = assignment.member_count or len(self.known_members) or 1
         self._duties.member_count = self.member_count
 
     def recount_members(self) -> None:
         """Take `member_count` from the members as last read, until the next assignment."""
         self.member_count = max(len(self.known_members), 1)
-        self.sharers.update(self.member_count, count_server_users(self.known_members.values()))
 
     def announce_sweeps(self, participants: Iterable[str]) -> None:
         """Note that this member runs recovery, and list these participants in its heartbeats."""
@@ -183,6 +176,5 @@ class ClusterView:
             offers=tuple(sorted(self._duties.offered)),
             problems=self._duties.lasting_problems,
             release=RELEASE,
-            servers=self.sharers.servers,
         )
         return self._describe_work(heartbeat)

@@ -26,7 +26,6 @@ from ..model import MemberId
 from ..runtime.scheduling import Ticker
 from .base import Heartbeat
 from .releases import Feature, supports
-from .sharers import count_server_users
 
 HOLDERS = 2
 """The second holder of a duty recovers the work of the first without waiting for an election."""
@@ -100,7 +99,7 @@ def find_unmonitored(alive: Mapping[MemberId, Heartbeat]) -> set[str]:
 
 
 class Roster(msgspec.Struct, frozen=True):
-    """All that a member reads unless it is a watcher. Its size does not grow with the members.
+    """All that a member reads unless it is a watcher. Its size does not grow with the cluster.
 
     Attributes:
         watchers: The members that must read all heartbeats, to find their duties or a drain order.
@@ -109,7 +108,6 @@ class Roster(msgspec.Struct, frozen=True):
         successors: The oldest members, which are the first to react if the roster gets stale.
         calls: The offers that begin with `CALL`.
         is_quiet: True if its writer is in quiet mode; see `keys`.
-        server_users: The result of `count_server_users`. Empty from releases up to 0.7.0.
     """
 
     watchers: frozenset[MemberId] = frozenset()
@@ -118,7 +116,6 @@ class Roster(msgspec.Struct, frozen=True):
     successors: tuple[MemberId, ...] = ()
     calls: tuple[str, ...] = ()
     is_quiet: bool = False
-    server_users: Mapping[str, int] = {}
 
 
 def build_roster(alive: Mapping[MemberId, Heartbeat], election: Election) -> Roster:
@@ -127,14 +124,7 @@ def build_roster(alive: Mapping[MemberId, Heartbeat], election: Election) -> Ros
     watchers.update(member for heartbeat in alive.values() for member in heartbeat.orders)
     calls = tuple(sorted(duty for duty in election if duty.startswith(CALL)))
     successors = (*alive,)[: 3 * HOLDERS]
-    return Roster(
-        frozenset(watchers),
-        len(alive),
-        digest_members(alive),
-        successors,
-        calls,
-        server_users=count_server_users(alive.values()),
-    )
+    return Roster(frozenset(watchers), len(alive), digest_members(alive), successors, calls)
 
 
 def digest_members(members: Iterable[MemberId]) -> int:

@@ -349,14 +349,7 @@ class MemberRounds(MemberView):
             await self._observe_members(collect_pairs(results[: len(member_reads)]))
             self._hold_election()
         else:
-            self._assign(
-                Assignment(
-                    self._assignment.ranks,
-                    False,
-                    self.roster.member_count,
-                    server_users=self.roster.server_users,
-                )
-            )
+            self._assign(Assignment(self._assignment.ranks, False, self.roster.member_count))
             if self._is_large and not self._roster_silence:
                 self._next_round_at = self._clock() + LARGE_KEEPALIVE_SECONDS
 
@@ -443,11 +436,7 @@ class MemberRounds(MemberView):
         # A new member yields no duty before it knows that the holders are alive.
         holders = {holder for duty in ranks for holder in election[duty]}
         may_yield = all(map(self.detector.is_confirmed, holders))
-        self._assign(
-            Assignment(
-                ranks if may_yield else {}, True, len(alive), server_users=roster.server_users
-            )
-        )
+        self._assign(Assignment(ranks if may_yield else {}, True, len(alive)))
 
     def _assign(self, assignment: Assignment) -> None:
         if self._is_full:  # no election is possible, and purging must continue

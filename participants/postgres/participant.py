@@ -206,7 +206,8 @@ class PostgreSQL(OutageProbe):
             return ""
         return (
             f"{self.name} limits this process to {slots.share}, its share of "
-            f"max_prepared_transactions = {slots.total}: raise that setting, or run fewer processes"
+            f"max_prepared_transactions = {slots.total} among all processes of the decision log: "
+            "raise that setting, or give unrelated services another log"
         )
 
     @property

@@ -21,7 +21,6 @@ import psycopg
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.locks.lock import LockHandle
-from syncpoint.coordinator.members.sharers import narrow_to_server
 from syncpoint.coordinator.model import Branch, BranchId, LogLocation, TransactionId
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.runtime.log_setup import log_transaction
@@ -126,8 +125,6 @@ class PostgresResourceManager:
         )
         self.completer.incarnations.observe(first.server_info)
         max_prepared = first.server_info.max_prepared_transactions
-        server = f"postgresql:{first.server_info.system_identifier}"
-        self._count_members = narrow_to_server(binding.sharers, server)
         self.slots = PreparedSlots(max_prepared, self._count_sharers, self.recover)
         self.clones: dict[str, IncarnationTracker] = {}
         """Incarnation trackers of participants on clones of this server, by participant name."""
@@ -146,7 +143,7 @@ class PostgresResourceManager:
         self._transactions: dict[BranchId, GlobalTransaction] = {}
 
     def _count_sharers(self) -> int:
-        return self._count_members() * len(self._participant._colocated.group)
+        return self.binding.sharers() * len(self._participant._colocated.group)
 
     def server_key(self) -> tuple[object, ...]:
         """Return a key that is equal for databases on one server and differs between clones."""

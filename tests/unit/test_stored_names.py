@@ -66,7 +66,6 @@ STORED_HEARTBEAT = {
     "saga_workers": None,
     "problems": [],
     "unreachable": None,
-    "servers": None,
 }
 
 

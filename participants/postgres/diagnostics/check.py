@@ -450,6 +450,10 @@ def _check_slots(server: PostgresSnapshot, pools: Sequence[int]) -> Iterator[Fin
         f"max_prepared_transactions is {slots}, of which {pluralize(usable, 'is', 'are')} usable "
         "(the rest are kept in reserve)"
     )
+    share = (
+        "Every process of the decision log counts, even one without this database. With more, "
+        "each one's share limits its concurrent transactions, even those that do not prepare"
+    )
     if by_slots == 0:
         demand = f"the {sum(pools)} that one process needs"
         yield _must_change(
@@ -461,15 +465,15 @@ def _check_slots(server: PostgresSnapshot, pools: Sequence[int]) -> Iterator[Fin
             Level.NOTE,
             f"{message}: enough for {_format_processes(by_slots)} with "
             f"{_format_pool_sizes(pools)} at full load; max_connections has room for "
-            f"{by_connections}. With more processes on this server, each one's share of the "
-            "slots limits its concurrent transactions, even those that do not prepare",
+            f"{by_connections}. {share}",
             fix,
         )
     else:
         yield Finding(
             "slots",
             Level.OK,
-            f"{message}: enough for {_format_processes(by_slots)} with {_format_pool_sizes(pools)}",
+            f"{message}: enough for {_format_processes(by_slots)} with "
+            f"{_format_pool_sizes(pools)}. {share}; then raise that setting",
         )
 
 

@@ -1,9 +1,9 @@
 """Limit this process to its share of a server's `max_prepared_transactions`.
 
 PREPARE fails when the server reaches that limit. A branch therefore waits for a *slot* before
-PREPARE, and releases it when it completes. The limit is divided among the log's live processes that
-use the server, less a reserve for recovery and for counting errors. Only the server's count is
-exact: if it runs out anyway it returns SQLSTATE 53200, a retryable no vote.
+PREPARE, and releases it when it completes. The limit is divided among the live processes of the
+decision log, less a reserve for recovery and for counting errors. Only the server's count is exact:
+if it runs out anyway it returns SQLSTATE 53200, a retryable no vote.
 
 Another process may complete one of our branches, in a sweep or as another worker of a called
 service. So while a task waits for a slot, the server's prepared branches are polled.

@@ -1,9 +1,8 @@
-"""A server's prepared slots are divided among the members that may use that server."""
+"""A server's prepared slots are divided among the members of the decision log."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
 
 import pytest
 
@@ -22,28 +21,12 @@ def server():
         yield server
 
 
-@pytest.mark.parametrize("is_log_shared", [True, False])
-async def test_only_users_of_a_server_share_its_slots(server, database, tmp_path, is_log_shared):
-    log = new_log(server) if is_log_shared else f"sqlite:///{tmp_path}/log.db"
-    async with AsyncExitStack() as stack:
-
-        async def join(*participants):
-            coordinator = Coordinator(log, cluster="shop", participants=participants)
-            await coordinator.open(sweep=False)
-            stack.push_async_callback(coordinator.close)
-            return coordinator
-
-        orders = PostgreSQL("orders", new_database(server))
-        await join(orders)
-        await join()
-        await join(PostgreSQL("elsewhere", database))
-        billing = PostgreSQL("billing", new_database(server))
-        last = await join(billing)
-        if is_log_shared:
-            await until(lambda: not last.engine().members._rounds.is_watcher)
-        await until(lambda: last.engine().cluster.member_count == 4)
-        await until(lambda: orders.at_once == billing.at_once == USABLE_SLOTS // 2)
-        await last.close()
+async def test_member_without_a_database_lowers_the_share(server):
+    log = new_log(server)
+    orders = PostgreSQL("orders", new_database(server))
+    async with Coordinator(log, cluster="shop", participants=[orders]):
+        async with Coordinator(log, cluster="shop"):
+            await until(lambda: orders.at_once == USABLE_SLOTS // 2)
         await until(lambda: orders.at_once == USABLE_SLOTS)
 
 
@@ -65,7 +48,7 @@ async def test_timeout_names_the_share_if_it_is_the_limit(server, pool_size):
         finished.set()
         await asyncio.gather(*holders)
     explanation = (
-        "orders limits this process to 12, its share of max_prepared_transactions = 13: raise that "
-        "setting, or run fewer processes"
+        "orders limits this process to 12, its share of max_prepared_transactions = 13 among all "
+        "processes of the decision log: raise that setting"
     )
     assert (explanation in str(caught.value)) == (pool_size > USABLE_SLOTS)
