@@ -35,6 +35,7 @@ def print_groups(groups: Sequence[GroupStatus]) -> None:
     """Print a row for each group, and then their problems."""
     if not groups:
         print_line("No consumer group has started in mode outbox.")
+        print_line("For the groups of another service, add --app MODULE:COORDINATOR.")
         return
     table = _create_table("group", "participant", "lag", "oldest", "dead letters")
     for group in groups:

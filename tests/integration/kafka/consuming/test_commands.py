@@ -70,7 +70,10 @@ async def test_commands_of_the_manual(orders, service, shell):
         assert await shell.run(*shlex.split(line, comments=True)) == 0, shell.errors
     assert orders.read_handled() == [6, 7]
     assert await shell.run("consumers", "list") == 0
-    assert shell.output == "No consumer group has started in mode outbox.\n"
+    assert shell.output == (
+        "No consumer group has started in mode outbox.\n"
+        "For the groups of another service, add --app MODULE:COORDINATOR.\n"
+    )
     outcomes = [entry for entry in await shell.read_audit() if entry["outcome"]]
     assert [(entry["action"], entry["target"], entry["targets"]) for entry in outcomes] == [
         ("remove-consumer-group", orders.group, [f"{orders.topic}/0 at offset 3"]),
