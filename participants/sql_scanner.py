@@ -20,7 +20,7 @@ MAX_CACHED_LENGTH = 1_000_000
 
 _LETTER = r"A-Za-z_\x80-\U0010ffff"
 # After a line break, a second literal continues the first and keeps its escapes.
-_ESCAPE_STRING = r"(?:'(?:[^'\\]|\\.?)*+'?(?:\s|--[^\n\r]*+)*+)++"
+_ESCAPE_STRING = r"(?:'(?:[^'\\]++|\\.?)*+'?(?:\s|--[^\n\r]*+)*+)++"
 _PUNCTUATION = "-;(),.@%=<>+*/|&"
 _COMMON = rf"""'[^']*+'?|"[^"]*+"?|%\(\w++\)s|@@|[{_PUNCTUATION}]"""
 _POSTGRES = (
@@ -31,7 +31,8 @@ _MYSQL = (  # the contents of /*! ... */ may be code, and -- needs a space or a 
     r"/\*M?!\d*+|(?P<comment>(?:#|--(?![^\x00-\x20\x7f]))[^\n]*+|/\*.*?(?:\*/|\Z))"
     rf"|`[^`]*+`?|{_COMMON}|[0-9${_LETTER}]++"
 )
-_MYSQL_ESCAPE_STRING = r"""'(?:[^'\\]|\\.?)*+'?|"(?:[^"\\]|\\.?)*+"?"""
+_MYSQL_ESCAPE_STRING = r"""'(?:[^'\\]++|\\.?)*+'?|"(?:[^"\\]++|\\.?)*+"?"""
+_PLAIN_CODE = r"""[^-/'"`;@$#]++|"[^"\\]*+"|-(?!-)|/(?!\*)|\$(?=\d)"""
 _COMMENTS = ("comment", "nested")
 _COMMENT_DELIMITER = re.compile(r"/\*|\*/")
 _ROW_CHANGES = frozenset(("insert", "update", "delete", "merge", "replace"))
@@ -87,6 +88,21 @@ def _compile(dialect: str, standard_strings: bool) -> re.Pattern[str]:
     return re.compile(pattern, re.DOTALL | re.ASCII)
 
 
+@lru_cache
+def _compile_plain(dialect: str, standard_strings: bool) -> re.Pattern[str]:
+    literal = r"(?<![eE])'[^']*+'" if standard_strings else r"'(?:[^'\\]++|\\.)*+'"
+    name = "|`[^`]*+`" if dialect in ("mysql", "mariadb") else ""
+    return re.compile(f"(?:{literal}|{_PLAIN_CODE}{name})*+", re.DOTALL)
+
+
+def is_plain_statement(text: str, dialect: str, *, standard_strings: bool) -> bool:
+    """Return True if the text is certainly one statement, with no comment or `@` in its code.
+
+    This is much faster than `split_statements` on a statement with many values.
+    """
+    return _compile_plain(dialect, standard_strings).fullmatch(text.rstrip("; \n")) is not None
+
+
 def find_command(text: str, dialect: str) -> str:
     """Return the lowercase token after any leading comments and parentheses, or ""."""
     pattern = _compile(dialect, True)
@@ -109,6 +125,9 @@ def split_statements(
     """
     pattern = _compile(dialect, standard_strings)
     end = text.rfind(";") if is_brief else len(text)
+    is_row_change = is_brief and end >= 0 and find_command(text, dialect) in _ROW_CHANGES
+    if is_row_change and is_plain_statement(text, dialect, standard_strings=standard_strings):
+        end = -1  # no statement follows its semicolons
     tokens: list[str] = []
     position = 0
     while (position <= end or len(tokens) < 3) and (match := pattern.search(text, position)):

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from itertools import dropwhile, pairwise
 
-from ..sql_scanner import cache_by_text, find_command, split_statements
+from ..sql_scanner import cache_by_text, find_command, is_plain_statement, split_statements
 
 _STATELESS = frozenset(
     ("select", "insert", "update", "delete", "replace", "with", "show", "savepoint", "release",
@@ -52,7 +52,11 @@ def may_change_session(statement: str) -> bool:
     if "@" not in statement and ";" not in statement.rstrip("; \n"):
         return False
     modes = (False, True) if "\\" in statement else (False,)
-    readings = (_split(statement, standard_strings=mode) for mode in modes)
+    readings = (
+        _split(statement, standard_strings=mode)
+        for mode in modes
+        if not is_plain_statement(statement, "mysql", standard_strings=mode)
+    )
     return any(others or "@" in first or _mentions(first, "/*") for first, *others in readings)
 
 

@@ -24,7 +24,8 @@ MAX_SCANNED_ROWS = 100
 """For a larger `executemany`, the thorough reset is cheaper than a scan of its parameters."""
 PREPARE_RETRY_INTERVAL = 1000
 """psycopg may drop a prepared statement unnoticed, so it gets another chance this often."""
-_CHANGES_SESSION = re.compile(r"\bprepare\b|search_path", re.IGNORECASE)
+_PREPARE = re.compile(r"prepare\b(?<!\wprepare)")
+"""Searches large values, which is fast only if it begins with a literal and is case-sensitive."""
 _PLAIN_VALUES = (tuple, list, ValuesView)
 
 
@@ -125,7 +126,7 @@ class StatementCache:
         self.needs_thorough_reset = True
         text = searchable_text(query)
         may_control = may_control_transaction(text) or prevents_prepare(text)
-        if not (_CHANGES_SESSION.search(text) and self._record_change(text)):
+        if not (_mentions_session_change(text) and self._record_change(text)):
             if len(self._known_texts) >= MAX_KNOWN_TEXTS:
                 self._known_texts.clear()
             self._known_texts[key] = may_control
@@ -145,7 +146,7 @@ class StatementCache:
                 self.needs_thorough_reset = True
         elif isinstance(parameters, (tuple, list)):
             for value in parameters:
-                if isinstance(value, str) and _CHANGES_SESSION.search(value):
+                if isinstance(value, str) and _mentions_session_change(value):
                     self._record_change(searchable_text(query), value)
         elif isinstance(parameters, Mapping):
             self._record_parameters(query, tuple(parameters.values()))
@@ -185,6 +186,11 @@ class StatementCache:
             self.forget(raw)
         elif self.is_shared and psycopg_compat.has_deferred_deallocation(raw):
             self.forget(raw)
+
+
+def _mentions_session_change(text: str) -> bool:
+    lowered = text.lower()
+    return "search_path" in lowered or ("prepare" in lowered and bool(_PREPARE.search(lowered)))
 
 
 @cache_by_text

@@ -20,10 +20,14 @@ from ...sql_scanner import cache_by_text, split_statements
 
 # These search lowercase text, including its literals. A false match only causes a further check.
 _MAY_END = re.compile(r"[;/\n\r][ \t\f\v]*+(?:commit|end|prepare|rollback|abort)\b")
-_MAY_SET_MODES = re.compile(
-    r"isolation|read(?:\s+only|\s*[/-][*-])|transaction_read_only"
-    r"|foreign\s+(?:table|schema)|revoke\s|session[\s_]+authorization|reset\s+all"
+_MAY_SET_MODES = (
+    re.compile(r"isolation"),
+    re.compile(r"re(?:ad(?:\s+only|\s*[/-][*-])|voke\s|set\s+all)"),
+    re.compile(r"transaction_read_only"),
+    re.compile(r"foreign\s+(?:table|schema)"),
+    re.compile(r"session[\s_]+authorization"),
 )
+"""Patterns that each begin with a literal search a large text faster than their union."""
 
 
 class TransactionEnd(Enum):
@@ -64,12 +68,16 @@ def find_transaction_end(query: object, *, standard_strings: bool) -> Transactio
 def may_control_transaction(text: str) -> bool:
     """Return False if neither `find_transaction_end` nor `may_set_modes` would find anything."""
     lowered = f";{text.lower()}"
-    return bool(_MAY_END.search(lowered) or _MAY_SET_MODES.search(lowered))
+    return bool(_MAY_END.search(lowered) or _mentions_modes(lowered))
 
 
 def may_set_modes(query: object) -> bool:
     """Return True if the query may change the modes, or what else a decision record needs."""
-    return _MAY_SET_MODES.search(_without_values(query).lower()) is not None
+    return _mentions_modes(_without_values(query).lower())
+
+
+def _mentions_modes(lowered: str) -> bool:
+    return any(pattern.search(lowered) for pattern in _MAY_SET_MODES)
 
 
 class RunningStatement(msgspec.Struct, eq=False):

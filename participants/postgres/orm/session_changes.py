@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 from itertools import count, pairwise
 from typing import Any
 
-from ...sql_scanner import cache_by_text, scan, split_statements
+from ...sql_scanner import cache_by_text, find_command, is_plain_statement, scan, split_statements
 
 _STATELESS_COMMANDS = frozenset((
     "select", "with", "values", "table", "insert", "update", "delete", "merge", "truncate", "show",
@@ -21,6 +21,8 @@ _STATELESS_COMMANDS = frozenset((
 _BEFORE_COMMAND = ("", "begin", "then", "else", "loop")
 _COMMANDS_IN_FUNCTIONS = ("reset", "execute", "create", "listen", "prepare", "discard")
 _SESSION_LOCKS = ("pg_advisory_lock", "pg_try_advisory_lock")
+_WORDS_OF_CHANGES = (*_BEFORE_COMMAND[1:], "advisory_lock", "set_config", "temp", "local", "global")
+"""After a statement's command, `_has_change` finds nothing without one of these."""
 _PLACEHOLDER = re.compile(r"%%|%s|%\((\w+)\)s|\$(\d+)(?:::BOOLEAN)?")
 _READ_SOURCES = (
     "SELECT lower(proname), prosrc FROM pg_catalog.pg_proc WHERE lower(proname) IN ({}) "
@@ -49,7 +51,19 @@ def _inline_true(text: str, parameters: Any) -> str:
 
 @cache_by_text
 def _check(text: str) -> bool:
+    if _is_ordinary(text):
+        return False
     return any(each[0] not in _STATELESS_COMMANDS or _has_change(each) for each in _split(text))
+
+
+def _is_ordinary(text: str) -> bool:
+    """Rule out a change without the tokens, of which a bulk INSERT has very many."""
+    lowered = text.lower()
+    return (
+        find_command(text, "postgresql") in ("select", "insert", "update", "delete")
+        and not any(word in lowered for word in _WORDS_OF_CHANGES)
+        and is_plain_statement(text, "postgresql", standard_strings=True)
+    )
 
 
 def _split(text: str) -> Iterator[list[str]]:

@@ -20,8 +20,8 @@ _FUNCTIONS = frozenset(("pg_notify", "pg_export_snapshot"))
 _BRANCHES = frozenset(("if", "case", "loop"))
 _JUMPS = frozenset(("return", "exit"))
 _LITERAL = re.compile(r"e?('|\$\w*\$)(.*)\1\s*", re.DOTALL)
-_KEYWORD = re.compile("notify|listen|pg_export_snapshot")
-_CALL = re.compile(r"\b(?:pg_notify|pg_export_snapshot)\s*\(")
+_KEYWORDS = ("notify", "listen", "pg_export_snapshot")
+_CALL = re.compile(r"pg_(?<!\wpg_)(?:notify|export_snapshot)\s*\(")  # faster than a leading \b
 
 # The role may be denied these catalogs. The recursion inflates the plan's cost, which enables JIT.
 BEGIN_SEARCH = b"SAVEPOINT syncpoint_search; SET LOCAL jit = off"
@@ -82,7 +82,7 @@ trigger's own function has an empty name.
 def prevents_prepare(text: str) -> bool:
     """Return True if a query always notifies, listens or exports a snapshot."""
     lowered = text.lower()
-    if not _KEYWORD.search(lowered):
+    if not any(keyword in lowered for keyword in _KEYWORDS):
         return False
     is_brief = not _CALL.search(lowered)
     statements = split_statements(text, "postgresql", standard_strings=True, is_brief=is_brief)
