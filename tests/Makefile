@@ -3,7 +3,7 @@
 .PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
 	demo-services log-speed log-scale cluster-scale exhaustive simulate ballots crash torture partitions \
 	sleeping-sagas waiting-orders order-latency consumer-rate consumer-lag queue-speed torture-sagas torture-workers \
-	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve
+	relay-cost torture-schedules torture-consumers torture-lras soak tck powercuts leaks docs-serve job-cost whole-path
 
 help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
@@ -118,6 +118,12 @@ relay-cost: setup  ## RELEASE=0.7.0: compare a relay's CPU and its time to a rea
 
 consumer-rate: setup  ## compare a consumer's CPU in mode outbox with mode prepared and FastStream; MEMORY=1 measures a large backlog
 	@$(BIN)/python -m benchmarks.consumer_rate $(if $(MEMORY),--memory)
+
+job-cost: setup  ## compare the CPU of keyed calls and of a large row with 0.7.0; LARGE=1 STACKS=django: 100 KB and 1 MB in every use
+	@$(BIN)/python -m benchmarks.job_cost $(if $(LARGE),--large) $(if $(STACKS),--stacks $(STACKS))
+
+whole-path: setup  ## BATCH=100: compare the path from a request to a consumer's row with a hand-written outbox and FastStream
+	@$(BIN)/python -m benchmarks.whole_path $(if $(BATCH),--batch-size $(BATCH))
 
 queue-speed: setup  ## SAGAS=1000: compare enqueued sagas with DBOS's queues; LOCKED=50,5000 or LIMITED=1000,10000: backlogs behind one lock or limit key; AHEAD=10000: priority behind a backlog
 	@$(BIN)/python -m benchmarks.queue_speed --sagas $(or $(SAGAS),1000) $(if $(LOCKED),--locked $(LOCKED)) \

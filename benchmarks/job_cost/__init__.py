@@ -1,0 +1,1 @@
+"""The CPU of keyed calls and of large values, compared with a recorded release."""
