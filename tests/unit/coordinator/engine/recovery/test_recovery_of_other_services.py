@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from syncpoint.coordinator.engine.recovery import sweeps
 from syncpoint.coordinator.engine.recovery.sweeps import RecoveryLoop, SweepKind
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.runtime.scheduling import now_ms
@@ -29,7 +30,10 @@ async def leave_commits(bench, *participants):
         (SweepKind.REQUESTED, False, 5),
     ],
 )
-async def test_sweep_leaves_branches_of_another_service(kind, is_alive, warnings, has_part, caplog):
+async def test_sweep_leaves_branches_of_another_service(
+    kind, is_alive, warnings, has_part, caplog, monkeypatch
+):
+    monkeypatch.setattr(sweeps, "AWAITED_WARNING_SECONDS", 0)
     own = ScriptedParticipant("payments")
     async with open_engine(own) as bench:
         if is_alive:
