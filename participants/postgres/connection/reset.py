@@ -62,6 +62,10 @@ _STATEMENTS = (
     "(SELECT array_agg(name ORDER BY name)::text FROM pg_prepared_statements WHERE from_sql)"
 )
 _SET_ROLE = "'SET ROLE ' || quote_ident(nullif(current_setting('role'), 'none'))"
+_VALUE = """CASE WHEN setting !~ '[^ -~]' THEN quote_literal(setting)
+    ELSE format('convert_from(decode(%L, ''hex''), getdatabaseencoding())',
+                encode(convert_to(setting, getdatabaseencoding()), 'hex')) END"""
+"""Builds the SQL for a setting's value in ASCII, which suits any `client_encoding`."""
 _AFTER_PREPARE = ("RESET ALL", "DISCARD SEQUENCES")
 _MAX_NAMES = 1000
 _POOLER_SETTINGS = (
@@ -175,7 +179,7 @@ def baseline_query(setup_statements: Sequence[bytes], is_pooled: bool) -> bytes:
     role = "NULL" if is_pooled and b"role" not in words else _SET_ROLE
     queries = ", ".join((*(kind.query for kind in _STATE_KINDS), _LOCKS, _STATEMENTS))
     return f"""
-SELECT (SELECT string_agg(format('set_config(%L, %L, false)', name, setting), ', ') FROM (
+SELECT (SELECT string_agg(format('set_config(%L, %s, false)', name, {_VALUE}), ', ') FROM (
           SELECT name, setting FROM pg_settings
            WHERE source = 'session' AND {own_settings} AND name NOT IN
                  ('transaction_isolation', 'transaction_read_only', 'transaction_deferrable')

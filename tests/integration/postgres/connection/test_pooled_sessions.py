@@ -315,3 +315,15 @@ async def test_engine_connection_is_reset_to_the_settings_of_its_listeners(
         state = await shop.run(STATE)
         assert "nobody" in state and "acme" not in state
     await engine.dispose() if engine.dialect.is_async else engine.dispose()
+
+
+@pytest.mark.parametrize(("encoding", "name"), [("LATIN1", "Björk's"), ("SJIS", "表")])
+async def test_configured_setting_survives_any_client_encoding(urls, encoding, name):
+    async def set_up(connection):
+        await connection.execute(f'SET search_path = "{name}"; SET client_encoding = {encoding}')
+
+    read = f"{PROCESS}, convert_to(current_setting('search_path'), 'UTF8')"
+    shop = SingleSessionShop(urls, configure=set_up)
+    async with shop.coordinator:
+        process, _ = await shop.run(read)
+        assert await shop.run(read) == (process, f'"{name}"'.encode())
