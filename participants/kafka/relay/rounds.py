@@ -147,6 +147,7 @@ class Relay:
         self._floor = OutboxFloor(events.name)
         self._probe = OutboxProbe(events._outbox, self._floor)
         self._is_polling = False
+        self._polling_task: asyncio.Task[Any] | None = None
         self._is_caught_up = False
         """True if the latest round took all the rows that were ready."""
         self._has_searched_other_tables = False
@@ -203,6 +204,7 @@ class Relay:
             self._log_failure(error, failures)
 
         self._is_polling = True
+        self._polling_task = asyncio.current_task()
         try:
             await run_background_job(
                 "relay",
@@ -214,6 +216,7 @@ class Relay:
             )
         finally:
             self._is_polling = False
+            self._polling_task = None
             self._inspector.reset()
         raise AssertionError("only a cancellation ends the relay")
 
@@ -244,6 +247,10 @@ class Relay:
             return published
         finally:
             self._inspector.reset()
+
+    def _is_paced(self) -> bool:
+        """Return True in a poll of `run`, but not if the application calls `once` beside it."""
+        return self._is_polling and self._polling_task in (None, asyncio.current_task())
 
     async def _needs_round(self) -> bool:
         """Return False if the probe shows that a round would publish nothing."""
@@ -280,7 +287,7 @@ class Relay:
             published += len(rows)
             rows_max = min(2 * rows_max, self._max_rows)
             self._note_published(rows)
-            if self._is_polling and self._is_caught_up and self._pace.interval:
+            if self._is_paced() and self._is_caught_up and self._pace.interval:
                 return published
 
     async def _publish_with_retry(self, rows_max: int) -> Sequence[OutboxRow]:
@@ -365,7 +372,7 @@ class Relay:
 
     async def _lets_rows_collect(self, rows: Sequence[OutboxRow]) -> bool:
         """Return True if the rows of a partial round must wait, to share a round with more."""
-        if not self._is_polling:
+        if not self._is_paced():
             return False
         blocked = self._blocked.get(rows[0].topic)
         if blocked is not None and blocked.id == rows[0].id:

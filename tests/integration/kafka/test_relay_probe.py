@@ -162,3 +162,12 @@ async def test_polls_are_rounds_without_a_valid_probe(start, database, monkeypat
         query(database, f"ALTER TABLE {TABLE} ENABLE ROW LEVEL SECURITY")
     async with start() as relay:
         assert relay.rounds == relay.polls
+
+
+async def test_once_beside_run_does_not_let_rows_collect(start, write, monkeypatch):
+    monkeypatch.setattr(pace, "MAX_BURST_ROUNDS", 1)
+    async with start(round_interval=3600) as relay:
+        for _ in range(2):
+            write()
+            assert await relay.count_after_polls() == (2, 1)
+        assert await relay.once() == 1
