@@ -228,7 +228,9 @@ def _exempt_from_freezegun(loop: asyncio.AbstractEventLoop) -> None:
     freezegun moves `time.monotonic` ahead by decades, so a timer that is set meanwhile would not
     fire even after the test. uvloop does not use that function.
     """
-    if not isinstance(loop, asyncio.BaseEventLoop):
+    # A test may import freezegun after the coordinator has opened. Other programs skip the cost.
+    may_freeze = "freezegun" in sys.modules or "pytest" in sys.modules
+    if not may_freeze or not isinstance(loop, asyncio.BaseEventLoop):
         return
 
     def read_clock() -> float:
