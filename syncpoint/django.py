@@ -18,8 +18,8 @@ from django.utils.module_loading import import_string
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.urls.postgresql import libpq_options
-from syncpoint.participants.orm.django import DjangoAlias
-from syncpoint.participants.orm.django_requests import AtomicRequestsMiddleware
+from syncpoint.participants.orm.django.connections import DjangoAlias
+from syncpoint.participants.orm.django.middleware import AtomicRequestsMiddleware
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVar

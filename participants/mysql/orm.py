@@ -76,7 +76,7 @@ class MySQLORMDatabase:
 
     def lend(self, pooled: Any) -> Any:
         """Return a SQLAlchemy `Connection` on a connection proxy."""
-        from ..orm.sessions import connect_lent, create_borrowing_engine
+        from ..orm.sqlalchemy.explicit_enlist import connect_lent, create_borrowing_engine
 
         blocking = isinstance(pooled, BlockingMySQLConnection)
         url = "mysql+pymysql://" if blocking else "mysql+aiomysql://"

@@ -44,9 +44,10 @@ from syncpoint.adapter import (
     run_in_thread,
 )
 
-from ..orm import check_flush_option, enlist_django, is_from_package, unenlisted
+from ..orm import check_flush_option, enlist_django, is_from_package
 from ..orm.direct_writes import lend_async_connection, lend_connection
 from ..orm.interface import SQLDatabase
+from ..orm.sqlalchemy import unenlisted
 from ..orm.tracer_proxies import unwrap_proxy
 from .branch import READ_ONLY_TOKEN, MySQLBranch
 from .check import check_database, format_user_sql
@@ -65,8 +66,8 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
     from sqlalchemy.orm import Session
 
-    from ..orm.django import DjangoAlias
-    from ..orm.sessions import SQLAlchemyIntegration
+    from ..orm.django.connections import DjangoAlias
+    from ..orm.sqlalchemy.explicit_enlist import SQLAlchemyIntegration
 
 logger = logging.getLogger("syncpoint.mysql")
 
@@ -310,7 +311,7 @@ class MySQL:
     ) -> SQLAlchemyIntegration:
         if self._sqlalchemy is None:
             with requires_extra("sqlalchemy"):
-                from ..orm.sessions import SQLAlchemyIntegration
+                from ..orm.sqlalchemy.explicit_enlist import SQLAlchemyIntegration
 
             self._sqlalchemy = SQLAlchemyIntegration(
                 self._name, self._sql_database, self._engine, auto_enlist=auto_enlist
@@ -352,7 +353,7 @@ class MySQL:
             return MySQLURL.parse(self._name, url).options.get("password")
         if self._engine is None:
             return None
-        from ..orm.connect_arguments import fetch_connect_arguments
+        from ..orm.sqlalchemy.connect_arguments import fetch_connect_arguments
 
         engine = getattr(self._engine, "sync_engine", self._engine)
         arguments = await fetch_connect_arguments(engine, lambda _: {})
@@ -371,8 +372,8 @@ class MySQL:
             self._url.fetch_password = self._fetch_password
         level = None  # for functions that cannot use the engine, since its API is the other one
         if self._engine is not None:
-            from ..orm.connect_arguments import install_probe
-            from ..orm.sessions import get_modes
+            from ..orm.sqlalchemy.connect_arguments import install_probe
+            from ..orm.sqlalchemy.explicit_enlist import get_modes
 
             # Adding a listener later could disturb a thread that is connecting.
             install_probe(getattr(self._engine, "sync_engine", self._engine))
@@ -481,7 +482,7 @@ class MySQL:
         reader = MySQLReader(self._orm_database, database, self._log, blocking=blocking)
         lend = self._django.open_snapshot if self._django and blocking else None
         if reader.engine is not None and reader.engine.dialect.is_async != blocking:
-            from ..orm.snapshots import lend_snapshot as lend
+            from ..orm.sqlalchemy.snapshots import lend_snapshot as lend
         elif self._sqlalchemy is not None:
             self._sqlalchemy.require_no_checkout_listeners("a driver of the snapshot's kind")
         await reader.open(lend)

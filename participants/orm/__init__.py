@@ -15,7 +15,7 @@ def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = No
     """Enlist a connection of Django or its driver's connection. Return False for other objects."""
     if "django.db" not in sys.modules:
         return False
-    from .django import enlist
+    from .django.connections import enlist
 
     return enlist(participant, transaction, given, lock)
 

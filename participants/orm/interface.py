@@ -27,7 +27,7 @@ from syncpoint.coordinator.transaction.unawaited import AwaitTracker, Enlistment
 from ..sql_scanner import may_write
 
 if TYPE_CHECKING:
-    from .django import DjangoAlias
+    from .django.connections import DjangoAlias
 
 _T = TypeVar("_T")
 
@@ -101,7 +101,7 @@ class SQLDatabase(Protocol):
     def connect_borrowed(self, transaction: Transaction, lock: Any = None) -> Any:
         """Return a SQLAlchemy `Connection` on the result of the participant's `connection()`.
 
-        See `sessions.connect_lent`. `begin` must accept its DBAPI connection.
+        See `explicit_enlist.connect_lent`. `begin` must accept its DBAPI connection.
         """
 
     def end_read_transaction(

@@ -57,8 +57,9 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker, EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource
 
-from ..orm import check_flush_option, enlist_django, unenlisted
+from ..orm import check_flush_option, enlist_django
 from ..orm.direct_writes import lend_async_connection, lend_connection
+from ..orm.sqlalchemy import unenlisted
 from .barriers import PostgreSQLBarriers
 from .connection.capacity import ColocatedDatabases
 from .connection.dsn import PostgresDSN
@@ -88,7 +89,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
     from sqlalchemy.orm import Session
 
-    from ..orm.django import DjangoAlias
+    from ..orm.django.connections import DjangoAlias
 
 
 _inherited_from_parent: list[PostgresResourceManager] = []

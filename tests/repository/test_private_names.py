@@ -14,7 +14,7 @@ from tests.repository.sources import PACKAGES, parse_file, python_files, relativ
 
 LIBRARIES = {
     "asyncio": "coordinator/runtime/asyncio_compat.py",
-    "sqlalchemy": "participants/orm/sqlalchemy_compat.py",
+    "sqlalchemy": "participants/orm/sqlalchemy/sqlalchemy_compat.py",
     "aiokafka": "participants/kafka/client/aiokafka_compat.py",
 }
 ALLOWED_FOREIGN_NAMES = {

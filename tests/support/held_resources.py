@@ -64,7 +64,7 @@ def tracking() -> Iterator[None]:
         if "sqlalchemy" not in sys.modules:
             yield
             return
-        from syncpoint.participants.orm.shared_connection import SharedConnection
+        from syncpoint.participants.orm.sqlalchemy.shared_connection import SharedConnection
 
         with _recording(SharedConnection, _connections):
             yield

@@ -25,7 +25,7 @@ from sqlalchemy import Engine
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.urls.postgresql import parse_address
 
-from ...orm.connect_arguments import fetch_connect_arguments
+from ...orm.sqlalchemy.connect_arguments import fetch_connect_arguments
 
 
 class EngineParameters:

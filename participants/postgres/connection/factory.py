@@ -314,7 +314,7 @@ def derive_pool_limits(engine: Any, pool_size: int) -> PoolLimits:
         return PoolLimits(int(pool_size))
     from sqlalchemy.pool import NullPool
 
-    from ...orm.sqlalchemy_compat import read_pool_arguments
+    from ...orm.sqlalchemy.sqlalchemy_compat import read_pool_arguments
 
     arguments = read_pool_arguments(engine.pool)
     recycle = arguments.get("recycle", -1)

@@ -20,7 +20,7 @@ from typing import Any
 import asyncpg
 from sqlalchemy.util import greenlet_spawn
 
-from ...orm import sqlalchemy_compat
+from ...orm.sqlalchemy import sqlalchemy_compat
 from ...orm.tracer_proxies import unwrap_proxy
 from ..connection.asyncpg_driver import AsyncpgDriver
 from ..connection.driver import ConnectionState, StatementHook

@@ -63,7 +63,7 @@ from .session_changes import FunctionCatalog, may_change_session
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Engine
 
-    from ...orm.sessions import SQLAlchemyIntegration
+    from ...orm.sqlalchemy.explicit_enlist import SQLAlchemyIntegration
     from ..participant import PostgreSQL
 
 logger = logging.getLogger("syncpoint.postgres")
@@ -126,7 +126,7 @@ class PostgresDatabase:
         self._has_warned_of_record = False
         if factory.engine is not None or auto_enlist:
             self.load_sqlalchemy(factory.engine, auto_enlist=auto_enlist)
-            from ...orm.sessions import get_modes
+            from ...orm.sqlalchemy.explicit_enlist import get_modes
 
             factory.modes = get_modes(cast("Engine", self.engine))
             if not auto_enlist:
@@ -172,7 +172,7 @@ class PostgresDatabase:
                 try:
                     import sqlalchemy.dialects.postgresql  # noqa: F401  # not on the event loop
 
-                    from ...orm.sessions import SQLAlchemyIntegration
+                    from ...orm.sqlalchemy.explicit_enlist import SQLAlchemyIntegration
                 except ImportError as error:
                     raise ConfigurationError(
                         f"{self._name}: sessions need SQLAlchemy: "
@@ -272,7 +272,7 @@ class PostgresDatabase:
         """Check out from a synchronous engine in a thread, or from another on the event loop."""
         from sqlalchemy.util import greenlet_spawn
 
-        from ...orm.guard import get_scope
+        from ...orm.sqlalchemy.scope import get_scope
 
         sqlalchemy = self.load_sqlalchemy()
         manager = self._get_manager()
@@ -332,7 +332,7 @@ class PostgresDatabase:
 
     def lend(self, transaction: Transaction, managed: Any, cursor_class: Any = None) -> Connection:
         """Return a SQLAlchemy Connection on a managed connection."""
-        from ...orm.sessions import connect_lent
+        from ...orm.sqlalchemy.explicit_enlist import connect_lent
 
         if transaction.blocking not in self._borrowing_engines:
             self._borrowing_engines[transaction.blocking] = self._create_engine(transaction)
@@ -341,7 +341,7 @@ class PostgresDatabase:
 
     def _create_engine(self, transaction: Transaction) -> tuple[Engine, Any]:
         """Initialize the dialect on a separate connection: its queries would fix the snapshot."""
-        from ...orm.sessions import connect_lent, create_borrowing_engine
+        from ...orm.sqlalchemy.explicit_enlist import connect_lent, create_borrowing_engine
 
         async def connect() -> Any:
             with abort_if_unavailable():

@@ -166,7 +166,7 @@ class PostgresReader(ORMReader):
         proxy = None
         if self._managed is None and self.engine is not None and not self._is_closed:
             if self._uses_engine:
-                from ...orm.snapshots import lend_snapshot
+                from ...orm.sqlalchemy.snapshots import lend_snapshot
 
                 proxy = lend_snapshot(self).proxy
             else:

@@ -33,7 +33,7 @@ _LAZY_MODULES = (
     "coordinator.members.files",
     "coordinator.members.kv",
     "coordinator.stores.etcd.grpc",
-    "participants.orm.handover",
+    "participants.orm.sqlalchemy.handover",
 )
 
 

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from syncpoint import Coordinator, Settings
 from syncpoint.mysql import MySQL
-from syncpoint.participants.orm.guard import guards
+from syncpoint.participants.orm.sqlalchemy.scope import guards
 from syncpoint.postgres import PostgreSQL
 from syncpoint.schema import schema_statements
 from tests.support.held_resources import list_held

@@ -15,7 +15,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from syncpoint import AlreadyDecided
 from syncpoint.coordinator.transaction import idempotency
-from syncpoint.participants.orm import auto_enlist
+from syncpoint.participants.orm.sqlalchemy import auto_enlist
 from tests.integration.cancellation.application import INSERT, Application
 from tests.integration.cancellation.shapes import SHAPES, WITHOUT_BODY
 from tests.integration.cancellation.victim import Cause, Victim

@@ -17,7 +17,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import ConfigurationError, TransactionAborted
 from syncpoint.coordinator.transaction.context import current
-from syncpoint.participants.orm import auto_enlist
+from syncpoint.participants.orm.sqlalchemy import auto_enlist
 from tests.integration.orm.notes_app import Note, count, on
 from tests.support.deadlines import expire
 from tests.support.waiting import until, until_blocking

@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint.mysql import MySQL
-from syncpoint.participants.orm import participant_pool
+from syncpoint.participants.orm.sqlalchemy import participant_pool
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.engine_service import EngineService
 from tests.support.participants.postgres.orm import sqlalchemy_url

@@ -144,7 +144,9 @@ async def test_table_with_enlisted_objects(driver, own_tasks, postgres_server, t
 
 
 async def test_planted_unwatched_object_is_detected(postgres_server, take_warnings, monkeypatch):
-    monkeypatch.setattr("syncpoint.participants.orm.sessions.watch_if_aborted", lambda *_: None)
+    monkeypatch.setattr(
+        "syncpoint.participants.orm.sqlalchemy.explicit_enlist.watch_if_aborted", lambda *_: None
+    )
     cells = [Cell("gather", "raise", kind, kind) for kind in KINDS]
     table = Table()
     async with (

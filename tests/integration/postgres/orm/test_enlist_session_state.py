@@ -11,9 +11,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
-from syncpoint.participants.orm import unenlisted
-from syncpoint.participants.orm.handover import histories
 from syncpoint.participants.orm.interface import MAX_CHARACTERS
+from syncpoint.participants.orm.sqlalchemy import unenlisted
+from syncpoint.participants.orm.sqlalchemy.handover import histories
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer

@@ -14,7 +14,7 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint.participants.orm import sqlalchemy_compat as compat
+from syncpoint.participants.orm.sqlalchemy import sqlalchemy_compat as compat
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import Author, create_tables, names, sqlalchemy_url
 from tests.support.renaming import rename
@@ -115,7 +115,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 from syncpoint import Coordinator
 from syncpoint.postgres import PostgreSQL
-from syncpoint.participants.orm import unenlisted
+from syncpoint.participants.orm.sqlalchemy import unenlisted
 from tests.support.participants.postgres.orm import Author
 
 engine = create_async_engine(sys.argv[1], poolclass=NullPool)

@@ -9,7 +9,7 @@ from sqlalchemy import ForeignKey
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
-from syncpoint.participants.orm.participant_pool import _open_pools
+from syncpoint.participants.orm.sqlalchemy.participant_pool import _open_pools
 from tests.support.participants.postgres.bank import TwoDatabases
 from tests.support.servers.postgres import gids, query
 

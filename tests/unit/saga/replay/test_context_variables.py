@@ -15,7 +15,7 @@ from pydantic import SecretStr
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.participants.orm import nested_blocks
+from syncpoint.participants.orm.sqlalchemy import nested_blocks
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import find_run
 from syncpoint.testing import QUICK, Memory, check_replay

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 from syncpoint.adapter import TransactionError
 from syncpoint.coordinator.transaction.retries import is_retryable
 
-from ..sql_scanner import Effect, Summary, scan
+from ...sql_scanner import Effect, Summary, scan
 from .function_calls import find_volatile_calls
-from .guard import Scope
+from .scope import Scope
 from .shared_connection import ConnectionHandle, SharedConnection, TransactionLock
 
 if TYPE_CHECKING:
-    from .connection_guard import ConnectionGuard
+    from .enlisted_connection import ConnectionGuard
 
 _SAVEPOINT_COMMANDS = frozenset(("savepoint", "release", "rollback"))
 _SETUP_COMMANDS = frozenset(("set", "show", "lock"))

@@ -46,12 +46,20 @@ from syncpoint.coordinator.transaction.context import (
 from syncpoint.coordinator.transaction.diagnosis import pool_reporters
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
+from ..interface import (
+    SQLDatabase,
+    admit,
+    reject_autocommit,
+)
 from . import sqlalchemy_compat
-from .auto_session import AutoSessionGuard
+from .auto_enlist_lenient import LenientSessionGuard
+from .auto_enlist_strict import AutoSessionGuard
 from .checkout_settings import allows_sharing, find_conflicting_settings
-from .connection_guard import ConnectionGuard, begin_guarded
+from .enlisted_connection import ConnectionGuard, begin_guarded
+from .enlisted_session import SessionGuard
 from .expiry import expire_unmodified, kept
-from .guard import (
+from .handover import LocalSettings, SessionCheckpoint, apply_settings, hand_over_connection
+from .scope import (
     EnlistMode,
     Guard,
     Scope,
@@ -63,14 +71,6 @@ from .guard import (
     reject_interrupted,
     reject_twophase,
 )
-from .handover import LocalSettings, SessionCheckpoint, apply_settings, hand_over_connection
-from .interface import (
-    SQLDatabase,
-    admit,
-    reject_autocommit,
-)
-from .lenient_session import LenientSessionGuard
-from .session_guard import SessionGuard
 from .shared_connection import (
     MODES,
     ConnectionHandle,

@@ -4,7 +4,7 @@ After `enlist`, their own transactions stay open until the outcome is known, and
 would end them are overridden on the instances. An asynchronous object runs this code in
 SQLAlchemy's greenlet.
 
-`Guard` has subclasses in `connection_guard`, `session_guard`, `auto_session` and `lenient_session`.
+`Guard` has subclasses in `enlisted_connection`, `enlisted_session`, `auto_enlist_strict` and `auto_enlist_lenient`.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from syncpoint.coordinator.transaction.context import (
 from syncpoint.coordinator.transaction.tasks import REMEDIES
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ..memory import Memory
+from ...memory import Memory
+from ..direct_writes import SavepointRecords
+from ..interface import SQLDatabase
 from . import sqlalchemy_compat
-from .direct_writes import SavepointRecords
-from .interface import SQLDatabase
 from .nested_blocks import NestedBlock, send_surrounding
 from .shared_connection import (
     SharedConnection,
@@ -51,8 +51,8 @@ from .shared_connection import (
 )
 
 if TYPE_CHECKING:
-    from .connection_guard import ConnectionGuard
-    from .session_guard import SessionGuard
+    from .enlisted_connection import ConnectionGuard
+    from .enlisted_session import SessionGuard
 
 OBJECTS_PER_SEARCH = 20
 """The sessions and objects that `Scope.find_unflushed_update` may examine per call, on average."""

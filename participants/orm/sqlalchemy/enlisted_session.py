@@ -18,10 +18,10 @@ from syncpoint.adapter import (
 )
 
 from . import sqlalchemy_compat
-from .connection_guard import is_write_statement
+from .enlisted_connection import is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
-from .guard import BeginBlock, Ending, EnlistMode, Guard, Scope, SessionOver, guards
 from .nested_blocks import watch_open_blocks
+from .scope import BeginBlock, Ending, EnlistMode, Guard, Scope, SessionOver, guards
 from .shared_connection import (
     doom,
     refuse,

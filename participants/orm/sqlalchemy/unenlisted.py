@@ -31,17 +31,17 @@ from syncpoint.coordinator.transaction.context import (
 from syncpoint.coordinator.transaction.tasks import record_write
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ..sql_scanner import CONTROLS, Effect, scan, uses_row_counts
-from .interface import SQLDatabase, StatementHistory, note_statement
-from .tracer_proxies import unwrap_proxy
+from ...sql_scanner import CONTROLS, Effect, scan, uses_row_counts
+from ..interface import SQLDatabase, StatementHistory, note_statement
+from ..tracer_proxies import unwrap_proxy
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Dialect, Engine
     from sqlalchemy.orm import InstanceState, Session
 
     # `listen` binds these names.
-    from . import auto_enlist, handover, late_work, sqlalchemy_compat
-    from .guard import is_enlisted, participants
+    from . import after_end, auto_enlist, handover, sqlalchemy_compat
+    from .scope import is_enlisted, participants
 
 LIBRARY_PACKAGES = frozenset(
     ("sqlalchemy", "sqlmodel", "greenlet", "contextlib", "asyncio", "concurrent")
@@ -122,17 +122,17 @@ def watch(database: _Database, engine: Any = None) -> None:
 
 def listen() -> bool:
     """Add the listeners, if the program uses SQLAlchemy. `auto_enlist` calls this early."""
-    global handover, late_work, sqlalchemy_compat, auto_enlist, is_enlisted, participants
+    global handover, after_end, sqlalchemy_compat, auto_enlist, is_enlisted, participants
     if "sqlalchemy" not in sys.modules:
         return False
     try:
-        from . import auto_enlist, connection_guard, handover, late_work, sqlalchemy_compat
-        from .guard import is_enlisted, participants
+        from . import after_end, auto_enlist, enlisted_connection, handover, sqlalchemy_compat
+        from .scope import is_enlisted, participants
     except ImportError:  # a program that passes only URLs may use SQLAlchemy 1.x
         return False
     with _lock:
         _add_listeners()
-    connection_guard.listen()
+    enlisted_connection.listen()
     return True
 
 
@@ -198,7 +198,7 @@ def _before_execute(
     if is_enlisted(connection) or (transaction := get_current()) is None:
         return
     if transaction.is_left:
-        late_work.check_statement(transaction, connection, statement)
+        after_end.check_statement(transaction, connection, statement)
     elif connection.dialect in participants:
         note_statement(statement, connection.dialect.name)
     candidates = _find_candidates()
@@ -315,7 +315,7 @@ def _note_change(session: Session | None, *_: object, removed: object = None) ->
     """Like `_note_use`. The flush may run in another task, so the change itself is the write."""
     _note_use(session, removed=removed)
     if (transaction := get_write_tracker()) is not None and session is not None:
-        late_work.check_session(session)
+        after_end.check_session(session)
         if is_enlisted(session) or is_enlisted(session.bind):
             record_write(transaction)
 

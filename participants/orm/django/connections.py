@@ -36,14 +36,7 @@ from syncpoint.coordinator.transaction import context
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from .django_testing import (
-    SurroundingWrites,
-    has_test_database,
-    is_forbidden_by_test,
-    is_in_test_case,
-    reject_snapshot_write,
-)
-from .interface import (
+from ..interface import (
     ORMBranch,
     ORMReader,
     Statement,
@@ -55,8 +48,15 @@ from .interface import (
     note_statement,
     reject_omitted,
 )
+from ..tracer_proxies import unwrap_proxy
 from .statement_hook import StatementHook
-from .tracer_proxies import unwrap_proxy
+from .testing import (
+    SurroundingWrites,
+    has_test_database,
+    is_forbidden_by_test,
+    is_in_test_case,
+    reject_snapshot_write,
+)
 
 _DRIVER_METHODS = ("copy", "stream", "copy_expert", "copy_from", "copy_to")
 """The methods of a driver's cursor that run a statement without Django's `execute_wrappers`."""

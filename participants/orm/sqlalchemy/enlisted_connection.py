@@ -24,11 +24,14 @@ from syncpoint.coordinator.transaction.context import (
     suspended_transaction,
 )
 
-from ..sql_scanner import Effect, scan, split_statements
+from ...sql_scanner import Effect, scan, split_statements
+from ..direct_writes import SavepointRecords
+from ..interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over
+from ..tracer_proxies import unwrap_proxy
 from . import sqlalchemy_compat
-from .direct_writes import SavepointRecords
 from .function_calls import count_changes, find_volatile_calls
-from .guard import (
+from .participant_pool import dispose_copies
+from .scope import (
     AUTOMATIC,
     BeginBlock,
     Ending,
@@ -38,8 +41,6 @@ from .guard import (
     guards,
     other_transaction_error,
 )
-from .interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over
-from .participant_pool import dispose_copies
 from .session_savepoint import SessionSavepoint
 from .shared_connection import (
     MODES,
@@ -48,7 +49,6 @@ from .shared_connection import (
     end_locally,
     refuse,
 )
-from .tracer_proxies import unwrap_proxy
 
 _listeners_lock = threading.Lock()
 

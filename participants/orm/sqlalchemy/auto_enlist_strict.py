@@ -24,7 +24,8 @@ from syncpoint.adapter import TransactionError
 from syncpoint.coordinator.runtime.log_setup import log_transaction
 
 from . import sqlalchemy_compat
-from .connection_guard import ConnectionGuard
+from .enlisted_connection import ConnectionGuard
+from .enlisted_session import SessionGuard
 from .expiry import (
     copy_loaded,
     defer_expiry,
@@ -36,9 +37,8 @@ from .expiry import (
     refresh_kept,
     restore_values,
 )
-from .guard import EnlistMode, Scope, guards
 from .handover import SessionCheckpoint
-from .session_guard import SessionGuard
+from .scope import EnlistMode, Scope, guards
 from .shared_connection import end_locally, refuse
 
 logger = logging.getLogger("syncpoint.transactional")

@@ -18,9 +18,9 @@ from syncpoint.coordinator.transaction import tasks
 from syncpoint.coordinator.transaction.context import check_remaining_work, get_current
 from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS, GlobalTransaction
 
-from ..sql_scanner import may_write
-from .guard import participants
-from .interface import load_await
+from ...sql_scanner import may_write
+from ..interface import load_await
+from .scope import participants
 from .sqlalchemy_compat import list_session_connections
 
 _HAS_LISTENERS = "_syncpoint_checks_late_work"

@@ -45,17 +45,17 @@ from syncpoint.adapter import (
 from syncpoint.coordinator.runtime.outages import mark_database_outage, note_use
 from syncpoint.coordinator.transaction.retries import is_retryable
 
+from ..interface import ROLLBACK_FIXTURE_HINT, ORMReader, SQLDatabase, Statement, admit
 from . import auto_enlist as automatic
 from . import snapshots, sqlalchemy_compat, unenlisted
+from .after_end import watch_if_aborted
 from .checkout_settings import is_for_outbox
-from .connection_guard import ConnectionGuard, begin_guarded, listen
+from .enlisted_connection import ConnectionGuard, begin_guarded, listen
+from .enlisted_session import SessionGuard
 from .expiry import expire_deferred
-from .guard import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
 from .handover import SessionHandover, apply_settings, hand_over_connection
-from .interface import ROLLBACK_FIXTURE_HINT, ORMReader, SQLDatabase, Statement, admit
-from .late_work import watch_if_aborted
 from .participant_pool import ParticipantPool
-from .session_guard import SessionGuard
+from .scope import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
 from .shared_connection import MODES, doom, end_listeners_work, get_own_pool, is_autocommit, refuse
 
 _T = TypeVar("_T")

@@ -19,13 +19,13 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from syncpoint.adapter import TransactionAborted
 
+from ..direct_writes import get_runner
+from ..interface import SQLDatabase
 from . import sqlalchemy_compat
-from .direct_writes import get_runner
-from .interface import SQLDatabase
 from .shared_connection import SharedConnection, TransactionLock
 
 if TYPE_CHECKING:
-    from .guard import Scope
+    from .scope import Scope
 
 _surrounding: ContextVar[tuple[object, ...]] = ContextVar("syncpoint.nested_blocks", default=())
 """The keys of the blocks that this task has entered or was started in, outermost first."""

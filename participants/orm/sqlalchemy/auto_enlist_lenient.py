@@ -1,6 +1,6 @@
 """The session behaviour of `auto_enlist=True`, as a layer over that of `"strict"`.
 
-Released programs rely on it, so it is frozen: new behaviour belongs in `auto_session`.
+Released programs rely on it, so it is frozen: new behaviour belongs in `auto_enlist_strict`.
 
 For an application, this mode differs from `"strict"` as follows:
 
@@ -47,8 +47,8 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
 from . import sqlalchemy_compat
-from .auto_session import AutoSessionGuard
-from .connection_guard import ConnectionGuard
+from .auto_enlist_strict import AutoSessionGuard
+from .enlisted_connection import ConnectionGuard
 from .expiry import (
     expire_unmodified,
     has_pydantic_objects,
@@ -57,8 +57,8 @@ from .expiry import (
     restore_values,
     suspend_expiry,
 )
-from .guard import EnlistMode, Scope, guards
 from .handover import ConnectionOptions, SessionCheckpoint, get_options, reuse_options
+from .scope import EnlistMode, Scope, guards
 
 
 class LenientSessionGuard(AutoSessionGuard):

@@ -3,7 +3,7 @@
 Two rules apply: a `snapshot()` block is read-only, and a global transaction can take over a
 surrounding `atomic()` block only if that has not written. In production the server detects such
 writes. It cannot in a `TestCase`, whose single transaction has the test's own writes too, so the
-sibling module `django` passes each statement through the wrappers here.
+sibling module `connections` passes each statement through the wrappers here.
 
 A statement whose effect is unknown is allowed, because code that works in production must pass its
 tests.
@@ -21,8 +21,8 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 
 from syncpoint.adapter import TransactionError
 
-from ..sql_scanner import Effect, scan, split_statements, uses_row_counts
-from .interface import open_transaction_error
+from ...sql_scanner import Effect, scan, split_statements, uses_row_counts
+from ..interface import open_transaction_error
 
 _ROW_LOCKS = frozenset((("for", "update"), ("for", "share"), ("for", "no"), ("key", "share")))
 _READ_COUNTERS = {

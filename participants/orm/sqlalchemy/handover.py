@@ -23,9 +23,9 @@ from sqlalchemy.orm.attributes import set_committed_value
 
 from syncpoint.coordinator.errors import ConfigurationError
 
+from ..interface import SQLDatabase, Statement, StatementHistory, open_transaction_error
 from . import sqlalchemy_compat
 from .expiry import copy_loaded, defer_expiry
-from .interface import SQLDatabase, Statement, StatementHistory, open_transaction_error
 from .shared_connection import MODES, ConnectionHandle
 
 ConnectionOptions = dict[Engine, dict[str, Any]]

@@ -1,6 +1,6 @@
 """Ask the server whether the functions that a query calls have changed rows.
 
-`connection_guard` must know whether a connection has written, and the text of `SELECT f()` does not
+`enlisted_connection` must know whether a connection has written, and the text of `SELECT f()` does not
 show that.
 
 A branch may have written before, so its transaction id proves nothing. Its row counters are
@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Dialect
 
-from ..sql_scanner import scan, uses_row_counts
+from ...sql_scanner import scan, uses_row_counts
 from .shared_connection import SharedConnection
 
 MAX_CACHED_NAMES = 10_000

@@ -19,8 +19,8 @@ from syncpoint.adapter import ConfigurationError
 from syncpoint.coordinator.transaction.context import active_transaction, set_current
 from syncpoint.coordinator.transaction.labels import MAX_NAME_CHARACTERS
 
-from .django import is_rollback_expected
-from .interface import get_django_alias
+from ..interface import get_django_alias
+from .connections import is_rollback_expected
 
 
 class _RollbackRequested(Exception):

@@ -13,10 +13,10 @@ from sqlalchemy.orm import Session
 from syncpoint.adapter import Transaction, TransactionError
 from syncpoint.coordinator.transaction.context import current_snapshot
 
+from ..interface import ORMBranch, ORMReader, call_outside_snapshot, list_readers, reject_omitted
 from . import sqlalchemy_compat
 from .expiry import expire_unmodified
-from .guard import participants
-from .interface import ORMBranch, ORMReader, call_outside_snapshot, list_readers, reject_omitted
+from .scope import participants
 from .shared_connection import (
     ConnectionHandle,
     SharedConnection,

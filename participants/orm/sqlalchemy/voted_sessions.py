@@ -13,7 +13,7 @@ from weakref import WeakSet
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from ..sql_scanner import may_write
+from ...sql_scanner import may_write
 from .sqlalchemy_compat import call_muted, list_connections
 
 _voted: WeakSet[Session] = WeakSet()

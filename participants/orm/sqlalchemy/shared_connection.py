@@ -30,7 +30,7 @@ from syncpoint.adapter import (
 from syncpoint.coordinator.runtime.frames import get_package
 from syncpoint.coordinator.transaction.retries import is_retryable
 
-from .interface import (
+from ..interface import (
     ORMBranch,
     SQLDatabase,
     Statement,

@@ -1,0 +1,1 @@
+"""The SQLAlchemy integration. The docstring of the parent package describes its files."""
