@@ -12,7 +12,7 @@ from typing import Any
 from syncpoint.coordinator.errors import ConfigurationError
 
 from ..orm import is_from_package
-from ..orm.tracer_proxies import unwrap_proxy
+from ..orm.interface import unwrap_proxy
 from .connections import (
     AsyncpgLocalConnection,
     LocalConnection,

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session, scoped_session
 
 from syncpoint.coordinator.errors import ConfigurationError
 
-from ..orm.tracer_proxies import unwrap_proxy
+from ..orm.interface import unwrap_proxy
 from .connections import (
     AsyncpgLocalConnection,
     LocalConnection,

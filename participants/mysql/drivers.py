@@ -21,7 +21,7 @@ from pymysql.constants.COMMAND import COM_QUERY, COM_SET_OPTION
 
 from syncpoint.adapter import TransactionError, one_line, run_in_thread
 
-from ..orm.tracer_proxies import unwrap_proxy
+from ..orm.interface import unwrap_proxy
 from .errors import (
     DatabaseUnavailable,
     ReadOnlyServer,

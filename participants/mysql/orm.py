@@ -14,8 +14,13 @@ from weakref import WeakKeyDictionary
 
 from syncpoint.adapter import ConfigurationError, Transaction, TransactionError
 
-from ..orm.interface import ROLLBACK_FIXTURE_HINT, SQLParticipant, Statement, run_coroutine
-from ..orm.tracer_proxies import unwrap_proxy
+from ..orm.interface import (
+    ROLLBACK_FIXTURE_HINT,
+    SQLParticipant,
+    Statement,
+    run_coroutine,
+    unwrap_proxy,
+)
 from ..sql_scanner import split_statements
 from .branch import MySQLBranch
 from .connection import BlockingMySQLConnection

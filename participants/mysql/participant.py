@@ -46,9 +46,8 @@ from syncpoint.adapter import (
 
 from ..orm import check_flush_option, enlist_django, is_from_package
 from ..orm.direct_writes import lend_async_connection, lend_connection
-from ..orm.interface import SQLDatabase
+from ..orm.interface import SQLDatabase, unwrap_proxy
 from ..orm.sqlalchemy import unenlisted
-from ..orm.tracer_proxies import unwrap_proxy
 from .branch import READ_ONLY_TOKEN, MySQLBranch
 from .check import check_database, format_user_sql
 from .connection import BlockingMySQLConnection, MySQLConnection

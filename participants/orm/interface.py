@@ -209,6 +209,18 @@ class ORMReader(ABC):
             await greenlet_spawn(self.leave)
 
 
+def unwrap_proxy(value: Any) -> Any:
+    """Return the driver's connection, cursor or class behind any proxies of tracers.
+
+    Such a proxy, usually of `wrapt`, passes `isinstance`. But `type` and `is` see the proxy, C
+    functions reject it, and its own methods call those that are shadowed on the connection. Leave
+    the proxy to the application, so that its statements are traced.
+    """
+    while type(value) is not value.__class__ and hasattr(value, "__wrapped__"):
+        value = value.__wrapped__
+    return value
+
+
 def get_django_alias(participant: Participant) -> str | None:
     """Return the alias for which a participant of any kind was created, or None."""
     django: DjangoAlias | None = getattr(participant, "_django", None)

@@ -53,7 +53,7 @@ from ..local.connections import (
     run_blocking,
 )
 from ..orm import is_from_package
-from ..orm.tracer_proxies import unwrap_proxy
+from ..orm.interface import unwrap_proxy
 from .connection.factory import ConnectionFactory
 from .connection.psycopg_compat import can_reject_commit, rejecting_commit
 from .diagnostics.read_only_session import open_read_only

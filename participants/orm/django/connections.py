@@ -47,8 +47,8 @@ from ..interface import (
     list_readers,
     note_statement,
     reject_omitted,
+    unwrap_proxy,
 )
-from ..tracer_proxies import unwrap_proxy
 from .statement_hook import StatementHook
 from .testing import (
     SurroundingWrites,

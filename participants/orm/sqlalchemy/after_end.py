@@ -1,17 +1,24 @@
-"""Apply the rules of `coordinator.transaction.tasks` to SQLAlchemy's work after a body has ended.
+"""Follow a session or connection after it has left a transaction that aborted or only voted.
 
 A session or connection that was passed to `enlist` returns to its owner, which may use it again.
 The remaining tasks of an aborted transaction may not. Only they still have it in their context.
+`coordinator.transaction.tasks` has the rules for work that outlives a transaction's body.
+
+After a yes vote, a session's listeners still hold the data that they collected in the call, such as
+the files to delete after a rollback. A later `commit()` or `rollback()` with no work of its own
+must not make them use it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from concurrent.futures import Future, wait
+from functools import partial
+from typing import Any
 from weakref import WeakSet
 
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import ORMExecuteState, Session
+from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
 from syncpoint.coordinator.runtime.asyncio_compat import running_loop
 from syncpoint.coordinator.transaction import tasks
@@ -21,7 +28,7 @@ from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS, GlobalT
 from ...sql_scanner import may_write
 from ..interface import load_await
 from .scope import participants
-from .sqlalchemy_compat import list_session_connections
+from .sqlalchemy_compat import call_muted, list_connections, list_session_connections
 
 _HAS_LISTENERS = "_syncpoint_checks_late_work"
 
@@ -105,3 +112,69 @@ def _wait_for_commit(transaction: GlobalTransaction, *, is_async: bool) -> None:
         elif running_loop() is not transaction.loop:  # or the wait would block the commit
             wait([ended], seconds)
     tasks.require_commit(transaction)
+
+
+# After a yes vote.
+
+_voted: WeakSet[Session] = WeakSet()
+"""The sessions whose listeners have received no outcome since a yes vote."""
+_written: WeakSet[Connection] = WeakSet()
+
+
+def watch_after_vote(session: Session) -> None:
+    """Mute the outcomes of the session's transactions until one of them has work."""
+    dispatch = session.dispatch
+    if not (dispatch.after_commit or dispatch.after_rollback or dispatch.after_soft_rollback):
+        return
+    _voted.add(session)
+    event.listen(session, "after_transaction_create", _watch_root)
+    event.listen(session, "after_begin", _watch_connection)
+    event.listen(session, "after_commit", forget_vote)
+    event.listen(session, "after_rollback", forget_vote)
+    if (root := session.get_transaction()) is not None:
+        _watch_root(session, root)
+
+
+def forget_vote(session: Session) -> None:
+    """Report all further outcomes of the session."""
+    _voted.discard(session)
+
+
+def _watch_root(session: Session, root: SessionTransaction) -> None:
+    if session in _voted and root.parent is None:
+        vars(root).setdefault("commit", partial(_commit, root))
+        vars(root).setdefault("rollback", partial(_roll_back, root))
+
+
+def _watch_connection(session: Session, root: SessionTransaction, connection: Connection) -> None:
+    if session in _voted and root.parent is None:
+        _written.discard(connection)
+        event.listen(connection, "before_cursor_execute", _note_write)
+
+
+def _note_write(connection: Connection, _: object, statement: str, *__: object) -> None:
+    if may_write(statement, connection.dialect.name):
+        _written.add(connection)
+
+
+def _is_unchanged_since_vote(session: Session) -> bool:
+    return session in _voted and not (session.new or session.dirty or session.deleted)
+
+
+def _commit(root: SessionTransaction, **options: Any) -> None:
+    commit = partial(SessionTransaction.commit, root, **options)
+    # Any statement counts, because a SELECT may have called a function that writes.
+    if _is_unchanged_since_vote(root.session) and not list_connections(root):
+        call_muted(root.session, "after_commit", commit)
+    else:
+        commit()
+
+
+def _roll_back(root: SessionTransaction, **options: Any) -> None:
+    session = root.session
+    roll_back = partial(SessionTransaction.rollback, root, **options)
+    if _is_unchanged_since_vote(session) and _written.isdisjoint(list_connections(root)):
+        muted = partial(call_muted, session, "after_rollback", roll_back)
+        call_muted(session, "after_soft_rollback", muted)
+    else:
+        roll_back()

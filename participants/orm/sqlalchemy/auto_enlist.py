@@ -59,6 +59,7 @@ from .enlisted_connection import ConnectionGuard, begin_guarded
 from .enlisted_session import SessionGuard
 from .expiry import expire_unmodified, kept
 from .handover import LocalSettings, SessionCheckpoint, apply_settings, hand_over_connection
+from .participant_pool import get_own_pool
 from .scope import (
     EnlistMode,
     Guard,
@@ -77,7 +78,6 @@ from .shared_connection import (
     SharedConnection,
     TransactionLock,
     end_locally,
-    get_own_pool,
     is_autocommit,
     lent,
 )

@@ -26,10 +26,8 @@ from syncpoint.coordinator.transaction.context import (
 
 from ...sql_scanner import Effect, scan, split_statements
 from ..direct_writes import SavepointRecords
-from ..interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over
-from ..tracer_proxies import unwrap_proxy
+from ..interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over, unwrap_proxy
 from . import sqlalchemy_compat
-from .function_calls import count_changes, find_volatile_calls
 from .participant_pool import dispose_copies
 from .scope import (
     AUTOMATIC,
@@ -46,7 +44,9 @@ from .shared_connection import (
     MODES,
     ConnectionHandle,
     SharedConnection,
+    count_changes,
     end_locally,
+    find_volatile_calls,
     refuse,
 )
 

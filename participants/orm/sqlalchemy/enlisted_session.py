@@ -18,6 +18,7 @@ from syncpoint.adapter import (
 )
 
 from . import sqlalchemy_compat
+from .after_end import forget_vote, watch_after_vote
 from .enlisted_connection import is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
 from .nested_blocks import watch_open_blocks
@@ -26,7 +27,6 @@ from .shared_connection import (
     doom,
     refuse,
 )
-from .voted_sessions import forget_vote, watch_after_vote
 
 
 class SessionGuard(Guard):

@@ -54,9 +54,9 @@ from .enlisted_connection import ConnectionGuard, begin_guarded, listen
 from .enlisted_session import SessionGuard
 from .expiry import expire_deferred
 from .handover import SessionHandover, apply_settings, hand_over_connection
-from .participant_pool import ParticipantPool
+from .participant_pool import ParticipantPool, get_own_pool
 from .scope import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
-from .shared_connection import MODES, doom, end_listeners_work, get_own_pool, is_autocommit, refuse
+from .shared_connection import MODES, doom, end_listeners_work, is_autocommit, refuse
 
 _T = TypeVar("_T")
 _NOT_DEAD = (TimeoutError, RuntimeError, exc.SQLAlchemyError)  # RuntimeError: the wrong event loop

@@ -14,6 +14,7 @@ keep more connections instead: the server might then refuse another process.
 from __future__ import annotations
 
 import logging
+import os
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -29,7 +30,7 @@ from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.posix import get_start_time, register_at_fork
 
 from . import sqlalchemy_compat
-from .shared_connection import DISCARD_IF_CHANGED, get_own_pool
+from .shared_connection import DISCARD_IF_CHANGED
 
 logger = logging.getLogger("syncpoint.transactional")
 
@@ -42,6 +43,10 @@ _open_pools: WeakSet[ParticipantPool] = WeakSet()
 _limited_pools: WeakKeyDictionary[QueuePool, _SharedLimit] = WeakKeyDictionary()
 """The pools and copies that `_share_limit` has set up."""
 _inherited: list[Pool | None] = []
+"""Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
+_pool_processes: WeakKeyDictionary[Pool, int] = WeakKeyDictionary()
+"""The process in which each engine's pool was first seen."""
+_inherited_pools: list[Pool] = []
 """Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
 _lock = threading.Lock()
 
@@ -134,6 +139,15 @@ class ParticipantPool:
     async def close(self) -> None:
         """Like `dispose`, from a coroutine."""
         await greenlet_spawn(self.dispose)
+
+
+def get_own_pool(engine: Engine) -> Pool:
+    """Return the engine's pool; a forked child gets a new one, so that no session is shared."""
+    if _pool_processes.setdefault(engine.pool, os.getpid()) != os.getpid():
+        _inherited_pools.append(engine.pool)
+        engine.dispose(close=False)
+        _pool_processes[engine.pool] = os.getpid()
+    return engine.pool
 
 
 def _recreate(pool: Pool, size: int) -> Pool:

@@ -69,167 +69,6 @@ _interrupted: WeakKeyDictionary[object, ref[Transaction]] = WeakKeyDictionary()
 _lock = threading.Lock()
 
 
-class EnlistMode(Enum):
-    """The meaning of `commit()` and `rollback()` on an enlisted session or connection."""
-
-    MANUAL = auto()
-    """Both raise. This is the mode of `session()` and `enlist()`."""
-    FLUSHING = auto()
-    """`commit()` flushes and `rollback()` aborts, as with `flush_on_commit=True`."""
-    STRICT = auto()
-    """Both work as usual, and a rollback aborts if it cannot have its usual effect."""
-    LENIENT = auto()
-    """As `STRICT`, but returning commits too, and a rollback covers all earlier work."""
-
-
-AUTOMATIC = (EnlistMode.STRICT, EnlistMode.LENIENT)
-"""The modes of `auto_enlist="strict"` and `auto_enlist=True`."""
-
-
-class Ending(Enum):
-    """The state of a transaction when its sessions and connections leave it."""
-
-    COMMITTED = auto()
-    ABORTED = auto()
-    """Also an unknown outcome: the function raises, and its tasks must not continue its work."""
-    VOTED = auto()
-    """A called service has voted yes. Objects are as after a commit, but no outcome is reported."""
-
-
-class Guard:
-    """The overridden methods of a session or connection."""
-
-    mode = EnlistMode.MANUAL
-
-    def __init__(self, scope: Scope, target: Session | Connection) -> None:
-        scope.ensure_not_ended()
-        self.transaction = scope.transaction
-        self._scope = scope
-        self.wants_close = False
-        self.is_over = False
-        self.is_explicit = False
-        """True after `enlist`, with which the work stays in the transaction after `close()`."""
-        self.target = target
-        self._subject = type(target).__name__
-        self.shared: SharedConnection
-        self._replaced: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
-        """For each `override`: the object's attributes, the new values and the previous ones."""
-        guards[target] = self
-
-    @property
-    def requires_commit(self) -> bool:
-        """True if only the work that the application has committed may be stored."""
-        return self.mode is EnlistMode.STRICT and not self.is_explicit
-
-    def allow_commit(self) -> None:
-        """Make `commit()` flush, if it would raise."""
-        if self.mode is EnlistMode.MANUAL:
-            self.mode = EnlistMode.FLUSHING
-
-    def override(self, target: object, **methods: Any) -> None:
-        """Replace methods of an object until the transaction ends."""
-        attributes = vars(target)
-        previous = {name: attributes[name] for name in methods.keys() & attributes.keys()}
-        self._replaced.append((attributes, methods, previous))
-        attributes.update(methods)
-
-    def _restore(self) -> None:
-        del guards[self.target]
-        while self._replaced:
-            attributes, methods, previous = self._replaced.pop()
-            for name in methods:
-                attributes.pop(name, None)
-            attributes.update(previous)
-
-    def commit(self, **_: object) -> None:
-        if self.mode is EnlistMode.MANUAL:
-            refuse("commit", self._subject)
-
-    def abort(self, error: BaseException | None = None, **_: object) -> None:
-        """Abort: undoing only the work since the last commit() would commit a part of the rest."""
-        errors = (shared.last_error for shared in self._scope.shared.values())
-        reason = f"rollback() was called on the enlisted {self._subject}"
-        doom(
-            self.transaction, reason, error or sys.exc_info()[1] or next(filter(None, errors), None)
-        )
-
-    def _roll_back(self) -> None:
-        if self.mode is not EnlistMode.MANUAL:
-            self.abort()
-        elif not self._abort_branch():
-            refuse("rollback", self._subject)
-
-    def _close_later(self) -> None:
-        self.wants_close = True
-        if self.mode is EnlistMode.MANUAL:
-            self._abort_branch()
-
-    def _abort_unfinished(self) -> None:
-        """Abort, since `close()` would discard work that the shared connection cannot undo."""
-        reason = (
-            f"a {self._subject} was closed with uncommitted changes: call its commit() first, or "
-            "use a begin() block"
-        )
-        if not self.is_explicit:
-            doom(self.transaction, reason, sys.exc_info()[1])
-
-    def _abort_branch(self, reason: str = "") -> bool:
-        """Abort and reject later statements, if the database has `aborts_on_rollback`."""
-        if not self.shared.database.aborts_on_rollback:
-            return False
-        reason = reason or (
-            f"the {self._subject} of {self.shared.database.participant.name} was rolled back or "
-            "closed inside the transaction: put its block around the function, or use auto_enlist"
-        )
-        doom(self.transaction, reason, sys.exc_info()[1] or self.shared.last_error)
-        if self.shared.branch is not None:
-            self.shared.branch.note_error(TransactionAborted(reason))
-        return True
-
-    def end(self, ending: Ending) -> None:
-        """Apply the outcome to SQLAlchemy's state, and restore the object."""
-        raise NotImplementedError
-
-
-class BeginBlock:
-    """The result of `begin()` on an enlisted object, in place of its open transaction `root`."""
-
-    def __init__(self, guard: Guard, root: Any) -> None:
-        self._guard = guard
-        self._root = root
-        self.is_active = True
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._root, name)
-
-    def __enter__(self) -> BeginBlock:
-        return self
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        try:
-            if error is None and self.is_active:
-                self.commit()
-        except BaseException as raised:
-            error = raised
-            raise
-        finally:
-            self.rollback(error)
-
-    def commit(self) -> None:
-        if not self._guard.is_over:
-            self._guard.commit()
-        elif self._root.is_active:
-            self._root.commit()
-        self.is_active = False
-
-    def rollback(self, error: BaseException | None = None) -> None:
-        if self.is_active and not self._guard.is_over:
-            self._guard.abort(error)
-        self.is_active = False
-
-    close = rollback
-
-
 class Scope:
     """The SQLAlchemy objects of one transaction, in all of its databases."""
 
@@ -432,6 +271,167 @@ class Scope:
                 stack.callback(guard.end, ending)
             if _HANDOVER in self._locks:
                 stack.callback(self._wait_for_handover)
+
+
+class Ending(Enum):
+    """The state of a transaction when its sessions and connections leave it."""
+
+    COMMITTED = auto()
+    ABORTED = auto()
+    """Also an unknown outcome: the function raises, and its tasks must not continue its work."""
+    VOTED = auto()
+    """A called service has voted yes. Objects are as after a commit, but no outcome is reported."""
+
+
+class EnlistMode(Enum):
+    """The meaning of `commit()` and `rollback()` on an enlisted session or connection."""
+
+    MANUAL = auto()
+    """Both raise. This is the mode of `session()` and `enlist()`."""
+    FLUSHING = auto()
+    """`commit()` flushes and `rollback()` aborts, as with `flush_on_commit=True`."""
+    STRICT = auto()
+    """Both work as usual, and a rollback aborts if it cannot have its usual effect."""
+    LENIENT = auto()
+    """As `STRICT`, but returning commits too, and a rollback covers all earlier work."""
+
+
+AUTOMATIC = (EnlistMode.STRICT, EnlistMode.LENIENT)
+"""The modes of `auto_enlist="strict"` and `auto_enlist=True`."""
+
+
+class Guard:
+    """The overridden methods of a session or connection."""
+
+    mode = EnlistMode.MANUAL
+
+    def __init__(self, scope: Scope, target: Session | Connection) -> None:
+        scope.ensure_not_ended()
+        self.transaction = scope.transaction
+        self._scope = scope
+        self.wants_close = False
+        self.is_over = False
+        self.is_explicit = False
+        """True after `enlist`, with which the work stays in the transaction after `close()`."""
+        self.target = target
+        self._subject = type(target).__name__
+        self.shared: SharedConnection
+        self._replaced: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = []
+        """For each `override`: the object's attributes, the new values and the previous ones."""
+        guards[target] = self
+
+    @property
+    def requires_commit(self) -> bool:
+        """True if only the work that the application has committed may be stored."""
+        return self.mode is EnlistMode.STRICT and not self.is_explicit
+
+    def allow_commit(self) -> None:
+        """Make `commit()` flush, if it would raise."""
+        if self.mode is EnlistMode.MANUAL:
+            self.mode = EnlistMode.FLUSHING
+
+    def override(self, target: object, **methods: Any) -> None:
+        """Replace methods of an object until the transaction ends."""
+        attributes = vars(target)
+        previous = {name: attributes[name] for name in methods.keys() & attributes.keys()}
+        self._replaced.append((attributes, methods, previous))
+        attributes.update(methods)
+
+    def _restore(self) -> None:
+        del guards[self.target]
+        while self._replaced:
+            attributes, methods, previous = self._replaced.pop()
+            for name in methods:
+                attributes.pop(name, None)
+            attributes.update(previous)
+
+    def commit(self, **_: object) -> None:
+        if self.mode is EnlistMode.MANUAL:
+            refuse("commit", self._subject)
+
+    def abort(self, error: BaseException | None = None, **_: object) -> None:
+        """Abort: undoing only the work since the last commit() would commit a part of the rest."""
+        errors = (shared.last_error for shared in self._scope.shared.values())
+        reason = f"rollback() was called on the enlisted {self._subject}"
+        doom(
+            self.transaction, reason, error or sys.exc_info()[1] or next(filter(None, errors), None)
+        )
+
+    def _roll_back(self) -> None:
+        if self.mode is not EnlistMode.MANUAL:
+            self.abort()
+        elif not self._abort_branch():
+            refuse("rollback", self._subject)
+
+    def _close_later(self) -> None:
+        self.wants_close = True
+        if self.mode is EnlistMode.MANUAL:
+            self._abort_branch()
+
+    def _abort_unfinished(self) -> None:
+        """Abort, since `close()` would discard work that the shared connection cannot undo."""
+        reason = (
+            f"a {self._subject} was closed with uncommitted changes: call its commit() first, or "
+            "use a begin() block"
+        )
+        if not self.is_explicit:
+            doom(self.transaction, reason, sys.exc_info()[1])
+
+    def _abort_branch(self, reason: str = "") -> bool:
+        """Abort and reject later statements, if the database has `aborts_on_rollback`."""
+        if not self.shared.database.aborts_on_rollback:
+            return False
+        reason = reason or (
+            f"the {self._subject} of {self.shared.database.participant.name} was rolled back or "
+            "closed inside the transaction: put its block around the function, or use auto_enlist"
+        )
+        doom(self.transaction, reason, sys.exc_info()[1] or self.shared.last_error)
+        if self.shared.branch is not None:
+            self.shared.branch.note_error(TransactionAborted(reason))
+        return True
+
+    def end(self, ending: Ending) -> None:
+        """Apply the outcome to SQLAlchemy's state, and restore the object."""
+        raise NotImplementedError
+
+
+class BeginBlock:
+    """The result of `begin()` on an enlisted object, in place of its open transaction `root`."""
+
+    def __init__(self, guard: Guard, root: Any) -> None:
+        self._guard = guard
+        self._root = root
+        self.is_active = True
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._root, name)
+
+    def __enter__(self) -> BeginBlock:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            if error is None and self.is_active:
+                self.commit()
+        except BaseException as raised:
+            error = raised
+            raise
+        finally:
+            self.rollback(error)
+
+    def commit(self) -> None:
+        if not self._guard.is_over:
+            self._guard.commit()
+        elif self._root.is_active:
+            self._root.commit()
+        self.is_active = False
+
+    def rollback(self, error: BaseException | None = None) -> None:
+        if self.is_active and not self._guard.is_over:
+            self._guard.abort(error)
+        self.is_active = False
+
+    close = rollback
 
 
 class SessionOver(TransactionError, InvalidRequestError):

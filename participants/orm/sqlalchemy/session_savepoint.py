@@ -17,9 +17,13 @@ from syncpoint.adapter import TransactionError
 from syncpoint.coordinator.transaction.retries import is_retryable
 
 from ...sql_scanner import Effect, Summary, scan
-from .function_calls import find_volatile_calls
 from .scope import Scope
-from .shared_connection import ConnectionHandle, SharedConnection, TransactionLock
+from .shared_connection import (
+    ConnectionHandle,
+    SharedConnection,
+    TransactionLock,
+    find_volatile_calls,
+)
 
 if TYPE_CHECKING:
     from .enlisted_connection import ConnectionGuard

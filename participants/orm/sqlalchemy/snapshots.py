@@ -16,12 +16,12 @@ from syncpoint.coordinator.transaction.context import current_snapshot
 from ..interface import ORMBranch, ORMReader, call_outside_snapshot, list_readers, reject_omitted
 from . import sqlalchemy_compat
 from .expiry import expire_unmodified
+from .participant_pool import get_own_pool
 from .scope import participants
 from .shared_connection import (
     ConnectionHandle,
     SharedConnection,
     TransactionLock,
-    get_own_pool,
     lent,
 )
 

@@ -32,8 +32,7 @@ from syncpoint.coordinator.transaction.tasks import record_write
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ...sql_scanner import CONTROLS, Effect, scan, uses_row_counts
-from ..interface import SQLDatabase, StatementHistory, note_statement
-from ..tracer_proxies import unwrap_proxy
+from ..interface import SQLDatabase, StatementHistory, note_statement, unwrap_proxy
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Dialect, Engine

@@ -22,7 +22,7 @@ from syncpoint.coordinator.runtime.temporary_errors import is_temporary_in_postg
 from syncpoint.coordinator.urls.sources import URLSource, mark_expanded
 
 from ...orm import is_from_package
-from ...orm.tracer_proxies import unwrap_proxy
+from ...orm.interface import unwrap_proxy
 from ..sql.responses import DatabaseUnavailable, is_connection_limit, is_pooler_exhausted
 from . import capacity
 from .driver_session import OTHER_DRIVERS

@@ -35,7 +35,7 @@ from psycopg.rows import tuple_row
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.runtime.log_setup import emit
 
-from ...orm.tracer_proxies import unwrap_proxy
+from ...orm.interface import unwrap_proxy
 
 logger = logging.getLogger("syncpoint.postgres")
 

@@ -27,7 +27,7 @@ from psycopg.pq.abc import PGconn, PGresult
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.model import LogLocation
 
-from ...orm.tracer_proxies import unwrap_proxy
+from ...orm.interface import unwrap_proxy
 from ..sql import statements, time_limits
 from ..sql.responses import (
     DatabaseUnavailable,

@@ -20,8 +20,8 @@ from typing import Any
 import asyncpg
 from sqlalchemy.util import greenlet_spawn
 
+from ...orm.interface import unwrap_proxy
 from ...orm.sqlalchemy import sqlalchemy_compat
-from ...orm.tracer_proxies import unwrap_proxy
 from ..connection.asyncpg_driver import AsyncpgDriver
 from ..connection.driver import ConnectionState, StatementHook
 from ..sql.parameters import Parameter, inline_parameters

@@ -35,8 +35,13 @@ from syncpoint.coordinator.transaction.context import required, suspend_transact
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ...orm import direct_writes, is_from_package
-from ...orm.interface import ORMBranch, note_statement, open_transaction_error, run_coroutine
-from ...orm.tracer_proxies import unwrap_proxy
+from ...orm.interface import (
+    ORMBranch,
+    note_statement,
+    open_transaction_error,
+    run_coroutine,
+    unwrap_proxy,
+)
 from ...sql_scanner import scan
 from ..connection.driver import ConnectionState
 from ..connection.driver_session import (

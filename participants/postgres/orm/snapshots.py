@@ -25,8 +25,7 @@ from syncpoint.coordinator.model import Branch, Xid
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
-from ...orm.interface import ORMReader
-from ...orm.tracer_proxies import unwrap_proxy
+from ...orm.interface import ORMReader, unwrap_proxy
 from ..connection.psycopg_compat import detach_session
 from ..connection.server_connection import ServerConnection
 from ..connection.statement_text import find_transaction_end
