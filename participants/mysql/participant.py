@@ -44,10 +44,15 @@ from syncpoint.adapter import (
     run_in_thread,
 )
 
-from ..orm import check_flush_option, enlist_django, is_from_package
+from ..orm import (
+    check_flush_option,
+    enlist_django,
+    is_from_package,
+    watch_database,
+    watched_databases,
+)
 from ..orm.direct_writes import lend_async_connection, lend_connection
 from ..orm.interface import SQLDatabase, unwrap_proxy
-from ..orm.sqlalchemy import unenlisted
 from .branch import READ_ONLY_TOKEN, MySQLBranch
 from .check import check_database, format_user_sql
 from .connection import BlockingMySQLConnection, MySQLConnection
@@ -377,10 +382,10 @@ class MySQL:
             # Adding a listener later could disturb a thread that is connecting.
             install_probe(getattr(self._engine, "sync_engine", self._engine))
             level = get_modes(self._engine).get("isolation_level")
-        self._unopened = unenlisted.UnopenedDatabase(
+        self._unopened = watched_databases.UnopenedDatabase(
             self, MySQLORMDatabase.dialects, self._url.is_named_by
         )
-        unenlisted.watch(self._unopened, self._engine)
+        watch_database(self._unopened, self._engine)
         database = MySQLDatabase(self._name, self._url, self._pool_size, level)
         try:
             await database.open(may_create=not binding.is_check)
@@ -394,7 +399,7 @@ class MySQL:
         self._log = binding.log
         self._branches = OpenBranches(self, database)
         self._orm_database = MySQLORMDatabase(self._branches, self._engine)
-        unenlisted.watch(self._orm_database, self._engine)
+        watch_database(self._orm_database, self._engine)
         self._housekeeping = asyncio.create_task(self._run_housekeeping(database, binding))
         return f"mysql:{database.identity}/{database.schema}"
 
@@ -413,7 +418,7 @@ class MySQL:
         database, self._database = self._database, None
         if database is None:
             return
-        unenlisted.unwatch(self._orm_database)
+        watched_databases.remove(self._orm_database)
         if not database.is_open:
             _inherited_from_parent.append((self._branches, self._housekeeping))
             return

@@ -8,7 +8,15 @@ from typing import Any
 from syncpoint.adapter import ConfigurationError
 from syncpoint.coordinator.transaction.retries import is_retryable
 
-__all__ = ["check_flush_option", "enlist_django", "is_from_package", "is_retryable"]
+from . import watched_databases
+
+__all__ = [
+    "check_flush_option",
+    "enlist_django",
+    "is_from_package",
+    "is_retryable",
+    "watch_database",
+]
 
 
 def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = None) -> bool:
@@ -18,6 +26,21 @@ def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = No
     from .django.connections import enlist
 
     return enlist(participant, transaction, given, lock)
+
+
+def watch_database(database: watched_databases.WatchedDatabase, engine: Any) -> None:
+    """Register a participant's current database and engine, if the program uses SQLAlchemy.
+
+    The participant must keep a reference to `database`.
+    """
+    if "sqlalchemy" not in sys.modules:
+        return
+    try:
+        from .sqlalchemy.unenlisted import listen
+    except ImportError:  # a program that passes only URLs may use SQLAlchemy 1.x
+        return
+    listen()
+    watched_databases.add(database, engine)
 
 
 def is_from_package(value: object, *packages: str) -> bool:

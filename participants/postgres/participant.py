@@ -57,9 +57,8 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker, EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource
 
-from ..orm import check_flush_option, enlist_django
+from ..orm import check_flush_option, enlist_django, watch_database, watched_databases
 from ..orm.direct_writes import lend_async_connection, lend_connection
-from ..orm.sqlalchemy import unenlisted
 from .barriers import PostgreSQLBarriers
 from .connection.capacity import ColocatedDatabases
 from .connection.dsn import PostgresDSN
@@ -393,10 +392,10 @@ class PostgreSQL(OutageProbe):
         if self._django is not None:
             self._factory.dsn = PostgresDSN(self._name, self._django.read_url())
         self._database.location = str(self._factory.dsn)
-        self._unopened = unenlisted.UnopenedDatabase(
+        self._unopened = watched_databases.UnopenedDatabase(
             self, self._database.dialects, self._database.is_named_by
         )
-        unenlisted.watch(self._unopened, self._factory.engine)
+        watch_database(self._unopened, self._factory.engine)
         first = await connect_checked(self._name, self._factory)
         self._database.location = str(self._factory.dsn)  # an engine's listener may have moved it
         self._manager = PostgresResourceManager(
@@ -404,7 +403,7 @@ class PostgreSQL(OutageProbe):
         )
         self._colocated.register(self._manager.server_key)
         self._database.identity = self.identity
-        unenlisted.watch(self._database, self._factory.engine)
+        watch_database(self._database, self._factory.engine)
         return self.identity
 
     @property
@@ -430,7 +429,7 @@ class PostgreSQL(OutageProbe):
         manager, self._manager = self._manager, None
         if manager is None:
             return
-        unenlisted.unwatch(self._database)
+        watched_databases.remove(self._database)
         if manager.process == os.getpid():
             manager.close()
             await manager.wait_closed()

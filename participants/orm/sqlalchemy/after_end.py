@@ -27,10 +27,13 @@ from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS, GlobalT
 
 from ...sql_scanner import may_write
 from ..interface import load_await
-from .scope import participants
 from .sqlalchemy_compat import call_muted, list_connections, list_session_connections
-
-_HAS_LISTENERS = "_syncpoint_checks_late_work"
+from .state import (
+    ConnectionState,
+    EngineState,
+    SessionState,
+    get_state,
+)
 
 
 def watch_if_aborted(
@@ -41,9 +44,9 @@ def watch_if_aborted(
         return
     # Replaced, not changed, because other threads may be reading it.
     transaction._hooks.aborted_objects = WeakSet([*transaction._hooks.aborted_objects, target])
-    if _HAS_LISTENERS in vars(target):
+    if get_state(target).checks_late_work:
         return
-    vars(target)[_HAS_LISTENERS] = True
+    get_state(target).checks_late_work = True
     # These refuse before the object's state changes, and also while a retry has enlisted it.
     if isinstance(target, Session):
         event.listen(target, "before_attach", check_session)
@@ -75,7 +78,7 @@ def check_statement(transaction: GlobalTransaction, connection: Connection, stat
     """Refuse, delay or report a statement of a task or thread that has outlived the body."""
     if _was_enlisted(transaction, connection):
         check_remaining_work()
-    elif connection.dialect not in participants:
+    elif not EngineState.of(connection.dialect).participants:
         return
     if may_write(statement, connection.dialect.name):
         if tasks.needs_outcome(transaction):
@@ -116,17 +119,13 @@ def _wait_for_commit(transaction: GlobalTransaction, *, is_async: bool) -> None:
 
 # After a yes vote.
 
-_voted: WeakSet[Session] = WeakSet()
-"""The sessions whose listeners have received no outcome since a yes vote."""
-_written: WeakSet[Connection] = WeakSet()
-
 
 def watch_after_vote(session: Session) -> None:
     """Mute the outcomes of the session's transactions until one of them has work."""
     dispatch = session.dispatch
     if not (dispatch.after_commit or dispatch.after_rollback or dispatch.after_soft_rollback):
         return
-    _voted.add(session)
+    SessionState.of(session).has_voted = True
     event.listen(session, "after_transaction_create", _watch_root)
     event.listen(session, "after_begin", _watch_connection)
     event.listen(session, "after_commit", forget_vote)
@@ -137,28 +136,30 @@ def watch_after_vote(session: Session) -> None:
 
 def forget_vote(session: Session) -> None:
     """Report all further outcomes of the session."""
-    _voted.discard(session)
+    SessionState.of(session).has_voted = False
 
 
 def _watch_root(session: Session, root: SessionTransaction) -> None:
-    if session in _voted and root.parent is None:
+    if SessionState.of(session).has_voted and root.parent is None:
         vars(root).setdefault("commit", partial(_commit, root))
         vars(root).setdefault("rollback", partial(_roll_back, root))
 
 
 def _watch_connection(session: Session, root: SessionTransaction, connection: Connection) -> None:
-    if session in _voted and root.parent is None:
-        _written.discard(connection)
+    if SessionState.of(session).has_voted and root.parent is None:
+        ConnectionState.of(connection).has_written_since_vote = False
         event.listen(connection, "before_cursor_execute", _note_write)
 
 
 def _note_write(connection: Connection, _: object, statement: str, *__: object) -> None:
     if may_write(statement, connection.dialect.name):
-        _written.add(connection)
+        ConnectionState.of(connection).has_written_since_vote = True
 
 
 def _is_unchanged_since_vote(session: Session) -> bool:
-    return session in _voted and not (session.new or session.dirty or session.deleted)
+    return SessionState.of(session).has_voted and not (
+        session.new or session.dirty or session.deleted
+    )
 
 
 def _commit(root: SessionTransaction, **options: Any) -> None:
@@ -173,7 +174,8 @@ def _commit(root: SessionTransaction, **options: Any) -> None:
 def _roll_back(root: SessionTransaction, **options: Any) -> None:
     session = root.session
     roll_back = partial(SessionTransaction.rollback, root, **options)
-    if _is_unchanged_since_vote(session) and _written.isdisjoint(list_connections(root)):
+    writes = (ConnectionState.of(each).has_written_since_vote for each in list_connections(root))
+    if _is_unchanged_since_vote(session) and not any(writes):
         muted = partial(call_muted, session, "after_rollback", roll_back)
         call_muted(session, "after_soft_rollback", muted)
     else:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
-from weakref import WeakKeyDictionary, WeakMethod, WeakSet
+from weakref import WeakMethod, WeakSet
 
 from sqlalchemy import Connection, Dialect, Engine, Pool, Result, event
 from sqlalchemy.exc import DBAPIError
@@ -58,7 +58,7 @@ from .checkout_settings import allows_sharing, find_conflicting_settings
 from .enlisted_connection import ConnectionGuard, begin_guarded
 from .enlisted_session import SessionGuard
 from .expiry import expire_unmodified, kept
-from .handover import LocalSettings, SessionCheckpoint, apply_settings, hand_over_connection
+from .handover import SessionCheckpoint, apply_settings, hand_over_connection
 from .participant_pool import get_own_pool
 from .scope import (
     EnlistMode,
@@ -68,7 +68,6 @@ from .scope import (
     get_scope,
     guards,
     other_transaction_error,
-    participants,
     reject_interrupted,
     reject_twophase,
 )
@@ -76,27 +75,22 @@ from .shared_connection import (
     MODES,
     ConnectionHandle,
     SharedConnection,
-    TransactionLock,
     end_locally,
     is_autocommit,
     lent,
 )
 from .snapshots import find_reader, forget_other_states, lend_snapshot, require_snapshot
 from .sqlalchemy_compat import call_before, list_session_connections
+from .state import (
+    ConnectionState,
+    EngineState,
+    LocalSettings,
+)
 
 _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
 
-_checkpoints: WeakKeyDictionary[Connection, SessionCheckpoint] = WeakKeyDictionary()
-"""For a connection on which a session has read, the state that a retry needs."""
-_wants_savepoint: WeakSet[Connection] = WeakSet()
-"""The connections that sessions with "create_savepoint" have opened outside a transaction."""
-_strict: WeakSet[object] = WeakSet()
-"""The participants with `auto_enlist="strict"`."""
-_held: dict[Connection, tuple[TransactionLock, LocalSettings]] = {}
-"""The checkout lock and the local settings of each connection that `_join_held_connection` has
-enlisted, until its own next use."""
-_declined: dict[Connection, LocalSettings] = {}
-"""The search path and role of each held connection that other work could not use."""
+dialects: WeakSet[Dialect] = WeakSet()
+"""Those of the engines with `auto_enlist`. While there is none, no session needs examining."""
 _lock = threading.Lock()
 
 
@@ -104,9 +98,10 @@ def register(engine: Engine, get_database: Callable[[], SQLDatabase], mode: obje
     """Enlist the engine's work with the participant whose bound method `get_database` is."""
     if isinstance(mode, str) and mode != "strict":
         raise ConfigurationError(f"auto_enlist is {mode!r}: give True, False or 'strict'")
+    state = EngineState.of(engine.dialect)
     with _lock:
         if mode == "strict":
-            _strict.add(cast(Any, get_database).__self__)
+            state.strict.add(cast(Any, get_database).__self__)
         if not event.contains(Session, "after_begin", _on_session_begin):
             event.listen(Session, "after_begin", _on_session_begin, insert=True)
             event.listen(Session, "after_transaction_create", _on_session_transaction)
@@ -119,11 +114,11 @@ def register(engine: Engine, get_database: Callable[[], SQLDatabase], mode: obje
             event.listen(Engine, "before_execute", _on_execute, retval=True)
             event.listen(Engine, "engine_disposed", _override_pool)
             pool_reporters.append(_report_pool_waits)
-        dialect = engine.dialect
-        if dialect not in participants:
+        if not state.participants:
+            dialects.add(engine.dialect)
             for method, option in _SETTERS.items():
-                sqlalchemy_compat.wrap_dialect_method(dialect, method, _set_mode, option)
-        participants.setdefault(dialect, []).append(WeakMethod(get_database))
+                sqlalchemy_compat.wrap_dialect_method(engine.dialect, method, _set_mode, option)
+        state.participants.append(WeakMethod(get_database))
         _override_pool(engine)
 
 
@@ -143,7 +138,7 @@ def _find(dialect: Dialect) -> tuple[Transaction, Any] | None:
     transaction = current()
     if transaction is None or (transaction.is_left and not transaction._has_failed):
         return None
-    for reference in participants.get(dialect, ()):
+    for reference in EngineState.of(dialect).participants:
         get_database: Any = reference()
         if get_database is None:
             continue
@@ -183,7 +178,7 @@ def _require_api(transaction: Transaction, participant: Any, dialect: Dialect) -
 
 
 def _override_pool(engine: Engine) -> None:
-    if engine.dialect in participants:
+    if EngineState.of(engine.dialect).participants:
         sqlalchemy_compat.replace_checkout(engine.pool, partial(_check_out, engine, engine.pool))
 
 
@@ -234,7 +229,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
             f"{database.participant.name} has a connection in this transaction that is not from "
             "its engine, and can have only one: with auto_enlist, do all work through the engine"
         )
-    if database.participant not in _strict:
+    if database.participant not in EngineState.of(dialect).strict:
         shared.abort_if_work = scope.abort_if_work
     return ConnectionHandle(shared, check_out=engine.raw_connection)
 
@@ -257,18 +252,25 @@ def _join_held_connection(scope: Scope, database: SQLDatabase, engine: Engine) -
                 raise TransactionAborted(reason, retryable=True)
             if held.invalidated or isinstance(proxy := _get_proxy(held), ConnectionHandle):
                 continue
-            _held[held] = scope.lock(database, "checkout"), ()
-            scope.cleanup.callback(_held.pop, held, None)
+            _hold(scope, database, held, ())
             # If it has done more than read, its own next use reports that.
             with suppress(ConfigurationError):
                 _join_earlier_connection(scope, database, held, proxy, None, held_for=engine)
                 return
 
 
+def _hold(scope: Scope, database: SQLDatabase, held: Connection, settings: LocalSettings) -> None:
+    """Make a connection's next use wait for the checkout lock, and then apply its settings."""
+    ConnectionState.of(held).held = scope.lock(database, "checkout"), settings
+    scope.release_at_end(setattr, ConnectionState.of(held), "held", None)
+
+
 def _resume_held_connection(connection: Connection) -> ConnectionGuard | None:
     """Restore a connection's local settings, under the checkout lock, and return its guard."""
     guard = cast("ConnectionGuard | None", guards.get(connection))
-    _, settings = _held.pop(connection, (None, ()))
+    state = ConnectionState.of(connection)
+    _, settings = state.held or (None, ())
+    state.held = None
     if settings and guard is not None and not guard.is_over:
         had_work = guard.handle.has_work
         _restore_settings(guard, settings)
@@ -283,15 +285,14 @@ def _restore_settings(guard: ConnectionGuard, settings: LocalSettings) -> None:
 
     def on_rollback(open_name: str, _: Connection, name: str, __: object) -> None:
         if name == open_name and not guard.is_over:
-            _held[guard.connection] = scope.lock(guard.shared.database, "checkout"), settings
-            scope.cleanup.callback(_held.pop, guard.connection, None)
+            _hold(scope, guard.shared.database, guard.connection, settings)
 
     apply_settings(guard.connection, settings)
     for other, name in list(scope.savepoints):
         if other.shared is guard.shared:
             listener = other.connection, "rollback_savepoint", partial(on_rollback, name)
             event.listen(*listener)
-            scope.cleanup.callback(event.remove, *listener)
+            scope.release_at_end(event.remove, *listener)
 
 
 def _report_pool_waits(transaction: Transaction) -> Iterator[str]:
@@ -351,7 +352,7 @@ _JoiningConnection.__name__ = "Connection"  # as messages call it
 
 
 def _on_connect(connection: Connection) -> None:
-    if connection.dialect in participants:
+    if EngineState.of(connection.dialect).participants:
         sqlalchemy_compat.set_connection_class(connection, _JoiningConnection)
     if (reader := find_reader(connection.dialect)) is not None and reader.shared is not None:
         reader.shared.watch(connection)
@@ -367,7 +368,7 @@ def _on_execute(
 def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard | None:
     """Enlist a connection if its engine's work must join a transaction, and return its guard."""
     known: ConnectionGuard | None = guards.get(connection)  # type: ignore[assignment]
-    if _held and (held := _held.get(connection)) is not None:
+    if (held := ConnectionState.of(connection).held) is not None:
         with held[0]:  # its guard exists before its local settings are known
             known = _resume_held_connection(connection)
     found = None
@@ -401,7 +402,8 @@ def _get_proxy(connection: Connection) -> Any:
 
 
 def _set_enlist_mode(guard: ConnectionGuard, database: SQLDatabase) -> ConnectionGuard:
-    guard.handle.is_strict = is_strict = database.participant in _strict
+    is_strict = database.participant in EngineState.of(guard.connection.dialect).strict
+    guard.handle.is_strict = is_strict
     guard.mode = EnlistMode.STRICT if is_strict else EnlistMode.LENIENT
     guard.handle.allows_commit = True
     return guard
@@ -434,18 +436,18 @@ def _join_earlier_connection(
     """
     sqlalchemy_compat.replace_proxy(connection, proxy)
     reject_autocommit(is_autocommit(connection))
-    checkpoint = _checkpoints.get(connection)
+    state = ConnectionState.of(connection)
+    save_settings = state.save_settings
     with scope.lock_handover():
-        settings = hand_over_connection(connection, database, keeps_settings=checkpoint is not None)
-    if checkpoint is not None:
-        checkpoint.settings = settings
+        settings = hand_over_connection(connection, database, keeps_settings=bool(save_settings))
+    if save_settings is not None:
+        save_settings(settings)
     options = connection.get_execution_options()
     modes = {key: options[key] for key in MODES if key in options}
     try:
         name = database.participant.name
         if held_for and (own := find_conflicting_settings(connection, held_for, settings, name)):
-            _declined[connection] = own
-            scope.cleanup.callback(_declined.pop, connection, None)
+            scope.declined[connection] = own
             raise ConfigurationError("the connection's settings do not suit other work")
         if (shared := scope.shared.get(database)) is None or (
             shared.dialect is not connection.dialect
@@ -464,17 +466,17 @@ def _join_earlier_connection(
             with suppress(DBAPIError):  # must not hide the reason for the failure
                 apply_settings(connection, settings)
         raise
-    _checkpoints.pop(connection, None)
+    state.save_settings = None
     if held_for:
-        _held[connection] = scope.lock(database, "checkout"), settings
-    elif settings := settings or _declined.get(connection, ()):
+        _hold(scope, database, connection, settings)
+    elif settings := settings or scope.declined.get(connection, ()):
         _restore_settings(guard, settings)
-    guard.has_session = checkpoint is not None
+    guard.has_session = save_settings is not None
     guard.handle.forget_work()  # it has only read
-    if database.participant not in _strict:
+    if database.participant not in EngineState.of(connection.dialect).strict:
         guard.shared.abort_if_work = scope.abort_if_work
     _set_enlist_mode(guard, database)
-    if guard.has_session and connection in _wants_savepoint:
+    if guard.has_session and state.wants_savepoint:
         guard.use_savepoint()
     return guard
 
@@ -513,7 +515,7 @@ def join_session(
     if not _may_join(known):
         return known
     reject_interrupted(session)
-    if not participants:
+    if not dialects:
         return known
     for candidate in [dialect] if dialect else _list_dialects(session, added):
         if (found := _find(candidate)) is not None:
@@ -536,7 +538,7 @@ def join_session(
         scope.has_earlier_connections = True
     checkpoint = SessionCheckpoint(session, candidate, has_read=bool(connections), removed=removed)
     for connection in connections:
-        _checkpoints[connection] = checkpoint
+        ConnectionState.of(connection).save_settings = partial(setattr, checkpoint, "settings")
     checkpoint.take_over()
     if checkpoint.is_in_block:  # in a retry, the ended block rejects these before any event
         call_before(session, dict.fromkeys(("add", "add_all", "merge"), join_session))
@@ -544,7 +546,8 @@ def join_session(
     before_retry = cast(Any, found[0])._hooks.before_retry
     if candidate.is_async and session.identity_map and before_retry is not None:
         before_retry.append(partial(scope.run, _reload, session))
-    guard_class = AutoSessionGuard if found[1] in _strict else LenientSessionGuard
+    is_strict = found[1] in EngineState.of(candidate).strict
+    guard_class = AutoSessionGuard if is_strict else LenientSessionGuard
     guard = guard_class(scope, session, checkpoint, join_connection)
     for connection in connections:
         guard.reject_outside_writes(connection)
@@ -615,13 +618,13 @@ def _request_savepoint(
     if connection is session.bind or connection.in_nested_transaction():
         return  # on the application's own connection, SQLAlchemy applies the setting
     if guard is None:
-        _wants_savepoint.add(connection)
+        ConnectionState.of(connection).wants_savepoint = True
     else:
         guard.use_savepoint()
 
 
 def _on_session_begin(session: Session, _: object, connection: Connection) -> None:
-    if connection.dialect in participants:
+    if EngineState.of(connection.dialect).participants:
         if (joined := join_connection(connection)) is not None:
             joined.has_session = True
         if session.join_transaction_mode == "create_savepoint":

@@ -57,8 +57,11 @@ from .expiry import (
     restore_values,
     suspend_expiry,
 )
-from .handover import ConnectionOptions, SessionCheckpoint, get_options, reuse_options
+from .handover import SessionCheckpoint, get_options, reuse_options
 from .scope import EnlistMode, Scope, guards
+from .state import (
+    ConnectionOptions,
+)
 
 
 class LenientSessionGuard(AutoSessionGuard):

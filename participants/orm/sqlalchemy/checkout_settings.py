@@ -17,9 +17,13 @@ from sqlalchemy import Connection, Engine
 
 from syncpoint.coordinator.runtime.log_setup import emit
 
-from .handover import LocalSettings, histories, use_driver
+from .handover import use_driver
 from .shared_connection import LIBPQ_IDLE
 from .sqlalchemy_compat import has_custom_creator
+from .state import (
+    ConnectionState,
+    LocalSettings,
+)
 
 logger = logging.getLogger("syncpoint.postgres")
 
@@ -66,7 +70,7 @@ def find_conflicting_settings(
     `settings` is the result of `hand_over_connection`.
     """
     names = {name for _, (name, _) in settings}
-    was_examined = held in histories and histories[held].statements
+    was_examined = (history := ConnectionState.of(held).history) and history.statements
     may_miss_outbox = is_for_outbox.get() and (not was_examined or names & {"search_path", "role"})
     has_read_only_option = _is_read_only(held) and not _is_read_only(engine)
     if not (may_miss_outbox or has_read_only_option or "default_transaction_read_only" in names):
@@ -107,7 +111,7 @@ def _misses_outbox(held: Connection, cursor: Any, own: _State, participant: str)
 
 def _may_have_engine_path(held: Connection) -> bool:
     """Return True if the path may come from a SET that the engine runs on each new connection."""
-    statements = histories[held].statements if held in histories else None
+    statements = history.statements if (history := ConnectionState.of(held).history) else None
     if any("search_path" in statement.lower() for statement, _ in statements or ()):
         return False
     pool = held.engine.pool

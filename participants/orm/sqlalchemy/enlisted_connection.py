@@ -28,6 +28,7 @@ from ...sql_scanner import Effect, scan, split_statements
 from ..direct_writes import SavepointRecords
 from ..interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over, unwrap_proxy
 from . import sqlalchemy_compat
+from .nested_blocks import NestedBlock
 from .participant_pool import dispose_copies
 from .scope import (
     AUTOMATIC,
@@ -330,6 +331,7 @@ class ConnectionGuard(Guard):
                 self.shared.statement_lock.release()
 
     def end(self, ending: Ending) -> None:
+        """Give the `Connection` its own pooled connection back, and close it if that is due."""
         connection = self.connection
         own = self.handle.own
         shared = self.shared
@@ -425,7 +427,7 @@ def _on_session_transaction(session: Session, transaction: SessionTransaction) -
     if transaction.nested:
         guard = guards.get(session) or guards.get(session.bind)
         if guard is not None and not guard.is_over:
-            guard._scope.watch_block(transaction)
+            NestedBlock(guard._scope, transaction)
 
 
 def _before_execute(

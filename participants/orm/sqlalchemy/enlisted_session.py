@@ -37,6 +37,8 @@ class SessionGuard(Guard):
         on_enter: Called once before the session's first query.
     """
 
+    _write_checks: tuple[tuple[Connection, Callable[..., None]], ...] = ()
+
     def __init__(
         self,
         scope: Scope,
@@ -105,7 +107,7 @@ class SessionGuard(Guard):
                 )
 
         event.listen(connection, "before_cursor_execute", check)
-        self._scope.cleanup.callback(event.remove, connection, "before_cursor_execute", check)
+        self._write_checks += ((connection, check),)  # needed until `end`, even in an ended scope
 
     @property
     def has_unflushed_changes(self) -> bool:
@@ -212,6 +214,9 @@ class SessionGuard(Guard):
                 forget_vote(session)
                 self._apply_outcome(is_committed=False)
         finally:
+            for connection, check in self._write_checks:
+                event.remove(connection, "before_cursor_execute", check)
+            self._write_checks = ()
             if self.wants_close:
                 session.close()
             self._on_end(ending is not Ending.ABORTED)

@@ -10,13 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from sqlalchemy import Column, Connection, event, inspect, select, tuple_
 from sqlalchemy.orm import ColumnProperty, InstanceState, Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
 from .sqlalchemy_compat import is_flushing, replace_get, replace_lookup, restore_get
+from .state import (
+    SessionState,
+)
 
 LOAD_BATCH_SIZE = 1000
 _NO_LAZY_LOAD = ("raise", "raise_on_sql", "noload", None)
@@ -184,19 +187,19 @@ def commit_without_expiry(session: Session) -> None:
 
 def defer_expiry(session: Session, states: list[InstanceState[Any]]) -> None:
     """Expire the objects when the session is next used."""
-    if session not in _deferred_expiry:
+    if SessionState.of(session).deferred_expiry is None:
         event.listen(session, "after_begin", expire_deferred)
-    _deferred_expiry[session] = states
+    SessionState.of(session).deferred_expiry = states
     replace_get(session, _expire_and_get)
 
 
 def expire_deferred(session: Session, *_: object) -> None:
     """Expire the objects that the last commit left loaded, since they may be stale."""
-    deferred = _deferred_expiry.get(session)
+    deferred = SessionState.of(session).deferred_expiry
     restore_get(session, _expire_and_get)
     if not deferred:
         return
-    _deferred_expiry[session] = []
+    SessionState.of(session).deferred_expiry = []
     expire_unmodified(session, deferred)
 
 
@@ -211,10 +214,6 @@ def _expire_and_get(session: Session, *args: Any, **options: Any) -> Any:
     """Replace `Session.get`, which fires no `after_begin` for an object that it has cached."""
     expire_deferred(session)
     return session.get(*args, **options)
-
-
-_deferred_expiry: WeakKeyDictionary[Session, list[InstanceState[Any]]] = WeakKeyDictionary()
-"""The objects that a commit would have expired."""
 
 
 def _instance_states(session: Session) -> Iterator[InstanceState[Any]]:

@@ -10,11 +10,9 @@ an asynchronous session cannot load on access.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
-from dataclasses import dataclass
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, Engine, event, inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
@@ -23,18 +21,18 @@ from sqlalchemy.orm.attributes import set_committed_value
 
 from syncpoint.coordinator.errors import ConfigurationError
 
-from ..interface import SQLDatabase, Statement, StatementHistory, open_transaction_error
+from ..interface import SQLDatabase, open_transaction_error
 from . import sqlalchemy_compat
 from .expiry import copy_loaded, defer_expiry
 from .shared_connection import MODES, ConnectionHandle
-
-ConnectionOptions = dict[Engine, dict[str, Any]]
-"""The execution options of a session's connection to each engine."""
-LocalSettings = Sequence[Statement]
-"""The statements that restore the settings of a local transaction."""
-
-histories: WeakKeyDictionary[Connection, StatementHistory] = WeakKeyDictionary()
-"""The open transactions that began while a participant was open; `unenlisted` records them."""
+from .state import (
+    ConnectionOptions,
+    ConnectionState,
+    LocalSettings,
+    RootState,
+    SessionAbort,
+    SessionState,
+)
 
 
 def _find_read_connection(session: Session, bind: Engine | Connection) -> Connection | None:
@@ -63,7 +61,7 @@ def hand_over_connection(
     """
     if connection.closed or connection.invalidated or not connection.in_transaction():
         return ()
-    if connection in histories and histories[connection].statements == []:
+    if (history := ConnectionState.of(connection).history) and history.statements == []:
         return ()  # only begin() was called, so the isolation level is no obstacle
     return _end_read(connection, database, keeps_settings)
 
@@ -71,10 +69,11 @@ def hand_over_connection(
 def _end_read(connection: Connection, database: SQLDatabase, keeps_settings: bool) -> LocalSettings:
     if connection.in_nested_transaction():
         raise open_transaction_error("has a savepoint", "Enlist before begin_nested()")
-    history = histories.get(connection, StatementHistory("began before the coordinator was opened"))
-    if history.problem:
+    history = ConnectionState.of(connection).history
+    if history is None or history.problem:
+        problem = history.problem if history else "began before the coordinator was opened"
         fix = "Call commit() before enlist(), or enlist before its first statement"
-        raise open_transaction_error(history.problem, fix)
+        raise open_transaction_error(problem, fix)
     with use_driver(connection) as driver:
         return database.end_read_transaction(
             driver, history.statements, keeps_settings=keeps_settings
@@ -84,8 +83,8 @@ def _end_read(connection: Connection, database: SQLDatabase, keeps_settings: boo
 def apply_settings(connection: Connection, settings: LocalSettings) -> None:
     """Set each setting for the rest of the connection's transaction."""
     for statement, parameters in settings:
-        if connection in histories:
-            histories[connection].record(statement, [parameters])
+        if history := ConnectionState.of(connection).history:
+            history.record(statement, [parameters])
         with (
             use_driver(connection) as driver,
             _announce_statement(connection, statement),
@@ -132,18 +131,6 @@ def use_driver(connection: Connection) -> Iterator[Any]:
         raise
 
 
-@dataclass
-class _Abort:
-    """The effects of an abort that the session's next `enlist` must consider."""
-
-    restored: dict[InstanceState[Any], list[str]]
-    has_read: bool
-    lost_changes: int
-
-
-_aborts: WeakKeyDictionary[Session, _Abort] = WeakKeyDictionary()
-
-
 class SessionCheckpoint:
     """The local settings and the loaded attributes of a session that is being enlisted.
 
@@ -157,9 +144,10 @@ class SessionCheckpoint:
     def __init__(
         self, session: Session, dialect: Dialect, *, has_read: bool, removed: object = None
     ) -> None:
-        self.settings = _get_deferred_settings(session)
+        root = session.get_transaction()
+        self.settings = () if root is None else RootState.of(root).settings
         self.is_in_block = sqlalchemy_compat.is_in_block(session)
-        self.options = get_options(session.get_transaction())
+        self.options = get_options(root)
         self._session = session
         self._is_async = dialect.is_async
         self._resume_block: Callable[[], None] = lambda: None
@@ -168,7 +156,8 @@ class SessionCheckpoint:
         changed = (inspect(instance) for instance in session.dirty if session.is_modified(instance))
         self._changes = len(session.new) + len(session.deleted)
         self._changes += sum(not _is_only_change(state, removed) for state in changed)
-        abort = _aborts.get(session)
+        self._state = SessionState.of(session)
+        abort = self._state.abort
         self._has_read = has_read or (abort is not None and abort.has_read)
         if abort is not None and self._changes < abort.lost_changes:
             abort.lost_changes = 0
@@ -186,7 +175,7 @@ class SessionCheckpoint:
     def enter(self) -> None:
         """Refresh the objects that the last abort restored."""
         session = self._session
-        if (abort := _aborts.get(session)) is None:
+        if (abort := self._state.abort) is None:
             return
         for state, names in abort.restored.items():
             instance = state.obj()
@@ -194,7 +183,8 @@ class SessionCheckpoint:
                 # The row may have been deleted. A flush would make changes look like loaded values.
                 with suppress(InvalidRequestError), session.no_autoflush:
                     session.refresh(instance, names)
-        if _aborts.pop(session, None) is not None:
+        if self._state.abort is not None:
+            self._state.abort = None
             self._save_objects()
 
     def leave(self, is_committed: bool) -> None:
@@ -218,14 +208,16 @@ class SessionCheckpoint:
     def _restore(self) -> None:
         """Restore the session after its rollback, without sending anything."""
         session = self._session
-        previous = _aborts.get(session)  # remains if the attempt ended in `enter`
+        previous = self._state.abort  # remains if the attempt ended in `enter`
         restored = {} if previous is None else previous.restored
         for state, values in self._values.items():
             if values and state.session is session and (instance := state.obj()) is not None:
                 for name, value in values.items():
                     set_committed_value(instance, name, value)
                 restored[state] = list(values)
-        _aborts[session] = _Abort(restored, self._has_read, self._changes if self._has_read else 0)
+        self._state.abort = SessionAbort(
+            restored, self._has_read, self._changes if self._has_read else 0
+        )
         if restored and not self._has_read:
             defer_expiry(session, list(restored))
         if self.settings:
@@ -282,14 +274,11 @@ def _is_only_change(state: Any, removed: object) -> bool:
     return len(items) == 1 and items[0] is removed
 
 
-_reused: WeakKeyDictionary[SessionTransaction, ConnectionOptions] = WeakKeyDictionary()
-
-
 def get_options(root: SessionTransaction | None) -> ConnectionOptions:
     """Return the options that a session's transaction has added to those of its engines."""
     if root is None:
         return {}
-    found = dict(_reused.get(root, {}))
+    found = dict(RootState.of(root).options or {})
     for connection in sqlalchemy_compat.list_connections(root):
         defaults = connection.engine.get_execution_options()
         options = connection.get_execution_options()
@@ -309,12 +298,8 @@ def reuse_options(root: SessionTransaction, options: ConnectionOptions) -> None:
         return {k: value for k, value in options.get(bind.engine, {}).items() if k not in fixed}
 
     if options:
-        _reused[root] = options
+        RootState.of(root).options = options
         sqlalchemy_compat.set_default_options(root, get_defaults)
-
-
-_deferred: WeakKeyDictionary[SessionTransaction, LocalSettings] = WeakKeyDictionary()
-"""The settings to apply when a session's transaction gets its connection."""
 
 
 def _defer_settings(session: Session, settings: LocalSettings) -> None:
@@ -324,13 +309,8 @@ def _defer_settings(session: Session, settings: LocalSettings) -> None:
     """
     if not event.contains(session, "after_begin", _apply_deferred):
         event.listen(session, "after_begin", _apply_deferred)
-    _deferred[session.get_transaction() or Session.begin(session)] = settings
-
-
-def _get_deferred_settings(session: Session) -> LocalSettings:
-    transaction = session.get_transaction()
-    return () if transaction is None else _deferred.get(transaction, ())
+    RootState.of(session.get_transaction() or Session.begin(session)).settings = settings
 
 
 def _apply_deferred(_: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    apply_settings(connection, _deferred.get(transaction, ()))
+    apply_settings(connection, RootState.of(transaction).settings)

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from functools import partial
 from time import monotonic
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, Pool, QueuePool, event
 from sqlalchemy.util.concurrency import greenlet_spawn, in_greenlet
@@ -31,6 +31,9 @@ from syncpoint.coordinator.runtime.posix import get_start_time, register_at_fork
 
 from . import sqlalchemy_compat
 from .shared_connection import DISCARD_IF_CHANGED
+from .state import (
+    AttachedState,
+)
 
 logger = logging.getLogger("syncpoint.transactional")
 
@@ -40,13 +43,7 @@ EVICTION_PERIOD = 60.0
 _SAVED_INFO = "syncpoint.saved_info"
 
 _open_pools: WeakSet[ParticipantPool] = WeakSet()
-_limited_pools: WeakKeyDictionary[QueuePool, _SharedLimit] = WeakKeyDictionary()
-"""The pools and copies that `_share_limit` has set up."""
 _inherited: list[Pool | None] = []
-"""Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
-_pool_processes: WeakKeyDictionary[Pool, int] = WeakKeyDictionary()
-"""The process in which each engine's pool was first seen."""
-_inherited_pools: list[Pool] = []
 """Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
 _lock = threading.Lock()
 
@@ -141,12 +138,20 @@ class ParticipantPool:
         await greenlet_spawn(self.dispose)
 
 
+class PoolState(AttachedState[Pool]):
+    """The process in which a pool was first seen, and the limit that it shares with its copies."""
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.limit: _SharedLimit | None = None
+
+
 def get_own_pool(engine: Engine) -> Pool:
     """Return the engine's pool; a forked child gets a new one, so that no session is shared."""
-    if _pool_processes.setdefault(engine.pool, os.getpid()) != os.getpid():
-        _inherited_pools.append(engine.pool)
+    if PoolState.of(engine.pool).pid != os.getpid():
+        _inherited.append(engine.pool)
         engine.dispose(close=False)
-        _pool_processes[engine.pool] = os.getpid()
+        PoolState.of(engine.pool).pid = os.getpid()
     return engine.pool
 
 
@@ -164,9 +169,9 @@ def _recreate(pool: Pool, size: int) -> Pool:
 
 def _share_limit(pool: QueuePool, original: QueuePool, participant: str) -> None:
     """Make an engine's pool, or a copy of it, count the others' connections before it connects."""
-    if pool not in _limited_pools:
-        shared = _limited_pools.get(original) or _SharedLimit(original, participant)
-        _limited_pools[pool] = shared
+    if PoolState.of(pool).limit is None:
+        shared = PoolState.of(original).limit or _SharedLimit(original, participant)
+        PoolState.of(pool).limit = shared
         sqlalchemy_compat.call_before_connect(pool, partial(shared.make_room, pool, original))
         # Otherwise the pools would keep closing each other's connections, even under light load.
         sqlalchemy_compat.prefer_open_connections(pool)

@@ -1,10 +1,8 @@
-"""Keep enlisted SQLAlchemy sessions and connections from ending their global transaction.
+"""The `Scope` that owns a transaction's SQLAlchemy objects, and the base class of their guards.
 
-After `enlist`, their own transactions stay open until the outcome is known, and the methods that
-would end them are overridden on the instances. An asynchronous object runs this code in
-SQLAlchemy's greenlet.
-
-`Guard` has subclasses in `enlisted_connection`, `enlisted_session`, `auto_enlist_strict` and `auto_enlist_lenient`.
+A guard keeps an enlisted session or connection from ending the global transaction: it overrides
+the methods that would, on the instance, until the scope ends. An asynchronous object runs this code
+in SQLAlchemy's greenlet.
 """
 
 from __future__ import annotations
@@ -17,11 +15,11 @@ from enum import Enum, auto
 from functools import partial
 from itertools import chain, starmap
 from typing import TYPE_CHECKING, Any, cast
-from weakref import WeakKeyDictionary, WeakMethod, ref
+from weakref import WeakKeyDictionary, ref
 
-from sqlalchemy import Connection, Dialect, Pool
+from sqlalchemy import Connection, Pool
 from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.util import greenlet_spawn
 
 from syncpoint.adapter import (
@@ -49,6 +47,10 @@ from .shared_connection import (
     doom,
     refuse,
 )
+from .state import (
+    LocalSettings,
+    get_state,
+)
 
 if TYPE_CHECKING:
     from .enlisted_connection import ConnectionGuard
@@ -59,13 +61,8 @@ OBJECTS_PER_SEARCH = 20
 _HANDOVER = ("handover",)
 _OVER = "the transaction is over: nothing can enlist"
 
-participants: WeakKeyDictionary[Dialect, list[WeakMethod[Callable[[], SQLDatabase]]]]
-participants = WeakKeyDictionary()
-"""Those with `auto_enlist`, by the dialect object, which all copies of an engine share."""
 guards: dict[object, Guard] = {}
 """The guard of each session and connection that is enlisted in an active transaction."""
-_interrupted: WeakKeyDictionary[object, ref[Transaction]] = WeakKeyDictionary()
-"""For a session or connection of `auto_enlist`, the last transaction that discarded its work."""
 _lock = threading.Lock()
 
 
@@ -85,6 +82,8 @@ class Scope:
         """The pools that `auto_enlist` has asked for a shared connection."""
         self.provided: dict[SQLDatabase, Any] = {}
         """The results of `session()`."""
+        self.declined: dict[Connection, LocalSettings] = {}
+        """The search path and role of each held connection that other work could not use."""
         self.sessions: list[SessionGuard] = []
         self.connections: list[ConnectionGuard] = []
         self.savepoint_owners: set[ConnectionGuard] = set()
@@ -96,7 +95,7 @@ class Scope:
         self.saved_values: WeakKeyDictionary[InstanceState[Any], dict[str, Any]]
         self.saved_values = WeakKeyDictionary()
         """The latest values that those sessions have expired. An object may change sessions."""
-        self.cleanup = ExitStack()
+        self._cleanup = ExitStack()
         """Runs last, to return connections to their pools."""
         self._locks: dict[object, TransactionLock] = {}
         transaction.after_end(partial(self.run, self._end))
@@ -167,10 +166,6 @@ class Scope:
         finally:
             shared.statement_lock.release()
 
-    def watch_block(self, nested: SessionTransaction) -> None:
-        """Follow a `begin_nested()` block that is just beginning."""
-        NestedBlock(self, nested)
-
     def send_savepoints(self, database: SQLDatabase, *, for_record: bool) -> Any:
         """See `direct_writes.send_savepoints`."""
         return self.run(send_surrounding, self, database, for_record)
@@ -209,14 +204,14 @@ class Scope:
             raise TransactionError(_OVER)
 
     def release_at_end(self, release: Callable[..., object], *args: object) -> None:
-        """Add the cleanup of a resource for which the caller has waited.
+        """Register the release of a resource. It runs after the guards have ended, newest first.
 
         Raises:
-            TransactionError: The transaction ended during that wait. The resource is released.
+            TransactionError: The scope has ended, as it may during any wait. `release` has run.
         """
         with _lock:
             if not self.has_ended:
-                self.cleanup.callback(release, *args)
+                self._cleanup.callback(release, *args)
                 return
         release(*args)
         raise TransactionError(_OVER)
@@ -244,18 +239,17 @@ class Scope:
         for each in (self.sessions, self.connections, self.savepoint_owners, self.expiring):
             each.clear()
         self.savepoints = {}
+        self.declined = {}
 
     def _end(self, outcome: Outcome) -> None:
-        if outcome is Outcome.COMMITTED:
-            ending = Ending.COMMITTED
-        else:
-            ending = Ending.VOTED if _has_voted_yes(self.transaction) else Ending.ABORTED
+        """End every guard, and then release every resource. The branches are over or prepared."""
+        ending = Ending.COMMITTED if outcome is Outcome.COMMITTED else _classify(self.transaction)
         hooks = cast(Any, self.transaction)._hooks
         with _lock:
             self.has_ended = True
         hooks.sqlalchemy_scope = None
         hooks.after_return.remove(self._keep_work)
-        with self.cleanup as stack:  # every step runs, even if a listener raises
+        with self._cleanup as stack:  # every step runs, even if a listener raises
             stack.callback(self._break_cycles)
             for shared in self.shared.values():
                 shared.is_over = True
@@ -267,7 +261,8 @@ class Scope:
             for guard in reversed([*self.sessions, *self.connections]):
                 guard.is_over = True
                 if ending is Ending.ABORTED and guard.mode in AUTOMATIC:
-                    stack.callback(_interrupted.__setitem__, guard.target, ref(self.transaction))
+                    state = get_state(guard.target)
+                    stack.callback(setattr, state, "interrupted_by", ref(self.transaction))
                 stack.callback(guard.end, ending)
             if _HANDOVER in self._locks:
                 stack.callback(self._wait_for_handover)
@@ -438,14 +433,9 @@ class SessionOver(TransactionError, InvalidRequestError):
     """The use of a session after the body of its transaction has ended."""
 
 
-def _has_voted_yes(transaction: Any) -> bool:
-    has_voted: bool = transaction._hooks.is_called and transaction._has_voted
-    return has_voted and not transaction._has_failed
-
-
-def is_enlisted(target: object) -> bool:
-    """Return True if a session or connection belongs to a global transaction."""
-    return target in guards
+def _classify(uncommitted: Any) -> Ending:
+    has_voted = uncommitted._hooks.is_called and uncommitted._has_voted
+    return Ending.VOTED if has_voted and not uncommitted._has_failed else Ending.ABORTED
 
 
 def find_guard(target: object, transaction: Transaction) -> Any:
@@ -463,9 +453,10 @@ def other_transaction_error(target: object) -> TransactionError:
     )
 
 
-def reject_interrupted(target: object) -> None:
+def reject_interrupted(target: Session | Connection) -> None:
     """Keep a task that has outlived an abort from committing the rest of its work."""
-    if (transaction := current()) is not None and _interrupted.get(target) == ref(transaction):
+    aborted = get_state(target).interrupted_by
+    if aborted and (transaction := current()) is not None and aborted == ref(transaction):
         raise TransactionError(
             f"the {type(target).__name__} cannot be used: its transaction has aborted while this "
             f"task or thread continued. {REMEDIES}"

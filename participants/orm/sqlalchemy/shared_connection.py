@@ -14,7 +14,7 @@ from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakValueDictionary
 
 from sqlalchemy import Connection, Dialect, Engine, Pool
 from sqlalchemy.exc import ArgumentError
@@ -39,6 +39,9 @@ from ..interface import (
     run_coroutine,
 )
 from .sqlalchemy_compat import EXECUTION_GLOBALS, BaseProxy, configured_isolation_level
+from .state import (
+    EngineState,
+)
 
 if TYPE_CHECKING:
     from .session_savepoint import SessionSavepoint
@@ -500,9 +503,6 @@ _COUNT_COMMANDS = (
     "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace)'"
 )
 
-_volatile: WeakKeyDictionary[Dialect, dict[str, bool | None]] = WeakKeyDictionary()
-"""By engine and name: whether a volatile function is the application's, or None if none exists."""
-
 
 def find_volatile_calls(shared: SharedConnection, statement: str) -> list[bool]:
     """Return an item for each call that may have effects: True if `count_changes` should check."""
@@ -513,9 +513,9 @@ def find_volatile_calls(shared: SharedConnection, statement: str) -> list[bool]:
     sets_modes = "set" in summary.commands and "transaction" in statement.lower()
     if sets_modes or (is_mysql and (len(summary.commands) > 1 or uses_row_counts(statement))):
         return [False] * len(names)
-    known = _volatile.setdefault(shared.dialect, {})
+    known = EngineState.of(shared.dialect).volatile_functions
     if len(known) > MAX_CACHED_NAMES:
-        known = _volatile[shared.dialect] = {}
+        known = EngineState.of(shared.dialect).volatile_functions = {}
     if new := [name for name in names if name not in known and name.isidentifier()]:
         query = _FIND_STORED if is_mysql else _FIND_VOLATILE
         rows = _query(shared, query.format(", ".join(f"'{name}'" for name in new)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, cast
-from weakref import WeakKeyDictionary, ref
+from weakref import ref
 
 from sqlalchemy import Connection, Dialect, event
 from sqlalchemy.orm import Session
@@ -17,15 +17,16 @@ from ..interface import ORMBranch, ORMReader, call_outside_snapshot, list_reader
 from . import sqlalchemy_compat
 from .expiry import expire_unmodified
 from .participant_pool import get_own_pool
-from .scope import participants
 from .shared_connection import (
     ConnectionHandle,
     SharedConnection,
     TransactionLock,
     lent,
 )
-
-_readers: WeakKeyDictionary[Connection, ref[ORMReader]] = WeakKeyDictionary()
+from .state import (
+    ConnectionState,
+    EngineState,
+)
 
 
 class SnapshotConnection(SharedConnection):
@@ -50,7 +51,7 @@ class SnapshotConnection(SharedConnection):
                 self._reader.check_statement(self.dbapi_connection, statement)
 
         event.listen(connection, "before_cursor_execute", check)
-        _readers[connection] = ref(self._reader)
+        ConnectionState.of(connection).reader = ref(self._reader)
         if not event.contains(self.dialect, "handle_error", _on_snapshot_error):
             event.listen(self.dialect, "handle_error", _on_snapshot_error)
 
@@ -80,13 +81,14 @@ class SnapshotConnection(SharedConnection):
 
 
 def _on_snapshot_error(context: Any) -> None:
-    if context.connection in _readers and (reader := _readers[context.connection]()):
+    reference = context.connection and ConnectionState.of(context.connection).reader
+    if reference and (reader := reference()):
         reader.note_error(context.original_exception)
 
 
 def find_reader(dialect: Dialect) -> ORMReader | None:
     """Return the reader through which the engine's work must read now."""
-    if current_snapshot() is None or dialect not in participants:
+    if current_snapshot() is None or not EngineState.of(dialect).participants:
         return None
     readers = list_readers()
     found = next((each for each in readers if each.engine and each.engine.dialect is dialect), None)
@@ -96,7 +98,10 @@ def find_reader(dialect: Dialect) -> ORMReader | None:
 
 
 def _has_dialect(dialect: Dialect, participant: object) -> bool:
-    return any(getattr(each(), "__self__", None) is participant for each in participants[dialect])
+    return any(
+        getattr(each(), "__self__", None) is participant
+        for each in EngineState.of(dialect).participants
+    )
 
 
 def lock_reader(reader: ORMReader, purpose: str) -> TransactionLock:

@@ -11,9 +11,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
+from syncpoint.participants.orm import watched_databases
 from syncpoint.participants.orm.interface import MAX_CHARACTERS
-from syncpoint.participants.orm.sqlalchemy import unenlisted
-from syncpoint.participants.orm.sqlalchemy.handover import histories
+from syncpoint.participants.orm.sqlalchemy.state import ConnectionState
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -109,31 +109,32 @@ def test_tenant_is_kept_when_pgbouncer_changes_the_backend(database, driver):
 
 
 def test_statement_history_is_bounded_and_keeps_no_values(database, monkeypatch):
-    monkeypatch.setattr(unenlisted, "_watched", ())  # earlier tests may leave participants unclosed
+    monkeypatch.setattr(watched_databases, "entries", ())  # earlier tests may leave some open
     engine = create_engine(sqlalchemy_url(database, "psycopg"))
     coordinator, accounts = create_coordinator(engine)
     coordinator.blocking.open()
     with engine.connect() as connection:
+        state = ConnectionState.of(connection)
         try:
             connection.execute(select(func.set_config("app.jwt", "header.secret", True)))
             rows = [("v.secret", f"app.n{number}", "v.secret") for number in range(2)]
             connection.exec_driver_sql("SELECT %s, '%%s', set_config(%s, %s, true)", rows)
-            bound = [values for _, values in histories[connection].statements if values]
+            bound = [values for _, values in state.history.statements if values]
             assert bound == [("app.jwt",), ("app.n0",), ("app.n1",)]
             connection.commit()
-            assert connection not in histories
+            assert state.history is None
             for statement, problem in (
                 (sql.SQL("SELECT {}").format(1), "not a string"),
                 (b"SELECT 1", "not a string"),
                 (f"SELECT length('{'x' * MAX_CHARACTERS}')", "characters of SQL"),
             ):
                 connection.exec_driver_sql(statement)
-                assert not histories[connection].statements
+                assert not state.history.statements
                 with pytest.raises(ConfigurationError, match=problem):
                     coordinator.transactional(lambda: accounts.blocking.enlist(connection))()
                 connection.rollback()
         finally:
             coordinator.blocking.close()
         connection.execute(TENANT)
-        assert connection not in histories
+        assert state.history is None
     engine.dispose()

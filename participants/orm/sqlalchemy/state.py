@@ -1,0 +1,134 @@
+"""The records of SQLAlchemy's engines, connections and sessions.
+
+Like an `InstanceState`, a record is stored on its object and is freed with it. It must not keep a
+global transaction alive: the state of one transaction belongs to its `Scope`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any, Generic, Self, TypeVar
+from weakref import WeakKeyDictionary, WeakMethod, WeakSet, ref
+
+from sqlalchemy import Connection, Dialect, Engine
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+
+from syncpoint.adapter import Transaction
+
+from ..interface import ORMReader, SQLDatabase, Statement, StatementHistory
+from ..watched_databases import Targets, WriteCandidate
+
+_Owner = TypeVar("_Owner")
+
+ConnectionOptions = dict[Engine, dict[str, Any]]
+"""The execution options of a session's connection to each engine."""
+LocalSettings = Sequence[Statement]
+"""The statements that restore the settings of a local transaction."""
+
+
+class AttachedState(Generic[_Owner]):
+    """Base class of the records. Defaults are class attributes, so that a new record is cheap."""
+
+    @classmethod
+    def of(cls, owner: _Owner) -> Self:
+        """Return an object's record, which the first call creates. All threads get the same one."""
+        try:
+            return owner.__dict__["_syncpoint_state"]  # type: ignore[no-any-return]
+        except KeyError:
+            return owner.__dict__.setdefault("_syncpoint_state", cls())  # type: ignore[no-any-return]
+
+
+class EngineState(AttachedState[Dialect]):
+    """The record of an engine. It is stored on the dialect, which all copies of an engine share.
+
+    Attributes:
+        participants: The `_sql_database` method of each participant that has `auto_enlist`.
+        strict: Those participants that have `auto_enlist="strict"`.
+        volatile_functions: By name, whether a volatile function is the application's, or None if
+            none exists. A bounded cache.
+        reads: Plain queries that were found not to write through a view. A bounded cache.
+        last_targets: The databases to which the connection that was examined last leads.
+    """
+
+    def __init__(self) -> None:
+        self.participants: list[WeakMethod[Callable[[], SQLDatabase]]] = []
+        self.strict: WeakSet[object] = WeakSet()
+        self.volatile_functions: dict[str, bool | None] = {}
+        self.reads: set[str] = set()
+        self.last_targets = Targets()
+
+
+class EnlistableState(AttachedState[_Owner]):
+    """The effects of an abort that are common to a session and a connection.
+
+    Attributes:
+        interrupted_by: Under `auto_enlist`, the last transaction that discarded the object's work.
+        checks_late_work: True once it has the permanent listeners of `watch_if_aborted`.
+    """
+
+    interrupted_by: ref[Transaction] | None = None
+    checks_late_work = False
+
+
+class ConnectionState(EnlistableState[Connection]):
+    """The record of a `Connection`.
+
+    Attributes:
+        history: The statements of its open transaction, if that began while a participant was
+            open. Its commit or rollback clears this.
+        save_settings: Stores its local settings for a retry of the session that has read on it.
+            Set when that session joins, and cleared when the connection does.
+        wants_savepoint: True if a session with "create_savepoint" opened it outside a transaction.
+        held: If other work has begun a branch on it, the checkout lock and the local settings
+            for its own next use, which may come from any context. That use or the scope clears it.
+        reader: The snapshot that receives its errors.
+        pending_checks: The executions after which the server must be asked whether they wrote.
+        has_written_since_vote: True if it has written in the open transaction of a voted session.
+    """
+
+    history: StatementHistory | None = None
+    save_settings: Callable[[LocalSettings], None] | None = None
+    wants_savepoint = False
+    held: tuple[AbstractContextManager[None], LocalSettings] | None = None
+    reader: ref[ORMReader] | None = None
+    pending_checks: WeakKeyDictionary[Any, WriteCandidate] | None = None
+    has_written_since_vote = False
+
+
+class SessionState(EnlistableState[Session]):
+    """The record of a `Session`.
+
+    Attributes:
+        abort: The effects of its last abort, until its first query in another transaction.
+        deferred_expiry: The objects that a commit would have expired, until the session's next
+            use. None if it does not have the listener for that yet.
+        has_voted: True from a yes vote until its listeners receive an outcome.
+        checked_by: The last transaction that checks it for unenlisted changes before committing.
+    """
+
+    abort: SessionAbort | None = None
+    deferred_expiry: list[InstanceState[Any]] | None = None
+    has_voted = False
+    checked_by: ref[Transaction] | None = None
+
+
+class RootState(AttachedState[SessionTransaction]):
+    """The options and local settings that a session's transaction inherits from an earlier one."""
+
+    options: ConnectionOptions | None = None
+    settings: LocalSettings = ()
+
+
+@dataclass
+class SessionAbort:
+    """The effects of an abort that the session's next `enlist` must consider."""
+
+    restored: dict[InstanceState[Any], list[str]]
+    has_read: bool
+    lost_changes: int
+
+
+def get_state(target: Session | Connection) -> SessionState | ConnectionState:
+    return SessionState.of(target) if isinstance(target, Session) else ConnectionState.of(target)
