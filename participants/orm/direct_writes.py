@@ -1,6 +1,6 @@
 """Relate savepoints to the writes that bypass SQLAlchemy: those of `connection()` and an outbox.
 
-Adapters call this module, which does not import SQLAlchemy. `nested_blocks` sends the savepoints.
+Adapters call this module, which does not import SQLAlchemy. `sqlalchemy.savepoints` sends them.
 """
 
 from __future__ import annotations

@@ -54,11 +54,16 @@ from ..interface import (
 from . import sqlalchemy_compat
 from .auto_enlist_lenient import LenientSessionGuard
 from .auto_enlist_strict import AutoSessionGuard
-from .checkout_settings import allows_sharing, find_conflicting_settings
 from .enlisted_connection import ConnectionGuard, begin_guarded
 from .enlisted_session import SessionGuard
 from .expiry import expire_unmodified, kept
-from .handover import SessionCheckpoint, apply_settings, hand_over_connection
+from .handover import (
+    SessionCheckpoint,
+    allows_sharing,
+    apply_settings,
+    find_conflicting_settings,
+    hand_over_connection,
+)
 from .participant_pool import get_own_pool
 from .scope import (
     EnlistMode,

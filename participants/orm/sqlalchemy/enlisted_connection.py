@@ -28,8 +28,8 @@ from ...sql_scanner import Effect, scan, split_statements
 from ..direct_writes import SavepointRecords
 from ..interface import ROLLBACK_FIXTURE_HINT, SQLDatabase, is_branch_over, unwrap_proxy
 from . import sqlalchemy_compat
-from .nested_blocks import NestedBlock
 from .participant_pool import dispose_copies
+from .savepoints import NestedBlock, SessionSavepoint
 from .scope import (
     AUTOMATIC,
     BeginBlock,
@@ -40,7 +40,6 @@ from .scope import (
     guards,
     other_transaction_error,
 )
-from .session_savepoint import SessionSavepoint
 from .shared_connection import (
     MODES,
     ConnectionHandle,

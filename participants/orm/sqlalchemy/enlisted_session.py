@@ -21,7 +21,7 @@ from . import sqlalchemy_compat
 from .after_end import forget_vote, watch_after_vote
 from .enlisted_connection import is_write_statement
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects, load_columns
-from .nested_blocks import watch_open_blocks
+from .savepoints import watch_open_blocks
 from .scope import BeginBlock, Ending, EnlistMode, Guard, Scope, SessionOver, guards
 from .shared_connection import (
     doom,

@@ -49,11 +49,10 @@ from ..interface import ROLLBACK_FIXTURE_HINT, ORMReader, SQLDatabase, Statement
 from . import auto_enlist as automatic
 from . import snapshots, sqlalchemy_compat, unenlisted
 from .after_end import watch_if_aborted
-from .checkout_settings import is_for_outbox
 from .enlisted_connection import ConnectionGuard, begin_guarded, listen
 from .enlisted_session import SessionGuard
 from .expiry import expire_deferred
-from .handover import SessionHandover, apply_settings, hand_over_connection
+from .handover import SessionHandover, apply_settings, hand_over_connection, is_for_outbox
 from .participant_pool import ParticipantPool, get_own_pool
 from .scope import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
 from .shared_connection import MODES, doom, end_listeners_work, is_autocommit, refuse

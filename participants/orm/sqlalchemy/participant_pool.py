@@ -30,7 +30,6 @@ from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.posix import get_start_time, register_at_fork
 
 from . import sqlalchemy_compat
-from .shared_connection import DISCARD_IF_CHANGED
 from .state import (
     AttachedState,
 )
@@ -40,6 +39,8 @@ logger = logging.getLogger("syncpoint.transactional")
 WARNING_EVICTIONS_PER_CONNECTION = 4
 """In `EVICTION_PERIOD`. A few bursts may move all connections between pools without a warning."""
 EVICTION_PERIOD = 60.0
+DISCARD_IF_CHANGED = "syncpoint.discard_if_changed"
+"""In the `info` of a connection that must not be reused if its branch changes the session."""
 _SAVED_INFO = "syncpoint.saved_info"
 
 _open_pools: WeakSet[ParticipantPool] = WeakSet()

@@ -40,7 +40,7 @@ from ...memory import Memory
 from ..direct_writes import SavepointRecords
 from ..interface import SQLDatabase
 from . import sqlalchemy_compat
-from .nested_blocks import NestedBlock, send_surrounding
+from .savepoints import NestedBlock, send_surrounding
 from .shared_connection import (
     SharedConnection,
     TransactionLock,

@@ -38,13 +38,14 @@ from ..interface import (
     reject_autocommit,
     run_coroutine,
 )
+from .participant_pool import DISCARD_IF_CHANGED
 from .sqlalchemy_compat import EXECUTION_GLOBALS, BaseProxy, configured_isolation_level
 from .state import (
     EngineState,
 )
 
 if TYPE_CHECKING:
-    from .session_savepoint import SessionSavepoint
+    from .savepoints import SessionSavepoint
 
 LIBPQ_IDLE = 0
 _ISOLATION_LEVELS = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
@@ -72,8 +73,6 @@ _SAVEPOINT_LIMITS = (
     "has work, the transaction spans services or starts a saga, another session wrote meanwhile, "
     "or connection(), an outbox or a raw cursor was used: change the order, or use begin_nested()"
 )
-DISCARD_IF_CHANGED = "syncpoint.discard_if_changed"
-"""In the `info` of a connection that must not be reused if its branch changes the session."""
 
 lent: WeakValueDictionary[int, SharedConnection] = WeakValueDictionary()
 """The connections of which pools provide handles, by the id of the DBAPI connection."""

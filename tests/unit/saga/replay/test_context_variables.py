@@ -15,7 +15,7 @@ from pydantic import SecretStr
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.participants.orm.sqlalchemy import nested_blocks
+from syncpoint.participants.orm.sqlalchemy import savepoints
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import find_run
 from syncpoint.testing import QUICK, Memory, check_replay
@@ -229,7 +229,7 @@ async def test_framework_and_ignored_variables_are_not_reported(caplog):
     tenant.set("acme")
     ContextVar("session").set(object())
     ContextVar("structlog_request_id").set(7)
-    nested_blocks._surrounding.set((object(),))  # as in `begin_nested()`
+    savepoints._surrounding.set((object(),))  # as in `begin_nested()`
     Local().user = "ada"
     otel_context.attach(baggage.set_baggage("user", "ada"))
     with decimal.localcontext():
