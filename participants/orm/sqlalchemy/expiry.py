@@ -60,7 +60,7 @@ def _load_batch(
         for attribute in mapper.column_attrs
         if attribute.key in names
         and isinstance(attribute, ColumnProperty)
-        and _is_table_column(attribute)
+        and isinstance(attribute.columns[0], Column)
     }
     if not columns:
         return
@@ -72,10 +72,6 @@ def _load_batch(
         for name, value in zip(columns, rows.get(tuple(state.identity or ()), ()), strict=False):
             if is_stale or name in state.expired_attributes:
                 set_committed_value(state.obj(), name, value)
-
-
-def _is_table_column(attribute: ColumnProperty[Any]) -> bool:
-    return isinstance(attribute.columns[0], Column)
 
 
 def is_pydantic(instance: object) -> bool:

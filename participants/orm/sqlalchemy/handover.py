@@ -44,8 +44,7 @@ logger = logging.getLogger("syncpoint.postgres")
 def _find_read_connection(session: Session, bind: Engine | Connection) -> Connection | None:
     if session.in_nested_transaction():
         raise open_transaction_error("has a savepoint", "Enlist before begin_nested()")
-    transaction = session.get_transaction()
-    connections = [] if transaction is None else sqlalchemy_compat.list_connections(transaction)
+    connections = sqlalchemy_compat.list_session_connections(session)
     if not connections:
         return None
     if not session.is_active or connections[0].invalidated:

@@ -224,8 +224,7 @@ def _check_session(session: Session, candidates: list[WriteCandidate], call_site
         try:
             binds: list[Any] = [session.get_bind(cls)]
         except Exception:  # no bind yet, or a class is not enough to choose one
-            root = session.get_transaction()
-            binds = [] if root is None else [*sqlalchemy_compat.list_connections(root)]
+            binds = sqlalchemy_compat.list_session_connections(session)
         for bind in binds:
             is_covered = bind in guards or auto_enlist.join_session(session, bind.dialect)
             if not is_covered and (bypassed := _match(candidates, bind.engine)):
