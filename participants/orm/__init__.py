@@ -1,4 +1,57 @@
-"""The SQLAlchemy and Django integrations, shared by the participants of all SQL databases."""
+"""The SQLAlchemy and Django integrations, shared by the participants of all SQL databases.
+
+An adapter implements `interface`. The modules beside it load no ORM when they are imported.
+`django/connections.py` describes Django's integration. The modules named below are in
+`sqlalchemy/`, and `pyproject.toml` lists their layers.
+
+**1. A session joins.** Until then, `unenlisted` records its statements, and reports writes that
+bypass a transaction. If the session has already read, `handover` carries its state into the branch.
+
+| way to join              | joins in          | the session's guard is in     |
+|--------------------------|-------------------|-------------------------------|
+| `participant.session()`  | `explicit_enlist` | `enlisted_session`            |
+| `participant.enlist()`   | `explicit_enlist` | `enlisted_session`            |
+| `auto_enlist="strict"`   | `auto_enlist`     | `auto_enlist_strict`          |
+| `auto_enlist=True`       | `auto_enlist`     | `auto_enlist_lenient`         |
+| `coordinator.snapshot()` | `snapshots`       | none; its `ORMReader` ends it |
+
+The first object to join creates the transaction's `scope.Scope`. That owns a *guard* for each
+session and `Connection`, which overrides the methods that would end the branch. Any other resource
+goes to `Scope.release_at_end`. Facts that outlast a transaction are in the records of `state`.
+
+**2. It works.** A branch has one pooled connection. Each `Connection` holds a *handle* of it, whose
+commit, rollback and close do not reach the driver (`shared_connection`). Its guard checks each
+statement (`enlisted_connection`). Before the vote, `SessionGuard._prepare_commit` flushes.
+
+**3. It leaves.** The coordinator commits, rolls back or prepares the branch. Then the task or
+thread that leaves the transaction's block calls `Scope._end`, as an `after_end` callback. That ends
+the sessions' guards, then the connections' guards, and then releases the resources.
+
+| `Ending`    | when                           | `SessionGuard.end`                            |
+|-------------|--------------------------------|-----------------------------------------------|
+| `COMMITTED` | the transaction has committed  | commits; `expiry` keeps objects readable      |
+| `ABORTED`   | an abort or an unknown outcome | rolls back; `handover` prepares for a retry   |
+| `VOTED`     | a called service has voted yes | commits, but does not fire `after_commit`     |
+
+After an abort or a vote, the module `after_end` checks the session's further use.
+
+**4. The connection returns to its pool**, in the same way after each ending. A branch that has
+voted no longer needs it. A connection that `is_lost` is invalidated instead.
+
+| checked out by                         | returned by                                        |
+|----------------------------------------|----------------------------------------------------|
+| `session()`, or `enlist()` if unused   | `ConnectionGuard.end`, because of `wants_close`    |
+| `auto_enlist`, in the transaction      | `auto_enlist._release`, a resource of the scope    |
+| a session, before it joined            | `ConnectionGuard.end`, as the session has ended    |
+| the application, as a `Connection`     | its `close()`, which the guard delays until `end`  |
+| the participant, and lent to a session | the participant, when it ends the branch           |
+
+**A cancellation** is not a fourth ending. In the body it aborts, and later the outcome so far
+chooses the ending. In `Scope._end` it interrupts one step, and the others still run. Until a guard
+or the scope has a connection, the function that checked it out closes or invalidates it on any
+exception. If the scope has ended during that wait, `release_at_end` releases the connection at once
+and raises, and a new guard raises too.
+"""
 
 from __future__ import annotations
 

@@ -32,6 +32,7 @@ MAIN = (
     "repository/test_conventions.py",
     "repository/test_log_calls.py",
     "repository/test_log_table.py",
+    "repository/test_orm_state.py",
     "repository/test_release_checks.py",
     "repository/test_tidy.py",
     "repository/docs/test_guarantees.py",

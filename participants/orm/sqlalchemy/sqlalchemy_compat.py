@@ -1,6 +1,7 @@
 """All uses of SQLAlchemy's private and undocumented names, and the patches of its objects.
 
 The exception is the public methods of an enlisted session or connection, which its guard replaces.
+The module `state` also adds one attribute to these objects.
 
 Call `verify` before anything else here. Importing this module never fails because a name is
 missing. The contract test is `tests/integration/postgres/orm/test_sqlalchemy_compat.py`.
