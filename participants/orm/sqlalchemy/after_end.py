@@ -28,12 +28,7 @@ from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS, GlobalT
 from ...sql_scanner import may_write
 from ..interface import load_await
 from .sqlalchemy_compat import call_muted, list_connections, list_session_connections
-from .state import (
-    ConnectionState,
-    EngineState,
-    SessionState,
-    get_state,
-)
+from .state import ConnectionState, EngineState, SessionState, get_state
 
 
 def watch_if_aborted(

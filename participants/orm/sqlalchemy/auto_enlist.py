@@ -42,6 +42,7 @@ from syncpoint.coordinator.transaction.context import (
     active_transaction,
     check_remaining_work,
     current,
+    current_snapshot,
 )
 from syncpoint.coordinator.transaction.diagnosis import pool_reporters
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
@@ -86,11 +87,7 @@ from .shared_connection import (
 )
 from .snapshots import find_reader, forget_other_states, lend_snapshot, require_snapshot
 from .sqlalchemy_compat import call_before, list_session_connections
-from .state import (
-    ConnectionState,
-    EngineState,
-    LocalSettings,
-)
+from .state import ConnectionState, EngineState, LocalSettings, SessionState
 
 _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
 
@@ -378,10 +375,11 @@ def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard
             known = _resume_held_connection(connection)
     found = None
     if _may_join(known):
-        reject_interrupted(connection)
+        reject_interrupted(connection, ConnectionState.of(connection).interrupted_by)
         found = _find(connection.dialect)
     if known is not None or found is None:
-        require_snapshot(connection)
+        if current_snapshot() is not None:  # saves two calls for each statement
+            require_snapshot(connection)
         return known
     transaction, participant = found
     database: SQLDatabase = participant._sql_database()
@@ -519,7 +517,7 @@ def join_session(
     known: SessionGuard | None = guards.get(session)  # type: ignore[assignment]
     if not _may_join(known):
         return known
-    reject_interrupted(session)
+    reject_interrupted(session, SessionState.of(session).interrupted_by)
     if not dialects:
         return known
     for candidate in [dialect] if dialect else _list_dialects(session, added):

@@ -59,9 +59,7 @@ from .expiry import (
 )
 from .handover import SessionCheckpoint, get_options, reuse_options
 from .scope import EnlistMode, Scope, guards
-from .state import (
-    ConnectionOptions,
-)
+from .state import ConnectionOptions
 
 
 class LenientSessionGuard(AutoSessionGuard):

@@ -17,9 +17,7 @@ from sqlalchemy.orm import ColumnProperty, InstanceState, Mapper, Session
 from sqlalchemy.orm.attributes import set_committed_value
 
 from .sqlalchemy_compat import is_flushing, replace_get, replace_lookup, restore_get
-from .state import (
-    SessionState,
-)
+from .state import SessionState
 
 LOAD_BATCH_SIZE = 1000
 _NO_LAZY_LOAD = ("raise", "raise_on_sql", "noload", None)

@@ -30,9 +30,7 @@ from syncpoint.coordinator.runtime.log_setup import emit
 from syncpoint.coordinator.runtime.posix import get_start_time, register_at_fork
 
 from . import sqlalchemy_compat
-from .state import (
-    AttachedState,
-)
+from .state import AttachedState
 
 logger = logging.getLogger("syncpoint.transactional")
 

@@ -47,10 +47,7 @@ from .shared_connection import (
     doom,
     refuse,
 )
-from .state import (
-    LocalSettings,
-    get_state,
-)
+from .state import LocalSettings, get_state
 
 if TYPE_CHECKING:
     from .enlisted_connection import ConnectionGuard
@@ -453,9 +450,8 @@ def other_transaction_error(target: object) -> TransactionError:
     )
 
 
-def reject_interrupted(target: Session | Connection) -> None:
+def reject_interrupted(target: object, aborted: ref[Transaction] | None) -> None:
     """Keep a task that has outlived an abort from committing the rest of its work."""
-    aborted = get_state(target).interrupted_by
     if aborted and (transaction := current()) is not None and aborted == ref(transaction):
         raise TransactionError(
             f"the {type(target).__name__} cannot be used: its transaction has aborted while this "

@@ -40,9 +40,7 @@ from ..interface import (
 )
 from .participant_pool import DISCARD_IF_CHANGED
 from .sqlalchemy_compat import EXECUTION_GLOBALS, BaseProxy, configured_isolation_level
-from .state import (
-    EngineState,
-)
+from .state import EngineState
 
 if TYPE_CHECKING:
     from .savepoints import SessionSavepoint

@@ -23,10 +23,7 @@ from .shared_connection import (
     TransactionLock,
     lent,
 )
-from .state import (
-    ConnectionState,
-    EngineState,
-)
+from .state import ConnectionState, EngineState
 
 
 class SnapshotConnection(SharedConnection):

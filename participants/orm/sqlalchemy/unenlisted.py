@@ -40,11 +40,7 @@ from ..watched_databases import (
 )
 from . import after_end, auto_enlist, enlisted_connection, sqlalchemy_compat
 from .scope import guards
-from .state import (
-    ConnectionState,
-    EngineState,
-    SessionState,
-)
+from .state import ConnectionState, EngineState, SessionState
 
 _OTHER_WRITES = frozenset(("copy", "rename", "notify"))
 _PURE_FUNCTIONS = frozenset(("count", "sum", "min", "max", "avg", "cast", "coalesce", "lower"))
