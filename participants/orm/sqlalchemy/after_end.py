@@ -28,7 +28,7 @@ from syncpoint.coordinator.transaction.transaction import GRACE_SECONDS, GlobalT
 from ...sql_scanner import may_write
 from ..interface import load_await
 from .sqlalchemy_compat import call_muted, list_connections, list_session_connections
-from .state import ConnectionState, EngineState, SessionState, get_state
+from .state import EngineState, ORMConnectionState, SessionState, get_state
 
 
 def watch_if_aborted(
@@ -142,13 +142,13 @@ def _watch_root(session: Session, root: SessionTransaction) -> None:
 
 def _watch_connection(session: Session, root: SessionTransaction, connection: Connection) -> None:
     if SessionState.of(session).has_voted and root.parent is None:
-        ConnectionState.of(connection).has_written_since_vote = False
+        ORMConnectionState.of(connection).has_written_since_vote = False
         event.listen(connection, "before_cursor_execute", _note_write)
 
 
 def _note_write(connection: Connection, _: object, statement: str, *__: object) -> None:
     if may_write(statement, connection.dialect.name):
-        ConnectionState.of(connection).has_written_since_vote = True
+        ORMConnectionState.of(connection).has_written_since_vote = True
 
 
 def _is_unchanged_since_vote(session: Session) -> bool:
@@ -169,7 +169,7 @@ def _commit(root: SessionTransaction, **options: Any) -> None:
 def _roll_back(root: SessionTransaction, **options: Any) -> None:
     session = root.session
     roll_back = partial(SessionTransaction.rollback, root, **options)
-    writes = (ConnectionState.of(each).has_written_since_vote for each in list_connections(root))
+    writes = (ORMConnectionState.of(each).has_written_since_vote for each in list_connections(root))
     if _is_unchanged_since_vote(session) and not any(writes):
         muted = partial(call_muted, session, "after_rollback", roll_back)
         call_muted(session, "after_soft_rollback", muted)

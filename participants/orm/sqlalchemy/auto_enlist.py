@@ -87,7 +87,7 @@ from .shared_connection import (
 )
 from .snapshots import find_reader, forget_other_states, lend_snapshot, require_snapshot
 from .sqlalchemy_compat import call_before, list_session_connections
-from .state import ConnectionState, EngineState, LocalSettings, SessionState
+from .state import EngineState, LocalSettings, ORMConnectionState, SessionState
 
 _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
 
@@ -263,14 +263,14 @@ def _join_held_connection(scope: Scope, database: SQLDatabase, engine: Engine) -
 
 def _hold(scope: Scope, database: SQLDatabase, held: Connection, settings: LocalSettings) -> None:
     """Make a connection's next use wait for the checkout lock, and then apply its settings."""
-    ConnectionState.of(held).held = scope.lock(database, "checkout"), settings
-    scope.release_at_end(setattr, ConnectionState.of(held), "held", None)
+    ORMConnectionState.of(held).held = scope.lock(database, "checkout"), settings
+    scope.release_at_end(setattr, ORMConnectionState.of(held), "held", None)
 
 
 def _resume_held_connection(connection: Connection) -> ConnectionGuard | None:
     """Restore a connection's local settings, under the checkout lock, and return its guard."""
     guard = cast("ConnectionGuard | None", guards.get(connection))
-    state = ConnectionState.of(connection)
+    state = ORMConnectionState.of(connection)
     _, settings = state.held or (None, ())
     state.held = None
     if settings and guard is not None and not guard.is_over:
@@ -370,12 +370,12 @@ def _on_execute(
 def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard | None:
     """Enlist a connection if its engine's work must join a transaction, and return its guard."""
     known: ConnectionGuard | None = guards.get(connection)  # type: ignore[assignment]
-    if (held := ConnectionState.of(connection).held) is not None:
+    if (held := ORMConnectionState.of(connection).held) is not None:
         with held[0]:  # its guard exists before its local settings are known
             known = _resume_held_connection(connection)
     found = None
     if _may_join(known):
-        reject_interrupted(connection, ConnectionState.of(connection).interrupted_by)
+        reject_interrupted(connection, ORMConnectionState.of(connection).interrupted_by)
         found = _find(connection.dialect)
     if known is not None or found is None:
         if current_snapshot() is not None:  # saves two calls for each statement
@@ -439,7 +439,7 @@ def _join_earlier_connection(
     """
     sqlalchemy_compat.replace_proxy(connection, proxy)
     reject_autocommit(is_autocommit(connection))
-    state = ConnectionState.of(connection)
+    state = ORMConnectionState.of(connection)
     save_settings = state.save_settings
     with scope.lock_handover():
         settings = hand_over_connection(connection, database, keeps_settings=bool(save_settings))
@@ -541,7 +541,7 @@ def join_session(
         scope.has_earlier_connections = True
     checkpoint = SessionCheckpoint(session, candidate, has_read=bool(connections), removed=removed)
     for connection in connections:
-        ConnectionState.of(connection).save_settings = partial(setattr, checkpoint, "settings")
+        ORMConnectionState.of(connection).save_settings = partial(setattr, checkpoint, "settings")
     checkpoint.take_over()
     if checkpoint.is_in_block:  # in a retry, the ended block rejects these before any event
         call_before(session, dict.fromkeys(("add", "add_all", "merge"), join_session))
@@ -621,7 +621,7 @@ def _request_savepoint(
     if connection is session.bind or connection.in_nested_transaction():
         return  # on the application's own connection, SQLAlchemy applies the setting
     if guard is None:
-        ConnectionState.of(connection).wants_savepoint = True
+        ORMConnectionState.of(connection).wants_savepoint = True
     else:
         guard.use_savepoint()
 

@@ -31,8 +31,8 @@ from .expiry import copy_loaded, defer_expiry
 from .shared_connection import LIBPQ_IDLE, MODES, ConnectionHandle
 from .state import (
     ConnectionOptions,
-    ConnectionState,
     LocalSettings,
+    ORMConnectionState,
     RootState,
     SessionAbort,
     SessionState,
@@ -66,7 +66,7 @@ def hand_over_connection(
     """
     if connection.closed or connection.invalidated or not connection.in_transaction():
         return ()
-    if (history := ConnectionState.of(connection).history) and history.statements == []:
+    if (history := ORMConnectionState.of(connection).history) and history.statements == []:
         return ()  # only begin() was called, so the isolation level is no obstacle
     return _end_read(connection, database, keeps_settings)
 
@@ -74,7 +74,7 @@ def hand_over_connection(
 def _end_read(connection: Connection, database: SQLDatabase, keeps_settings: bool) -> LocalSettings:
     if connection.in_nested_transaction():
         raise open_transaction_error("has a savepoint", "Enlist before begin_nested()")
-    history = ConnectionState.of(connection).history
+    history = ORMConnectionState.of(connection).history
     if history is None or history.problem:
         problem = history.problem if history else "began before the coordinator was opened"
         fix = "Call commit() before enlist(), or enlist before its first statement"
@@ -88,7 +88,7 @@ def _end_read(connection: Connection, database: SQLDatabase, keeps_settings: boo
 def apply_settings(connection: Connection, settings: LocalSettings) -> None:
     """Set each setting for the rest of the connection's transaction."""
     for statement, parameters in settings:
-        if history := ConnectionState.of(connection).history:
+        if history := ORMConnectionState.of(connection).history:
             history.record(statement, [parameters])
         with (
             use_driver(connection) as driver,
@@ -370,7 +370,7 @@ def find_conflicting_settings(
     `settings` is the result of `hand_over_connection`.
     """
     names = {name for _, (name, _) in settings}
-    was_examined = (history := ConnectionState.of(held).history) and history.statements
+    was_examined = (history := ORMConnectionState.of(held).history) and history.statements
     may_miss_outbox = is_for_outbox.get() and (not was_examined or names & {"search_path", "role"})
     has_read_only_option = _is_read_only(held) and not _is_read_only(engine)
     if not (may_miss_outbox or has_read_only_option or "default_transaction_read_only" in names):
@@ -411,7 +411,7 @@ def _misses_outbox(held: Connection, cursor: Any, own: _State, participant: str)
 
 def _may_have_engine_path(held: Connection) -> bool:
     """Return True if the path may come from a SET that the engine runs on each new connection."""
-    statements = history.statements if (history := ConnectionState.of(held).history) else None
+    statements = history.statements if (history := ORMConnectionState.of(held).history) else None
     if any("search_path" in statement.lower() for statement, _ in statements or ()):
         return False
     pool = held.engine.pool

@@ -23,7 +23,7 @@ from .shared_connection import (
     TransactionLock,
     lent,
 )
-from .state import ConnectionState, EngineState
+from .state import EngineState, ORMConnectionState
 
 
 class SnapshotConnection(SharedConnection):
@@ -48,7 +48,7 @@ class SnapshotConnection(SharedConnection):
                 self._reader.check_statement(self.dbapi_connection, statement)
 
         event.listen(connection, "before_cursor_execute", check)
-        ConnectionState.of(connection).reader = ref(self._reader)
+        ORMConnectionState.of(connection).reader = ref(self._reader)
         if not event.contains(self.dialect, "handle_error", _on_snapshot_error):
             event.listen(self.dialect, "handle_error", _on_snapshot_error)
 
@@ -78,7 +78,7 @@ class SnapshotConnection(SharedConnection):
 
 
 def _on_snapshot_error(context: Any) -> None:
-    reference = context.connection and ConnectionState.of(context.connection).reader
+    reference = context.connection and ORMConnectionState.of(context.connection).reader
     if reference and (reader := reference()):
         reader.note_error(context.original_exception)
 

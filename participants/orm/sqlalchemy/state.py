@@ -72,7 +72,7 @@ class EnlistableState(AttachedState[_Owner]):
     checks_late_work = False
 
 
-class ConnectionState(EnlistableState[Connection]):
+class ORMConnectionState(EnlistableState[Connection]):
     """The record of a `Connection`.
 
     Attributes:
@@ -130,5 +130,5 @@ class SessionAbort:
     lost_changes: int
 
 
-def get_state(target: Session | Connection) -> SessionState | ConnectionState:
-    return SessionState.of(target) if isinstance(target, Session) else ConnectionState.of(target)
+def get_state(target: Session | Connection) -> SessionState | ORMConnectionState:
+    return SessionState.of(target) if isinstance(target, Session) else ORMConnectionState.of(target)

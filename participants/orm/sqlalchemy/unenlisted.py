@@ -40,7 +40,7 @@ from ..watched_databases import (
 )
 from . import after_end, auto_enlist, enlisted_connection, sqlalchemy_compat
 from .scope import guards
-from .state import ConnectionState, EngineState, SessionState
+from .state import EngineState, ORMConnectionState, SessionState
 
 _OTHER_WRITES = frozenset(("copy", "rename", "notify"))
 _PURE_FUNCTIONS = frozenset(("count", "sum", "min", "max", "avg", "cast", "coalesce", "lower"))
@@ -70,18 +70,18 @@ def listen() -> None:
 def _on_begin(connection: Connection) -> None:
     dialect = connection.dialect
     if EngineState.of(dialect).participants or is_watched(dialect):
-        ConnectionState.of(connection).history = StatementHistory()
+        ORMConnectionState.of(connection).history = StatementHistory()
 
 
 def _on_end(connection: Connection) -> None:
-    ConnectionState.of(connection).history = None
+    ORMConnectionState.of(connection).history = None
 
 
 def _before_execute(
     connection: Connection, cursor: Any, statement: str, parameters: Any, execution: Any, many: bool
 ) -> None:
     """Record the statement, and report a certain write before it runs, so that it can fail."""
-    state = ConnectionState.of(connection)
+    state = ORMConnectionState.of(connection)
     if (history := state.history) is not None:
         # A batched INSERT ... RETURNING reports `many` with a single set of parameters.
         is_list = many and isinstance(parameters, list)
@@ -115,7 +115,7 @@ def _after_execute(
     connection: Connection, cursor: Any, statement: str, parameters: Any, execution: Any, many: bool
 ) -> None:
     """Ask the server whether the statement wrote, as a SELECT of a function may."""
-    if not (pending := ConnectionState.of(connection).pending_checks) or execution is None:
+    if not (pending := ORMConnectionState.of(connection).pending_checks) or execution is None:
         return
     bypassed = pending.pop(execution, None)
     is_streaming = not 0 <= cursor.rowcount < 2**63 and connection.dialect.name != "postgresql"

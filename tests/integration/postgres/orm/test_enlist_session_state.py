@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
 from syncpoint.participants.orm import watched_databases
 from syncpoint.participants.orm.interface import MAX_CHARACTERS
-from syncpoint.participants.orm.sqlalchemy.state import ConnectionState
+from syncpoint.participants.orm.sqlalchemy.state import ORMConnectionState
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -114,7 +114,7 @@ def test_statement_history_is_bounded_and_keeps_no_values(database, monkeypatch)
     coordinator, accounts = create_coordinator(engine)
     coordinator.blocking.open()
     with engine.connect() as connection:
-        state = ConnectionState.of(connection)
+        state = ORMConnectionState.of(connection)
         try:
             connection.execute(select(func.set_config("app.jwt", "header.secret", True)))
             rows = [("v.secret", f"app.n{number}", "v.secret") for number in range(2)]
