@@ -549,8 +549,9 @@ def join_session(
     before_retry = cast(Any, found[0])._hooks.before_retry
     if candidate.is_async and session.identity_map and before_retry is not None:
         before_retry.append(partial(scope.run, _reload, session))
-    is_strict = found[1] in EngineState.of(candidate).strict
-    guard_class = AutoSessionGuard if is_strict else LenientSessionGuard
+    guard_class = (
+        AutoSessionGuard if found[1] in EngineState.of(candidate).strict else LenientSessionGuard
+    )
     guard = guard_class(scope, session, checkpoint, join_connection)
     for connection in connections:
         guard.reject_outside_writes(connection)
