@@ -14,10 +14,11 @@ and all share one journal, to which the operator `ada` also writes.
     returns VALUE
     raises ERROR
     writes                          the append succeeds, but its response is lost
-    stands                          the append succeeds, or the conflicting entry is read
+    entry-recorded                  the append succeeds, or the conflicting entry is read
     finds                           read the next entry, with no append in progress
-    answer [undo] STEP returns VALUE | raises ERROR [outage|final] | declares ERROR
-    answer [undo] STEP stops
+    call-completed [undo] STEP returns VALUE | raises ERROR [outage|final] | declares ERROR
+    call-completed [undo] STEP stops
+    call-deferred [undo] STEP
     closed [undo] STEP VALUE|never
     child STEP ID starts | starts with step | ends
     due NAME
@@ -108,10 +109,10 @@ class SagaScript:
         keyword, *rest = words.split()
         if keyword in ("cancel", "resume", "skip", "send"):
             self._journal.append(self._entry(who, (_parse_intervention(who, keyword, rest),)))
-            return [f"entry {len(self._journal) - 1} stands"]
+            return [f"entry {len(self._journal) - 1} is recorded"]
         if keyword == "writes":
             self._write(who)
-            return [f"entry {len(self._journal) - 1} stands"]
+            return [f"entry {len(self._journal) - 1} is recorded"]
         if keyword == "open":
             timeout = float(rest.pop()) if rest else None
             self._sagas[who] = SagaStateMachine(_token(who), MemberId(who), BEGAN_MS, timeout)
@@ -119,7 +120,7 @@ class SagaScript:
         try:
             actions = saga.step(self._event(who, keyword, rest))
         except ProtocolError:
-            return [f"ProtocolError: {keyword} is refused while {saga.phase}"]
+            return [f"ProtocolError: {keyword} is invalid while {saga.phase}"]
         for action in actions:
             if isinstance(action, AppendEntry):
                 self._appends[who] = action
@@ -144,19 +145,19 @@ class SagaScript:
         match keyword, rest:
             case "open", []:
                 return JournalLoaded(tuple(self._journal))
-            case "stands", []:
+            case "entry-recorded", []:
                 return self._write(who)
             case "finds", []:
                 number = self._sagas[who].next_entry
                 return EntryRecorded(number, self._journal[number])
-            case "answer", [*undo, step, how, what] if how in _RESULTS:
+            case "call-completed", [*undo, step, how, what] if how in _RESULTS:
                 return _parse_result(undo, step, _RESULTS[how](what))
-            case "answer", [*undo, step, "raises", what, "outage" | "final" as how]:
+            case "call-completed", [*undo, step, "raises", what, "outage" | "final" as how]:
                 failure, is_final = StepFailure(what, ""), how == "final"
                 return _parse_result(undo, step, failure, counts=is_final, is_final=is_final)
-            case "answer", [*undo, step, "stops"]:
+            case "call-completed", [*undo, step, "stops"]:
                 return _parse_result(undo, step, StepAbandoned())
-            case "answer", [*undo, step, "not", "now"]:
+            case "call-deferred", [*undo, step]:
                 return CallDeferred(StepId(step), _operation(undo))
             case "closed", [*undo, step, what]:
                 result = None if what == "never" else what.encode()

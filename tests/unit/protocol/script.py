@@ -3,7 +3,7 @@
 A command follows `>`, and the state machine's response is indented below it. All other lines are
 prose and are preserved. With several coordinators, the word before `>` names the actor:
 
-    recovery> stands abort
+    recovery> decided abort
         rolling back, aborted
         Rollback accounts
 
@@ -19,16 +19,16 @@ There is one command per event; brackets mark optional parts:
     abort [retryable] [REASON]
     vote NAME VOTE                           VOTE: prepared, ready, read-only, aborted [REASON]
     vote NAME last-resource
-    stands abort
-    stands commit [NAME ...] [ended NAME ...]
-    stands delegated [NAME ...] to NAME [answered commit|abort] [ended NAME ...]
-    refused
+    decided abort
+    decided commit [NAME ...] [ended NAME ...]
+    decided delegated [NAME ...] to NAME [answered commit|abort] [ended NAME ...]
+    proposal-rejected
     held KEY
     started SAGA                             another transaction has taken the saga id
     lost LOCK
     full
     still-open NAME                          the branch is intact, but cannot record the decision
-    answer commit|abort [REASON]
+    resource-decided commit|abort [REASON]
     resolved commit|abort
     finished NAME [heuristic-commit|heuristic-rollback|heuristic-hazard EVIDENCE]
 """
@@ -100,7 +100,7 @@ class Script:
         try:
             actions = transaction.step(event)
         except ProtocolError:
-            return [f"ProtocolError: {keyword} is refused while {transaction.phase}"]
+            return [f"ProtocolError: {keyword} is invalid while {transaction.phase}"]
         status = [str(transaction.phase)]
         if transaction.outcome is not None:
             status.append(str(transaction.outcome))
@@ -141,9 +141,9 @@ class Script:
                 return Voted(branch(name).id, _vote(["prepared"]), as_last_resource=True)
             case "vote", [name, *vote]:
                 return Voted(branch(name).id, _vote(vote))
-            case "stands", [verdict, *more]:
-                return self._stands(Verdict(verdict), more)
-            case "refused", []:
+            case "decided", [verdict, *more]:
+                return self._decided(Verdict(verdict), more)
+            case "proposal-rejected", []:
                 return ProposalRejected()
             case "held", [key]:
                 return ClaimConflict(Claim("key", key), OTHER_ID)
@@ -155,7 +155,7 @@ class Script:
                 return NotRecorded("the disk is full")
             case "still-open", [name]:
                 return NotRecorded("it cannot write to the log", open_branch=branch(name).id)
-            case "answer", [verdict, *reason]:
+            case "resource-decided", [verdict, *reason]:
                 return ResourceDecided(Verdict(verdict), " ".join(reason))
             case "resolved", [verdict]:
                 return Resolved(Verdict(verdict))
@@ -181,8 +181,8 @@ class Script:
             carries="with-log" in flags,
         )
 
-    def _stands(self, verdict: Verdict, more: list[str]) -> Decided:
-        """Parse the arguments of a `stands` command into the recorded decision."""
+    def _decided(self, verdict: Verdict, more: list[str]) -> Decided:
+        """Parse the arguments of a `decided` command into the recorded decision."""
         if verdict is Verdict.ABORT:
             return Decided(ABORT)
         parts: dict[str, list[str]] = {"named": [], "to": [], "answered": [], "ended": []}
