@@ -15,6 +15,7 @@ import msgspec
 
 from ..coordinator import Coordinator
 from ..errors import ConfigurationError
+from ..stores.postgresql.quoting import hex_bytea
 from ..transaction.context import active_transaction
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ SELECT unnest(string_to_array(
                encode(key, 'hex') AS key, encode(value, 'hex') AS value,
                ARRAY(SELECT encode(unnest(header_values), 'hex')) AS header_values
           FROM syncpoint_outbox
-         WHERE convert_to(participant, 'UTF8') = decode('{participant}', 'hex') AND {condition}
+         WHERE convert_to(participant, 'UTF8') = {participant} AND {condition}
        ) AS entry"""
 
 # A visible row whose writer is in progress belongs to this transaction or one of its savepoints.
@@ -139,7 +140,10 @@ def _build_queries(coordinator: Coordinator) -> list[tuple[Outbox, str]]:
         outboxes = [outbox for outbox in outboxes if outbox.database.name in enlisted]
         condition = _IS_OWN_ROW
     return [
-        (outbox, _SELECT.format(participant=outbox.name.encode().hex(), condition=condition))
+        (
+            outbox,
+            _SELECT.format(participant=hex_bytea(outbox.name.encode()), condition=condition),
+        )
         for outbox in outboxes
     ]
 

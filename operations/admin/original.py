@@ -32,7 +32,7 @@ from syncpoint.coordinator.log.incidents import leftovers_incident
 from syncpoint.coordinator.model import FINISHED, Branch, LogId, Verdict, Xid, id_time_ms
 from syncpoint.coordinator.participant import Participant, ParticipantBinding
 from syncpoint.coordinator.runtime.scheduling import now_ms
-from syncpoint.participants.postgres.sql.barrier_table import text_literal
+from syncpoint.coordinator.stores.postgresql.quoting import hex_text
 
 # The Kafka package defines this table and the assignments below, but needs an optional library.
 _HAS_OUTBOX = """
@@ -62,7 +62,7 @@ async def adopt_outbox_batches(
 ) -> None:
     """Assign a restored database's unfinished relay batches to the log that now has their keys."""
     if await execute(_HAS_OUTBOX):
-        await execute(_ADOPT_BATCHES.format(original=text_literal(original), log=text_literal(log)))
+        await execute(_ADOPT_BATCHES.format(original=hex_text(original), log=hex_text(log)))
 
 
 async def retire_transactional_ids(log: Log, original: LogId) -> None:

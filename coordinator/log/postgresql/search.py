@@ -17,6 +17,7 @@ from operator import attrgetter
 import msgspec
 
 from ...runtime.scheduling import stop_tasks
+from ...stores.postgresql.quoting import hex_bytea
 from ...stores.postgresql.session import Rows
 from ..codec import TRANSACTION_BYTES
 from ..journal import MAX_SCAN_BYTES, MAX_SCAN_RUNS, RunSearch, ScannedStart, pack_number
@@ -127,8 +128,8 @@ class _Queries(msgspec.Struct, frozen=True):
             f"AS size FROM ({first} LIMIT {MAX_SCAN_RUNS}) AS batch"
         )
         return (
-            f"SELECT encode({_bytea(_ARRAY_HEADER)} || int4send(count(*)::int) || "
-            f"string_agg({_bytea(_PAIR_HEADER)} || run || value, ''), 'hex') FROM ({sized}) "
+            f"SELECT encode({hex_bytea(_ARRAY_HEADER)} || int4send(count(*)::int) || "
+            f"string_agg({hex_bytea(_PAIR_HEADER)} || run || value, ''), 'hex') FROM ({sized}) "
             f"AS sized WHERE size - length(value) < {MAX_SCAN_BYTES} HAVING count(*) > 0"
         )
 
@@ -138,7 +139,7 @@ class _Queries(msgspec.Struct, frozen=True):
         sources = []
         lookups = ["true"]
         if search.runs:
-            lookups.append(f"run IN ({', '.join(_bytea(pack_number(n)) for n in search.runs)})")
+            lookups.append(f"run IN ({', '.join(hex_bytea(pack_number(n)) for n in search.runs)})")
         if search.ended is False:
             sources.append(self._scan(layout.active_runs))
         if search.ended:
@@ -149,8 +150,8 @@ class _Queries(msgspec.Struct, frozen=True):
         else:
             lookups.append(self._look_up(layout.runs, on_start))
         journal = (
-            f"FROM {self.table} WHERE key > {_bytea(layout.entries.start)} || run "
-            f"AND key <= {_bytea(layout.entries.start)} || run || decode('ffffffff', 'hex')"
+            f"FROM {self.table} WHERE key > {hex_bytea(layout.entries.start)} || run "
+            f"AND key <= {hex_bytea(layout.entries.start)} || run || decode('ffffffff', 'hex')"
         )
         if patterns := search.in_any_entry:
             if scans:
@@ -176,7 +177,7 @@ class _Queries(msgspec.Struct, frozen=True):
         search = self.search
         conditions = []
         if prefix := search.prefix.encode():
-            conditions.append(f"substr(value, {_ID_OFFSET}, {len(prefix)}) = {_bytea(prefix)}")
+            conditions.append(f"substr(value, {_ID_OFFSET}, {len(prefix)}) = {hex_bytea(prefix)}")
         if search.definition:
             name = msgspec.msgpack.encode(search.definition)
             conditions.append(_contains([name + bytes([header]) for header in b"\xc4\xc5\xc6"]))
@@ -185,7 +186,9 @@ class _Queries(msgspec.Struct, frozen=True):
         return " AND ".join(conditions) or "true"
 
     def _within(self, keys: KeyRange) -> str:
-        low, high = (_bytea(keys.key(pack_number(n))) for n in (self.search.low, self.search.high))
+        low, high = (
+            hex_bytea(keys.key(pack_number(n))) for n in (self.search.low, self.search.high)
+        )
         return f"FROM {self.table} WHERE key >= {low} AND key < {high}"
 
     def _nth(self, keys: KeyRange, number: int) -> str:
@@ -198,7 +201,7 @@ class _Queries(msgspec.Struct, frozen=True):
         return f"SELECT {_run_id(keys)} AS run {self._within(keys)} AND {condition}"
 
     def _look_up(self, keys: KeyRange, condition: str) -> str:
-        return f"(SELECT {condition} FROM {self.table} WHERE key = {_bytea(keys.start)} || run)"
+        return f"(SELECT {condition} FROM {self.table} WHERE key = {hex_bytea(keys.start)} || run)"
 
 
 def _run_id(keys: KeyRange) -> str:
@@ -206,8 +209,5 @@ def _run_id(keys: KeyRange) -> str:
 
 
 def _contains(patterns: Sequence[bytes]) -> str:
-    return f"({' OR '.join(f'position({_bytea(pattern)} IN value) > 0' for pattern in patterns)})"
-
-
-def _bytea(value: bytes) -> str:
-    return f"decode('{value.hex()}', 'hex')"
+    conditions = (f"position({hex_bytea(pattern)} IN value) > 0" for pattern in patterns)
+    return f"({' OR '.join(conditions)})"

@@ -14,6 +14,8 @@ unable to read it. A sentinel of release 0.4.0 has only the comment, and an ordi
 
 from __future__ import annotations
 
+from .quoting import hex_bytea
+
 _PREFIX = "syncpoint backup "
 _FIRST_OID = 0xFFF0_0000
 _OID_COUNT = 0x1_0000
@@ -51,7 +53,7 @@ def sentinel_text(backup: str, part: str) -> str:
 
 def create_sql(backup: str, part: str) -> str:
     """Return a transaction that creates a sentinel, and returns no rows."""
-    text = _bytes_literal(sentinel_text(backup, part))
+    text = hex_bytea(sentinel_text(backup, part).encode())
     return f"""{_BEGIN};
 DO $$ DECLARE
     candidate oid;
@@ -67,14 +69,14 @@ END $$; COMMIT"""
 
 def delete_sql(id_prefix: str) -> str:
     """Return a transaction that deletes the sentinels of the backups whose ids have this prefix."""
-    is_own = f"position({_bytes_literal(_PREFIX + id_prefix)} IN text) = 1"
+    is_own = f"position({hex_bytea((_PREFIX + id_prefix).encode())} IN text) = 1"
     return f"{_BEGIN}; SELECT lo_unlink(oid) FROM {_SENTINELS} WHERE {is_own}; COMMIT"
 
 
 def find_sql(backup: str, part: str) -> str:
     """Return a query for the OIDs of a part's sentinels that have not been cancelled."""
     return f"""
-SELECT oid FROM {_SENTINELS} WHERE text = {_bytes_literal(sentinel_text(backup, part))}
+SELECT oid FROM {_SENTINELS} WHERE text = {hex_bytea(sentinel_text(backup, part).encode())}
 AND NOT EXISTS (SELECT FROM pg_description WHERE description = {_CANCELLATION})"""
 
 
@@ -89,7 +91,3 @@ EXCEPTION WHEN insufficient_privilege THEN
     EXECUTE (SELECT format({_PUBLISH}, lo_create(0), {_CANCELLATION})
              FROM {_SENTINELS} WHERE oid = {oid});
 END $$"""
-
-
-def _bytes_literal(text: str) -> str:
-    return f"decode('{text.encode().hex()}', 'hex')"

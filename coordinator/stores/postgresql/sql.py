@@ -44,6 +44,7 @@ import msgspec
 from ..evaluation import AccessSet, Inserts
 from ..operations import Compare, CompareOperator, CompareTarget, Get, KeyValue, Put, PutIfAbsent
 from .ddl import READ_WRITE, Grant, TableGroup
+from .quoting import bytea_array_literal, bytea_literal, int_array_literal
 
 # Values, as literals or as parameters of prepared statements.
 
@@ -64,25 +65,6 @@ _INDEX_ORDER = "SET LOCAL enable_bitmapscan = off; SET LOCAL max_parallel_worker
 
 A generic plan expects 0.5% of the table in each range, and would start workers for empty ones.
 """
-_ELEMENT_PREFIX = "\\" * 4 + "x"
-"""The bytea prefix, escaped for an array literal inside a string literal."""
-_ELEMENT_SEPARATOR = f",{_ELEMENT_PREFIX}"
-
-
-def bytea_literal(value: bytes) -> str:
-    """Return an untyped literal that does not depend on `standard_conforming_strings`."""
-    return f"E'\\\\x{value.hex()}'"
-
-
-def bytea_array_literal(values: Iterable[bytes]) -> str:
-    """Return an untyped literal of an array of bytea."""
-    digits = list(map(bytes.hex, values))
-    return f"E'{{{_ELEMENT_PREFIX}{_ELEMENT_SEPARATOR.join(digits)}}}'" if digits else "'{}'"
-
-
-def int_array_literal(values: Iterable[int]) -> str:
-    """Return an untyped literal of an array of integers."""
-    return f"'{{{','.join(map(str, values))}}}'"
 
 
 class Binder:

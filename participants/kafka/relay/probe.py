@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-import re
 from typing import Any, NamedTuple
+
+from syncpoint.coordinator.stores.postgresql.quoting import escape_identifier, escape_literal
 
 from ..outbox import TABLE, Outbox, fetch_rows
 from .batches import intent_participant
@@ -36,9 +37,6 @@ SELECT count(*), coalesce(sum(size), 0)
           FROM {table} WHERE participant = {participant} AND id >= '{floor:d}'
          ORDER BY id LIMIT {rows:d}) AS first
 HAVING NOT EXISTS (SELECT FROM {table} WHERE participant = {intent} AND id = 0)"""
-
-# Escapes mean the same with every `client_encoding` and `standard_conforming_strings`.
-_ESCAPED = re.compile(r"[^A-Za-z0-9_ .-]")
 
 
 class PendingRows(NamedTuple):
@@ -80,23 +78,13 @@ class OutboxProbe:
     def _build_query(self, schema: bytes, table_oid: int, sequence_oid: int, rows_max: int) -> str:
         floor, source = self._floor.current
         query = _MEASURE.format(
-            table=f"{_escape_identifier(schema.decode())}.{TABLE}",
-            participant=_escape_literal(self._outbox.name),
-            intent=_escape_literal(intent_participant(self._outbox.name)),
+            table=f"{escape_identifier(schema.decode())}.{TABLE}",
+            participant=escape_literal(self._outbox.name),
+            intent=escape_literal(intent_participant(self._outbox.name)),
             floor=floor,
             rows=rows_max,
         )
         if floor == MIN_ID:
             return query
         actual_source = SOURCE.format(table=table_oid, sequence=sequence_oid)
-        return f"{query} AND {actual_source} = {_escape_literal(source)}"
-
-
-def _escape_literal(text: str) -> str:
-    escaped = _ESCAPED.sub(lambda match: f"\\U{ord(match[0]):08x}", text)
-    return f"E'{escaped}'"
-
-
-def _escape_identifier(name: str) -> str:
-    escaped = _ESCAPED.sub(lambda match: f"\\+{ord(match[0]):06x}", name)
-    return f'U&"{escaped}"'
+        return f"{query} AND {actual_source} = {escape_literal(source)}"

@@ -24,6 +24,8 @@ from typing import Any
 import msgspec
 from psycopg import BaseConnection, sql
 
+from syncpoint.coordinator.stores.postgresql.quoting import quote_text_array
+
 from ..sql.responses import PostgresReply
 from ..sql.statements import UNLOCK
 from ..sql.time_limits import IS_LIMIT_LOCK, UNLOCK_LIMITS
@@ -194,7 +196,7 @@ SELECT (SELECT string_agg(format('set_config(%L, %s, false)', name, {_VALUE}), '
 
 
 def _array(names: Sequence[bytes]) -> str:
-    return "ARRAY[" + ", ".join(f"'{name.decode()}'" for name in names) + "]::text[]"
+    return quote_text_array(name.decode() for name in names)
 
 
 class _SetupRecorder:

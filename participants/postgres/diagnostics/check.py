@@ -14,13 +14,13 @@ from typing import Any
 import msgspec
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
-from psycopg.sql import Identifier
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.schema.postgresql import ApplicationSession, PostgresSchema
+from syncpoint.coordinator.stores.postgresql.quoting import quote_identifier, quote_text_array
 from syncpoint.coordinator.time_format import format_span, pluralize
 
 from ... import lra_table
@@ -38,7 +38,7 @@ from ..sql.statements import REPLICATED, BeginOptions
 from ..twophase.completion import COMPLETION_CONNECTIONS
 from ..twophase.slots import RESERVE_FRACTION
 from ..twophase.unprepared import ENABLE_PREPARE, RECOMMENDED_SLOTS
-from .read_only_session import QueryFailed, ReadOnlySession, open_read_only, text_array
+from .read_only_session import QueryFailed, ReadOnlySession, open_read_only
 
 # The server's configuration.
 
@@ -112,12 +112,13 @@ SELECT current_user::text AS role,
            AND has_table_privilege('pg_stat_activity', 'SELECT')
            AND has_function_privilege('pg_lock_status()', 'EXECUTE')
            AND has_function_privilege('pg_blocking_pids(integer)', 'EXECUTE') AS sees_waits,
-       ARRAY(SELECT name FROM unnest({text_array(REQUIRED_FUNCTIONS)}) AS name
+       ARRAY(SELECT name FROM unnest({quote_text_array(REQUIRED_FUNCTIONS)}) AS name
              WHERE NOT has_function_privilege(to_regproc('pg_catalog.' || name), 'EXECUTE'))
            AS forbidden
 """
 _VALUES = (
-    f"SELECT name, setting, source FROM pg_settings WHERE name = ANY ({text_array(_SETTINGS)})"
+    "SELECT name, setting, source FROM pg_settings "
+    f"WHERE name = ANY ({quote_text_array(_SETTINGS)})"
 )
 _CLOCK = "SELECT extract(epoch FROM clock_timestamp())::numeric AS now"
 _OTHERS = """
@@ -740,11 +741,6 @@ def _check_clock(server: PostgresSnapshot) -> Iterator[Finding]:
         "affected",
         "synchronize both clocks with NTP",
     )
-
-
-def quote_identifier(name: str) -> str:
-    """Quote a role or database name for SQL."""
-    return Identifier(name).as_string()
 
 
 def _must_change(subject: str, message: str, fix: str) -> Finding:

@@ -29,6 +29,7 @@ from psycopg.sql import Literal
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.model import Branch, BranchId, BranchSession, TransactionId, Xid
 from syncpoint.coordinator.participant import BlockedSession, LockWait
+from syncpoint.coordinator.stores.postgresql.quoting import quote_text_array
 from syncpoint.coordinator.stores.postgresql.sql import LITERALS, PreparingBinder
 
 from ..connection.factory import ConnectionFactory
@@ -36,7 +37,7 @@ from ..connection.pool import PostgresPool
 from ..connection.server_connection import ServerConnection
 from ..sql.responses import DatabaseUnavailable, PostgresReply
 from ..sql.statements import PostgresServerInfo
-from .read_only_session import ReadOnlySession, open_read_only, text_array
+from .read_only_session import ReadOnlySession, open_read_only
 
 QUERY_TIMEOUT = 5.0
 MAX_QUERY_LENGTH = 120
@@ -141,7 +142,7 @@ _CONFLICTS = ("7", "67", "4567", "34567", "23567", "234567", "1234567", "0123456
 _WAIT_EDGES = f"""
 WITH locks AS MATERIALIZED (
     SELECT pid, granted, locktype, transactionid, virtualtransaction,
-           array_position({text_array(_MODES)}, mode) AS level,
+           array_position({quote_text_array(_MODES)}, mode) AS level,
            ROW(locktype, database, relation, page, tuple, virtualxid, transactionid,
                classid, objid, objsubid)::text AS target
     FROM pg_locks WHERE mode <> 'SIReadLock' AND EXISTS (
@@ -158,7 +159,7 @@ FROM locks AS waiter
 LEFT JOIN pg_stat_activity AS activity ON activity.pid = waiter.pid AND datname = current_database()
 LEFT JOIN locks AS held ON held.granted AND held.target = waiter.target
     AND held.pid IS DISTINCT FROM waiter.pid
-    AND strpos(({text_array(_CONFLICTS)})[held.level], (waiter.level - 1)::text) > 0
+    AND strpos(({quote_text_array(_CONFLICTS)})[held.level], (waiter.level - 1)::text) > 0
 WHERE NOT waiter.granted
 """
 _WAIT_EDGES_SETTINGS = "SET LOCAL jit = off; SET LOCAL plan_cache_mode = force_generic_plan; "
@@ -205,7 +206,9 @@ async def find_blocked_sessions(
     """List the sessions that prepared branches block, or raise `DatabaseUnavailable`."""
     gids = {str(branch.xid): branch.id for branch in branches}
     async with _open_reader(name, factory) as reader:
-        queue = await reader.fetch(_WAITING_SESSIONS.format(gids=text_array(gids)), LockWaitRow)
+        queue = await reader.fetch(
+            _WAITING_SESSIONS.format(gids=quote_text_array(gids)), LockWaitRow
+        )
     waiters = [waiter for gid, branch in gids.items() for waiter in _blocked_by(queue, gid, branch)]
     return sorted(waiters, key=lambda row: -(row.seconds or 0))
 
@@ -221,7 +224,7 @@ async def find_blocked_by_running(
     pids = ", ".join(f"{session.session:d}" for session in sessions)
     async with _open_reader(name, factory) as reader:
         backends = await reader.fetch(_BACKENDS.format(pids=pids), BackendRow)
-        queue = await reader.fetch(_WAITING_SESSIONS.format(gids=text_array(())), LockWaitRow)
+        queue = await reader.fetch(_WAITING_SESSIONS.format(gids=quote_text_array(())), LockWaitRow)
     starts = {backend.pid: backend.started_us for backend in backends}
     waiters: list[BlockedSession] = []
     limitation = ""

@@ -6,7 +6,7 @@ registered, and tolerant of names from databases with other encodings.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TypeVar
 
@@ -76,8 +76,3 @@ async def open_read_only(factory: ConnectionFactory) -> AsyncIterator[ReadOnlySe
         yield reader
     finally:
         reader.close()
-
-
-def text_array(texts: Iterable[str]) -> str:
-    """Build a text[] literal without escaping; pass only catalog names or branch ids."""
-    return "ARRAY[" + ", ".join(f"'{text}'" for text in texts) + "]::text[]"

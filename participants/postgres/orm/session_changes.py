@@ -12,6 +12,8 @@ from contextlib import closing, suppress
 from itertools import count, pairwise
 from typing import Any
 
+from syncpoint.coordinator.stores.postgresql.quoting import quote_literal
+
 from ...sql_scanner import cache_by_text, find_command, is_plain_statement, scan, split_statements
 
 _STATELESS_COMMANDS = frozenset((
@@ -112,7 +114,7 @@ class FunctionCatalog:
     def _read(self, names: list[str], connection: Any) -> None:
         bodies: dict[str, list[list[str]]] = {name: [] for name in names}
         with closing(connection.cursor()) as cursor:
-            cursor.execute(_READ_SOURCES.format(", ".join(f"'{name}'" for name in names)))
+            cursor.execute(_READ_SOURCES.format(", ".join(map(quote_literal, names))))
             for name, source in cursor.fetchall():
                 bodies[name] += _split(source)
         for name, body in bodies.items():

@@ -16,13 +16,13 @@ before a run has to be read. Releases up to 0.4.0 neither read nor delete these 
 
 from __future__ import annotations
 
-import re
 from enum import StrEnum
 from uuid import UUID
 
 from syncpoint.coordinator.barrier import BarrierRow
 from syncpoint.coordinator.model import RunId
 from syncpoint.coordinator.stores.postgresql.ddl import READ_WRITE, Grant, TableGroup
+from syncpoint.coordinator.stores.postgresql.quoting import ascii_text, hex_bytea, hex_text
 from syncpoint.coordinator.stores.postgresql.sql import INCARNATION
 
 from .statements import AWAIT_STANDBYS, LABEL, SHOW_WARNINGS
@@ -59,7 +59,6 @@ _COMMIT_DURABLY = (
     "CASE WHEN current_setting('synchronous_commit') NOT IN ('on', 'remote_apply') "
     "THEN set_config('synchronous_commit', 'on', true) END"
 )
-_needs_no_escaping = re.compile(r"[\w #./:<>-]*", re.ASCII).fullmatch
 
 
 class BarrierStatus(StrEnum):
@@ -87,7 +86,7 @@ class BarrierTable:
     ) -> None:
         self._table = name
         self._same_database = (
-            f"current_database() = {text_literal(database)} AND {system_identifier:d} = "
+            f"current_database() = {hex_text(database)} AND {system_identifier:d} = "
             "(pg_control_system()).system_identifier"
         )
         if incarnation:
@@ -171,14 +170,14 @@ class BarrierTable:
         if not result:  # the row was inserted with an empty one
             return statements
         return (
-            f"{statements}; UPDATE {self._table} SET result = decode('{result.hex()}', 'hex') "
+            f"{statements}; UPDATE {self._table} SET result = {hex_bytea(result)} "
             f"WHERE (run, step, operation) = ({_key_literal(row)})"
         )
 
     def raise_horizon_sql(self, to: RunId) -> str:
         return (
             f"INSERT INTO {self._table} AS known "
-            f"VALUES ('{_NO_RUN}', '', '', decode(replace({text_literal(to)}, '-', ''), 'hex')) "
+            f"VALUES ('{_NO_RUN}', '', '', decode(replace({hex_text(to)}, '-', ''), 'hex')) "
             "ON CONFLICT (run, step, operation) DO UPDATE SET result = excluded.result "
             f"WHERE known.result < excluded.result; {self._delete_ranges(_NO_RUN, to)}"
         )
@@ -218,22 +217,12 @@ class BarrierTable:
         )
 
 
-def text_literal(text: str) -> str:
-    """Return a SQL literal that is independent of the session's settings and encoding."""
-    return f"convert_from(decode('{text.encode().hex()}', 'hex'), 'UTF8')"
-
-
 def _has_canary(canary: str) -> str:
     return f"current_setting('syncpoint.barrier', true) = '{canary}'"
 
 
-def _short_literal(text: str) -> str:
-    """Like `text_literal`, but without function calls where the text allows it."""
-    return f"'{text}'" if _needs_no_escaping(text) else text_literal(text)
-
-
 def _run_literal(run: RunId) -> str:
-    return f"{_short_literal(run)}::uuid"
+    return f"{ascii_text(run)}::uuid"
 
 
 def _first_between(after: RunId, before: RunId, limit: int) -> str:
@@ -249,4 +238,4 @@ def _range_key(run: RunId) -> str:
 
 
 def _key_literal(row: BarrierRow) -> str:
-    return f"{_run_literal(row.run)}, {_short_literal(row.step)}, {_short_literal(row.operation)}"
+    return f"{_run_literal(row.run)}, {ascii_text(row.step)}, {ascii_text(row.operation)}"

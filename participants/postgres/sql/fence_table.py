@@ -22,8 +22,7 @@ import msgspec
 
 from syncpoint.coordinator.model import HeldLock
 from syncpoint.coordinator.stores.postgresql.ddl import READ_WRITE, Grant, TableGroup
-
-from .barrier_table import text_literal
+from syncpoint.coordinator.stores.postgresql.quoting import hex_text
 
 TABLE = "syncpoint_fence"
 
@@ -114,7 +113,7 @@ def store_tokens_sql(table: str, locks: Sequence[HeldLock], calls: Sequence[str]
     The locks come in the same order in every process, which prevents deadlocks. The SQL function
     `calls` are evaluated before any row is written.
     """
-    rows = "VALUES " + ", ".join(f"({text_literal(lock.name)}, {lock.token:d})" for lock in locks)
+    rows = "VALUES " + ", ".join(f"({hex_text(lock.name)}, {lock.token:d})" for lock in locks)
     if calls:
         evaluated = " || ".join(f"{call}::text" for call in calls)
         rows = f"SELECT * FROM ({rows}) AS held WHERE (SELECT {evaluated}) IS NOT NULL"
@@ -164,7 +163,7 @@ def purge_sql(table: str, start: str, before: int, limit: int) -> str:
     """
     return (
         f"WITH deleted AS (DELETE FROM {table} WHERE name = ANY (ARRAY(SELECT name FROM {table} "
-        f'WHERE name >= {text_literal(start)} COLLATE "default" AND token < {before:d} '
+        f'WHERE name >= {hex_text(start)} COLLATE "default" AND token < {before:d} '
         f"ORDER BY name LIMIT {limit:d} FOR UPDATE SKIP LOCKED)) RETURNING name) "
         "SELECT encode(convert_to(max(name), 'UTF8'), 'hex') FROM deleted"
     )

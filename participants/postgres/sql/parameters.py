@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from syncpoint.coordinator.stores.postgresql.quoting import hex_bytea, quote_array_element
+
 Parameter = bytes | str | int | list[str] | list[bytes | None] | None
 """A list becomes a `text[]` if it contains a string, and otherwise a `bytea[]`."""
 
@@ -31,7 +33,7 @@ def bind_parameters(
 
 def inline_parameters(statement: str, parameters: Sequence[Parameter]) -> str:
     """Replace each `%s` by a hexadecimal literal, for a driver that cannot bind values."""
-    return _substitute(statement, parameters, lambda value: f"decode('{value.hex()}', 'hex')")
+    return _substitute(statement, parameters, hex_bytea)
 
 
 def _substitute(
@@ -54,12 +56,8 @@ def _format_value(value: Parameter, format_bytes: Callable[[bytes], str]) -> str
     if isinstance(value, str):
         return f"convert_from({format_bytes(value.encode())}, 'UTF8')"
     # An array is one parameter, since asyncpg allows only 32,767 in a statement.
-    if texts := [_quote_element(element) for element in value if isinstance(element, str)]:
+    if texts := [quote_array_element(element) for element in value if isinstance(element, str)]:
         return _format_value("{" + ",".join(texts) + "}", format_bytes) + "::text[]"
     # In an array constant, the meaning of NULL would depend on the setting `array_nulls`.
     digits = [f"\\x{element.hex()}" if isinstance(element, bytes) else "-" for element in value]
     return f"string_to_array({_format_value(','.join(digits), format_bytes)}, ',', '-')::bytea[]"
-
-
-def _quote_element(text: str) -> str:
-    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'

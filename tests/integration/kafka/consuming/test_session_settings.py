@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
-from syncpoint.coordinator.stores.postgresql.ddl import quote_identifier
+from syncpoint.coordinator.stores.postgresql.quoting import quote_identifier
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long_except
 from tests.support.participants.kafka.consuming import ConsumedTopic, ConsumingService

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from syncpoint import ConfigurationError, Coordinator, Sagas
 from syncpoint.coordinator.schema.selection import select_schemas
-from syncpoint.coordinator.stores.postgresql.ddl import quote_identifier
+from syncpoint.coordinator.stores.postgresql.quoting import quote_identifier
 from syncpoint.postgres import PostgreSQL
 from syncpoint.schema import schema_statements
 from tests.support.closed_port import CLOSED_ADDRESS
