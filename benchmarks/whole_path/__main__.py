@@ -33,7 +33,6 @@ import psycopg
 from benchmarks.consumer_rate import PARTITIONS
 from benchmarks.whole_path import services
 from benchmarks.whole_path.services import IMPLEMENTATIONS, Deployment
-from syncpoint._bench.workload import servers_cpu_seconds
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
@@ -50,12 +49,14 @@ Figures = list[float]
 
 
 def read_cpu_seconds(pid: int) -> float:
-    """Return the CPU time of a process and its children, including backends that have exited."""
-    live = servers_cpu_seconds([pid])
-    assert live is not None, "this benchmark needs Linux"
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    children_user, children_system = map(int, fields[13:15])
-    return live + (children_user + children_system) / os.sysconf("SC_CLK_TCK")
+    """Return the CPU time of a process and its children, with exited threads and backends."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    except (FileNotFoundError, ProcessLookupError):  # a backend has just exited
+        return 0
+    own = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+    return own + sum(read_cpu_seconds(int(child)) for child in children)
 
 
 def choose_quantity(number: int) -> int:
@@ -197,6 +198,8 @@ def main() -> None:
     )
     parser.add_argument("--batch-size", type=int, default=1, help="consumed per transaction")
     options = parser.parse_args()
+    if not read_cpu_seconds(os.getpid()):
+        parser.error("this benchmark needs Linux's /proc")
     samples: dict[str, dict[str, list[Figures]]] = defaultdict(lambda: defaultdict(list))
     with EmbeddedServer() as server, Brokers() as brokers:
         for number in range(options.rounds):
