@@ -71,3 +71,12 @@ def test_deliver_joins_django_test_case(orders, environment):
     assert orders.read_handled() == []
     # A `TestCase` rolls back only the ORM's work.
     assert orders.query("SELECT value FROM syncpoint_outbox ORDER BY id") == [(b"7",), (b"8",)]
+
+
+@pytest.mark.parametrize(("flags", "message"), [(["--relay"], "is inf"), ([], "--relay")])
+def test_worker_passes_the_round_interval_only_to_a_relay(environment, flags, message):
+    command = [sys.executable, "-m", "syncpoint", "worker", "--round-interval", "inf", *flags]
+    command += ["--app", f"{MODULE}:coordinator"]
+    worker = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert worker.returncode == 2
+    assert message in worker.stderr

@@ -40,7 +40,7 @@ INTERNAL = {
     *("_AccessRevoked", "LRAOwnershipLost", "LRARequestError", "PermanentFailure", "QueryFailed"),
     *("OperationAlreadyFinished", "AlreadyApplied", "_ForceRollback", "RetryAbandoned"),
     *("_RollbackRequested", "ClientFailed", "BatchFailed", "RecordFailed", "CommitInDoubt"),
-    *("_RequestUnanswered", "PositionChanged"),
+    *("_RequestUnanswered", "PositionChanged", "_UnsupportedType"),
     *("HorizonPassed", "RevisionUnavailable", "EtcdError", "_GuardFailed", "TransactionConflict"),
     *("ReadFailed", "_AddressError", "UnsupportedClass", "CodecError", "UnknownToThisCode"),
     *("CallRejected", "InvalidMessage", "BrokerConnectionLost", "UnsupportedApiVersion"),
