@@ -1,8 +1,7 @@
 """The SQLAlchemy and Django integrations, shared by the participants of all SQL databases.
 
 An adapter implements `interface`. The modules beside it load no ORM when they are imported.
-`django/connections.py` describes Django's integration. The modules named below are in
-`sqlalchemy/`, and `pyproject.toml` lists their layers.
+The modules named below are in `sqlalchemy/`, and `pyproject.toml` lists their layers.
 
 **1. A session joins.** Until then, `unenlisted` records its statements, and reports writes that
 bypass a transaction. If the session has already read, `handover` carries its state into the branch.
@@ -14,6 +13,8 @@ bypass a transaction. If the session has already read, `handover` carries its st
 | `auto_enlist="strict"`   | `auto_enlist`     | `auto_enlist_strict`          |
 | `auto_enlist=True`       | `auto_enlist`     | `auto_enlist_lenient`         |
 | `coordinator.snapshot()` | `snapshots`       | none; its `ORMReader` ends it |
+
+On an engine with `auto_enlist`, `enlist()` gives the session the guard of that mode.
 
 The first object to join creates the transaction's `scope.Scope`. That owns a *guard* for each
 session and `Connection`, which overrides the methods that would end the branch. Any other resource
@@ -36,21 +37,33 @@ the sessions' guards, then the connections' guards, and then releases the resour
 After an abort or a vote, the module `after_end` checks the session's further use.
 
 **4. The connection returns to its pool**, in the same way after each ending. A branch that has
-voted no longer needs it. A connection that `is_lost` is invalidated instead.
+voted no longer needs it. A connection that `is_lost` is invalidated instead. The first row that
+matches applies.
 
-| checked out by                         | returned by                                        |
-|----------------------------------------|----------------------------------------------------|
-| `session()`, or `enlist()` if unused   | `ConnectionGuard.end`, because of `wants_close`    |
-| `auto_enlist`, in the transaction      | `auto_enlist._release`, a resource of the scope    |
-| a session, before it joined            | `ConnectionGuard.end`, as the session has ended    |
-| the application, as a `Connection`     | its `close()`, which the guard delays until `end`  |
-| the participant, and lent to a session | the participant, when it ends the branch           |
+| checked out by                           | returned by                                         |
+|------------------------------------------|-----------------------------------------------------|
+| a snapshot, from the engine              | `SnapshotConnection.release`, in `ORMReader.leave`  |
+| PostgreSQL, for the engine's other API   | a resource of the scope; see `check_out_idle`       |
+| the participant, without the engine      | the participant, when it ends the branch            |
+| anyone in a transaction of `auto_enlist` | `auto_enlist._release`, a resource of the scope     |
+| `session()`, `connection()`, `enlist()`  | `ConnectionGuard.end`; `_begin` set `wants_close`   |
+| a session, before it joined              | `ConnectionGuard.end`; the session called `close()` |
+| the application, as a `Connection`       | its `close()`, but not before `ConnectionGuard.end` |
+
+A session closes its `Connection` when it commits or rolls back, at the latest in
+`SessionGuard.end`. The connection's guard records that call in `wants_close`. Without
+`auto_enlist`, the pool of `session()` and `connection()` may be a copy (`participant_pool`).
 
 **A cancellation** is not a fourth ending. In the body it aborts, and later the outcome so far
 chooses the ending. In `Scope._end` it interrupts one step, and the others still run. Until a guard
 or the scope has a connection, the function that checked it out closes or invalidates it on any
 exception. If the scope has ended during that wait, `release_at_end` releases the connection at once
 and raises, and a new guard raises too.
+
+**Django** has no scope and no guards, and is synchronous (`django/connections.py`). After each
+ending the connection stays with its thread, and Django closes or returns it as usual. `_Block._end`
+closes it only if it was lost, or closed in the body. If the request has ended in the meantime,
+`_Block._resume` runs Django's cleanup. `ORMReader.leave` closes a snapshot's private connection.
 """
 
 from __future__ import annotations

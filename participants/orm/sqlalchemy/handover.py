@@ -238,8 +238,7 @@ class SessionHandover(SessionCheckpoint):
     Only the server's transaction is replaced, so no session event fires and nothing expires.
 
     Attributes:
-        connection: The connection on which the session has read, which the caller must close at the
-            end, or None if it has not begun.
+        connection: The connection on which the session has read, or None if it has not begun.
 
     Raises:
         ConfigurationError: The session's transaction has done more than read. It is still open.
