@@ -450,7 +450,8 @@ def _join_earlier_connection(
     try:
         name = database.participant.name
         if held_for and (own := find_conflicting_settings(connection, held_for, settings, name)):
-            scope.declined[connection] = own
+            state.path_and_role = own
+            scope.release_at_end(setattr, state, "path_and_role", ())
             raise ConfigurationError("the connection's settings do not suit other work")
         if (shared := scope.shared.get(database)) is None or (
             shared.dialect is not connection.dialect
@@ -472,7 +473,7 @@ def _join_earlier_connection(
     state.save_settings = None
     if held_for:
         _hold(scope, database, connection, settings)
-    elif settings := settings or scope.declined.get(connection, ()):
+    elif settings := settings or state.path_and_role:
         _restore_settings(guard, settings)
     guard.has_session = save_settings is not None
     guard.handle.forget_work()  # it has only read
@@ -549,9 +550,8 @@ def join_session(
     before_retry = cast(Any, found[0])._hooks.before_retry
     if candidate.is_async and session.identity_map and before_retry is not None:
         before_retry.append(partial(scope.run, _reload, session))
-    guard_class = (
-        AutoSessionGuard if found[1] in EngineState.of(candidate).strict else LenientSessionGuard
-    )
+    is_strict = found[1] in EngineState.of(candidate).strict
+    guard_class = AutoSessionGuard if is_strict else LenientSessionGuard
     guard = guard_class(scope, session, checkpoint, join_connection)
     for connection in connections:
         guard.reject_outside_writes(connection)

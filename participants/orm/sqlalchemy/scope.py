@@ -47,7 +47,7 @@ from .shared_connection import (
     doom,
     refuse,
 )
-from .state import LocalSettings, get_state
+from .state import get_state
 
 if TYPE_CHECKING:
     from .enlisted_connection import ConnectionGuard
@@ -79,8 +79,6 @@ class Scope:
         """The pools that `auto_enlist` has asked for a shared connection."""
         self.provided: dict[SQLDatabase, Any] = {}
         """The results of `session()`."""
-        self.declined: dict[Connection, LocalSettings] = {}
-        """The search path and role of each held connection that other work could not use."""
         self.sessions: list[SessionGuard] = []
         self.connections: list[ConnectionGuard] = []
         self.savepoint_owners: set[ConnectionGuard] = set()
@@ -236,7 +234,6 @@ class Scope:
         for each in (self.sessions, self.connections, self.savepoint_owners, self.expiring):
             each.clear()
         self.savepoints = {}
-        self.declined = {}
 
     def _end(self, outcome: Outcome) -> None:
         """End every guard, and then release every resource. The branches are over or prepared."""

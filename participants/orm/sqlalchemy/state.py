@@ -1,7 +1,8 @@
 """The records of SQLAlchemy's engines, connections and sessions.
 
 Like an `InstanceState`, a record is stored on its object and is freed with it. It must not keep a
-global transaction alive: the state of one transaction belongs to its `Scope`.
+global transaction alive: the state of one transaction belongs to its `Scope`, or is cleared by it.
+The record of a pool is in `participant_pool`.
 """
 
 from __future__ import annotations
@@ -83,6 +84,8 @@ class ORMConnectionState(EnlistableState[Connection]):
         wants_savepoint: True if a session with "create_savepoint" opened it outside a transaction.
         held: If other work has begun a branch on it, the checkout lock and the local settings
             for its own next use, which may come from any context. That use or the scope clears it.
+        path_and_role: Its search path and role, if they kept other work from using it. They follow
+            it into any branch, also under `requires_new`, until the scope of that work clears them.
         reader: The snapshot that receives its errors.
         pending_checks: The executions after which the server must be asked whether they wrote.
         has_written_since_vote: True if it has written in the open transaction of a voted session.
@@ -92,6 +95,7 @@ class ORMConnectionState(EnlistableState[Connection]):
     save_settings: Callable[[LocalSettings], None] | None = None
     wants_savepoint = False
     held: tuple[AbstractContextManager[None], LocalSettings] | None = None
+    path_and_role: LocalSettings = ()
     reader: ref[ORMReader] | None = None
     pending_checks: WeakKeyDictionary[Any, WriteCandidate] | None = None
     has_written_since_vote = False

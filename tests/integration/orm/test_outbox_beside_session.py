@@ -160,6 +160,23 @@ async def test_path_without_the_shared_outbox_does_not_select_a_copy(make, caplo
 
 
 @sampled
+async def test_connection_that_cannot_send_keeps_its_tenant_under_requires_new(make):
+    def audit(connection):
+        app.send()  # begins the branch on another connection
+        assert connection.execute(SETTINGS).one() == (app.role, TENANT)
+
+    def endpoint(session):
+        session.add(note := Note(id=1))
+        session.expunge(note)
+        app.send()
+        app.call(partial(audit, session.bind), propagation="requires_new")
+
+    app = await make(pool_size=3)
+    await app.serve(endpoint, SET_PATH, f"SET ROLE {app.role}", commits=True)
+    assert app.count_rows("syncpoint_outbox") == [2]
+
+
+@sampled
 async def test_role_that_cannot_send_still_applies_to_its_session(make):
     def endpoint(session):
         session.add(Note(id=1))
