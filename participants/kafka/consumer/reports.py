@@ -120,8 +120,8 @@ class ConsumerReporter:
             logger,
             logging.ERROR,
             "dead-letter",
-            "group {group} has given up a record of {partition}: {reason}. Unless on_failure has "
-            "taken it, `syncpoint consumers dead-letters` shows the record and its error",
+            "group {group} has given up a record of {partition} (without on_failure, see "
+            "`syncpoint consumers dead-letters`): {reason}",
             group=self._group,
             partition=f"{record.topic}/{record.partition}",
             reason=describe_record_failure(record, error),
