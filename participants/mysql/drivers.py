@@ -253,6 +253,9 @@ class BlockingServerSession(ServerSession):
         self.is_closed = True
         with self.lock, suppress(Exception):  # each driver has its own error for "already closed"
             self.connection.close()
+            if self.is_enlisted and isinstance(self.connection, pymysql.Connection):
+                # Its owner or pool closes it too, and PyMySQL raises at a second close().
+                vars(self.connection)["_closed"] = False
 
 
 @contextmanager
