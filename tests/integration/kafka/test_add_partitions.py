@@ -98,7 +98,7 @@ async def test_abort_after_adding_partition_leaves_nothing_open(
             if not is_refused:
                 raise ZeroDivisionError
             with suppress(TransactionError):
-                await store.events.send(store.topic, "text")  # type: ignore[arg-type]
+                await store.events.send(store.topic, 42)  # type: ignore[arg-type]
     await wait_for_markers(store.servers)
     prefix = Xid.prefix(store.coordinator.engine().identity.id)
     assert not [

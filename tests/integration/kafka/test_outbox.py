@@ -221,7 +221,7 @@ def test_outbox_rejects_invalid_database() -> None:
         with pytest.raises(ConfigurationError, match=expected):
             Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox=outbox)
     with pytest.raises(ConfigurationError, match="has no effect in mode prepared"):
-        Kafka("events", UNREACHABLE_BROKER, outbox=ledger)
+        Kafka("events", UNREACHABLE_BROKER, mode="prepared", outbox=ledger)
 
 
 def test_outbox_rejects_second_participant_for_same_cluster() -> None:

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 PROGRAM = """
-import time, unittest
+import time, pytest
 from syncpoint.coordinator.runtime.loop_thread import LoopThread
 loop = LoopThread("test").loop
 import freezegun
