@@ -20,11 +20,13 @@ from .outbox_floor import MIN_ID, SOURCE, OutboxFloor
 
 LIFETIME_SECONDS = 10.0
 
+# The two encodings have no conversion from Unicode, which the probe's escapes need.
 _LOCATE_TABLE = f"""
 SELECT convert_to(nspname, 'UTF8'), pg_class.oid::bigint,
        coalesce(pg_get_serial_sequence('{TABLE}', 'id')::regclass::oid::bigint, 0)
   FROM pg_catalog.pg_class JOIN pg_catalog.pg_namespace ON pg_namespace.oid = relnamespace
  WHERE pg_class.oid = '{TABLE}'::regclass AND relkind IN ('r', 'p') AND NOT relrowsecurity
+   AND getdatabaseencoding() NOT IN ('SQL_ASCII', 'MULE_INTERNAL')
 """
 
 # A serializable read could abort the application's transactions, and a wait for a migration's lock

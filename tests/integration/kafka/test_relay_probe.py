@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from contextlib import AsyncExitStack, asynccontextmanager
 from math import inf
 from urllib.parse import quote
@@ -107,6 +108,15 @@ async def test_probe_reads_the_tenants_table_with_any_name_and_encoding(start, w
             assert await relay.count_after_polls() == (2, 1)
     finally:
         query(database, f"DROP SCHEMA {schema} CASCADE")
+
+
+async def test_probe_is_not_used_where_the_server_cannot_convert_its_escapes(start, database):
+    name = f"ascii_{secrets.token_hex(4)}"
+    query(database, f"CREATE DATABASE {name} ENCODING SQL_ASCII TEMPLATE template0")
+    url = f"{database.rpartition('/')[0]}/{name}?client_encoding=utf8"
+    create_outbox_table(url, ordered=True)
+    async with start(PostgreSQL("ledger", url)) as relay:
+        assert relay.rounds > 1
 
 
 @pytest.mark.parametrize("sizes", [[1, 1], [100]], ids=["rows", "bytes"])
