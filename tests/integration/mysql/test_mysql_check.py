@@ -14,7 +14,8 @@ __all__ = ["shop"]
 
 def test_check_accepts_new_database_and_creates_nothing(shop):
     code, output, _ = shop.run("check")
-    assert code == 0 and "the first service to start creates the missing tables" in output
+    assert code == 0
+    assert "the first service to start creates the missing tables" in " ".join(output.split())
     assert shop.list_tables() == set()
 
 
