@@ -8,7 +8,6 @@ import time
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
-import freezegun
 import pytest
 import time_machine
 
@@ -16,6 +15,7 @@ from syncpoint import Coordinator, Sagas, TransactionAborted
 from syncpoint.coordinator.model import id_time_ms
 from syncpoint.postgres import PostgreSQL
 from tests.integration.stores.logs import new_log_url
+from tests.support.frozen_time import freeze_time
 from tests.support.marks import long_except
 from tests.support.servers.postgres import query
 from tests.support.waiting import until, until_blocking
@@ -38,7 +38,7 @@ pytestmark = [
 def move_time(case, **freezegun_options):
     target = datetime.now(UTC) + timedelta(days=DAYS[case.split("-")[1]])
     if "freezegun" in case:
-        return freezegun.freeze_time(target, tick="ticks" in case, **freezegun_options)
+        return freeze_time(target, tick="ticks" in case, **freezegun_options)
     return time_machine.travel(target, tick="ticks" in case)
 
 

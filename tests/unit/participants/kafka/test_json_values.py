@@ -13,7 +13,6 @@ from decimal import Decimal
 from types import MappingProxyType
 from uuid import UUID
 
-import freezegun
 import msgspec
 import pydantic
 import pytest
@@ -23,6 +22,7 @@ from syncpoint import ConfigurationError, Coordinator
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.json_values import create_deserializer, encode_json
 from tests.support.closed_port import CLOSED_ADDRESS
+from tests.support.frozen_time import freeze_time
 
 
 class Line(pydantic.BaseModel):
@@ -84,7 +84,7 @@ def test_value_round_trips_as_standard_json(value, value_type):
 def test_frozen_times_are_encoded_like_real_ones():
     at = FIELDS["at"]
     expected = encode_json([at, at.date()], None)
-    with freezegun.freeze_time(at):
+    with freeze_time(at):
         now = datetime.now(UTC)
         assert encode_json([now, now.date()], None) == expected
 
