@@ -1,6 +1,6 @@
 """Compare the CPU per record of a consumer in mode `outbox` with mode `prepared` and FastStream.
 
-    python -m benchmarks.consumer_rate --rounds 3
+    python -m benchmarks.consumer_rate --rounds 9
     python -m benchmarks.consumer_rate --memory
 
 Each case reads a backlog from one broker, in a new process and group, and inserts one row for each
@@ -232,7 +232,7 @@ def compare(server: EmbeddedServer, servers: str, rounds: int) -> bool:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--memory", action="store_true", help="measure a large backlog instead")
     options = parser.parse_args()
     with EmbeddedServer() as server, Brokers() as brokers:
