@@ -34,10 +34,12 @@ async def test_stop_ends_although_a_reassignment_swallows_its_cancellation(broke
         is_awaited.set()
         await asyncio.Event().wait()
 
+    # Started early, because a task that is cancelled before its first step never runs.
+    pending = asyncio.create_task(request())
     client = AIOKafkaConsumer(new_topic(broker), bootstrap_servers=broker.bootstrap_servers)
     await client.start()
     await until(lambda: client._fetcher._pending_tasks)
-    client._fetcher._pending_tasks.add(asyncio.create_task(request()))
+    client._fetcher._pending_tasks.add(pending)
     client.unsubscribe()
     await is_awaited.wait()
     await until(asyncio.create_task(stop_consumer(client)).done)
