@@ -57,11 +57,13 @@ class ConsumerDatabase:
                     ((self._schema, self._role),) = await fetch_rows(connection, _LOCATE, ())
                 return await fetch_rows(connection, statement, values)
 
-    async def write(self, transaction: GlobalTransaction, statement: str, *values: object) -> int:
+    async def write(
+        self, transaction: GlobalTransaction, statement: str, *values: object, is_last: bool = False
+    ) -> int:
         """Run a statement after `finish_work`, and return the number of rows that it changed.
 
         `{schema}` in the statement is the tables' schema. In a synchronous transaction, this blocks
-        instead of suspending.
+        instead of suspending. `is_last` saves an exchange if a one-phase commit follows directly.
         """
         statement = statement.format(schema=_escape_percent(self._schema))
         with self._translate_errors():
@@ -71,7 +73,7 @@ class ConsumerDatabase:
                 await self._execute(transaction, _RESTORE_ROLE, [])  # for deferred triggers
                 return count
             try:
-                return await self._execute(transaction, statement, values)
+                return await self._execute(transaction, statement, values, is_last=is_last)
             except Exception as error:
                 if get_sqlstate(error) != _INSUFFICIENT_PRIVILEGE:
                     raise
@@ -94,16 +96,23 @@ class ConsumerDatabase:
         return transaction._hooks.has_called or any(each.participant != name for each in branches)
 
     async def _execute(
-        self, transaction: GlobalTransaction, statement: str, values: Sequence[Any]
+        self,
+        transaction: GlobalTransaction,
+        statement: str,
+        values: Sequence[Any],
+        *,
+        is_last: bool = False,
     ) -> int:
         executor = None
         try:
             if transaction.blocking:
                 executor = self._outbox._blocking_executor()
-                result = executor.execute(statement, values)
             else:
                 executor = await self._outbox.database._outbox_drivers.executor()
-                result = await executor.execute(statement, values)
+            execute = executor.execute_last if is_last else executor.execute
+            result = execute(statement, values)
+            if not transaction.blocking:
+                result = await result
         except Exception as error:
             if get_sqlstate(error) == _IN_FAILED_TRANSACTION:
                 raise self._explain_swallowed_error(executor) from None

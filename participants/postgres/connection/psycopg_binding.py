@@ -7,9 +7,11 @@ from typing import Any
 
 import psycopg
 from psycopg.client_cursor import ClientCursorMixin
+from psycopg.rows import tuple_row
 from psycopg.types.string import BytesBinaryDumper
 
 from ..sql.parameters import Parameter, bind_parameters
+from ..sql.statements import RETURNING_ONE_PHASE_CHECK
 
 _RAW_CURSORS = (psycopg.RawCursor, psycopg.AsyncRawCursor)
 
@@ -27,6 +29,15 @@ class PsycopgExecutor:
 
     def execute(self, statement: str, parameters: Sequence[Parameter]) -> Any:
         """Run a statement. On an asynchronous connection, the result must be awaited."""
+        return self._execute(statement, parameters, returns_check=False)
+
+    def execute_last(self, statement: str, parameters: Sequence[Parameter]) -> Any:
+        """Like `execute`, for a write without RETURNING that the commit will probably follow."""
+        return self._execute(statement, parameters, returns_check=True)
+
+    def _execute(
+        self, statement: str, parameters: Sequence[Parameter], *, returns_check: bool
+    ) -> Any:
         managed = self._managed
         cursor = managed.cursor()
         prepare = None
@@ -35,6 +46,10 @@ class PsycopgExecutor:
             cursor_class = psycopg.AsyncCursor if is_async else psycopg.Cursor
             cursor = managed._track_cursor(cursor_class(managed))
             prepare = False  # the application prepares nothing, and its pooler may rely on that
+        if returns_check:
+            statement += RETURNING_ONE_PHASE_CHECK
+            cursor.row_factory = tuple_row
+            managed._check_cursor = cursor
         cursor.adapters.register_dumper(bytes, BytesBinaryDumper)
         placeholder = "${}" if isinstance(cursor, _RAW_CURSORS) else "%s"
         return cursor.execute(*bind_parameters(statement, parameters, placeholder), prepare=prepare)

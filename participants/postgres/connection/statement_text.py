@@ -103,6 +103,10 @@ class RunningStatement(msgspec.Struct, eq=False):
         if query is not None and hasattr(cursor, "pgresult"):
             pipelined.append((weakref.ref(cursor), query))
 
+    def is_from(self, cursor: object) -> bool:
+        """Return True if the latest exchange was that cursor's."""
+        return self._is_current and self._cursor_id == id(cursor)
+
     @property
     def text(self) -> str:
         """The statement with placeholders for its values; empty if it is unknown."""

@@ -185,6 +185,8 @@ class BaseManagedConnection(BaseConnection[Row]):
     _rebound: weakref.WeakSet[Any] | None = None
     """After a change of session, the cursors and blocks that have been moved to the new one."""
     _latest_cursor: weakref.ref[Any] | None = None
+    _check_cursor: Any = None
+    """The cursor of a write that ends in `RETURNING_ONE_PHASE_CHECK`."""
     _end_reason = ""
     _lost = False
     _is_end_known = False
@@ -299,6 +301,16 @@ class BaseManagedConnection(BaseConnection[Row]):
         if cursor is not None and (tag := cursor.statusmessage):
             self.has_written = has_written(tag)
             self.has_changed_modes |= tag == "SET"  # SET TRANSACTION must precede the first query
+
+    def _take_checked_xid(self) -> int | None:
+        """Return the xid if the latest exchange has passed the check for a one-phase commit."""
+        cursor, self._check_cursor = self._check_cursor, None
+        if not self._running.is_from(cursor) or cursor.rowcount < 1:
+            return None
+        if self._session.server_info.may_change:  # the check must also identify a pooler's server
+            return None
+        canary, _, xid8 = (cursor.pgresult.get_value(0, 0) or b"").rpartition(b" ")
+        return int(xid8) if canary == str(self.context.xid).encode() else None
 
     def end(self, reason: str) -> bool:
         """Reject all further use, without touching the server session.

@@ -221,6 +221,13 @@ SELECT current_setting('syncpoint.branch', true),
        EXISTS (SELECT FROM pg_foreign_table)
 """
 
+# Added to a branch's last write, this saves the exchange for `ONE_PHASE_CHECK`. It returns the
+# canary and the xid, or NULL if that check has more to do.
+RETURNING_ONE_PHASE_CHECK = f"""
+RETURNING CASE WHEN current_setting('synchronous_commit') IN {REPLICATED}
+                    AND NOT EXISTS (SELECT FROM pg_foreign_table)
+               THEN current_setting('syncpoint.branch', true) || ' ' || pg_current_xact_id() END"""
+
 _RECORD_CONDITIONS = (
     "current_setting('transaction_isolation') = 'read committed'",
     "NOT current_setting('transaction_read_only')::bool",

@@ -838,9 +838,12 @@ class PostgresBranch:
             if self._libpq.is_unused:
                 self._libpq.release_nowait()
                 return Verdict.COMMIT, "", False
-            # A separate exchange, because only the xid can tell the outcome of a lost COMMIT. The
-            # role may stay, since no prepared branch will need an owner.
-            state = await self._run_precommit_check(session, keeps_role=True, is_one_phase=True)
+            # Only the xid can tell the outcome of a lost COMMIT, so an earlier exchange reads it.
+            managed = self._libpq.managed
+            if managed and managed._check_cursor and (xid8 := managed._take_checked_xid()):
+                state = PrecommitState(str(self.xid), xid8, replicated=True, login_role=False)
+            else:  # the role may stay, since no prepared branch will need an owner
+                state = await self._run_precommit_check(session, keeps_role=True, is_one_phase=True)
         except BaseException as error:
             vote = await self._vote_no_or_raise(error)
             return Verdict.ABORT, vote.reason, vote.retryable
