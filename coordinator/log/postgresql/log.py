@@ -139,10 +139,8 @@ class PostgreSQLLog(KeyValueLog):
         store = self._require_open()
         client = self._client
         assert isinstance(client, PostgresStore)
-        timeline = client.state.timeline
-        if self.location.lossless and timeline != self._timeline:
-            await accept_timeline(store, self.location, timeline)
-            self._timeline = timeline
+        if self.location.lossless and client.state.timeline != self._timeline:
+            self._timeline = await accept_timeline(store, self.location, client)
 
     async def _find_restore(
         self, session: StoreSession, server: ServerState, seconds: float

@@ -15,7 +15,7 @@ from ...runtime.scheduling import now_ms
 from ...stores.base import REQUEST_SECONDS, StoreRolledBack
 from ...stores.evaluation import collect_access_set
 from ...stores.operations import Get, KVTransaction
-from ...stores.postgresql.client import build_snapshot
+from ...stores.postgresql.client import PostgresStore, build_snapshot
 from ...stores.postgresql.session import StoreSession
 from ...stores.postgresql.sql import select_keys
 from ...stores.postgresql.url import PostgresURL
@@ -48,8 +48,8 @@ _HAS_STREAMED = "SELECT pg_last_wal_receive_lsn() IS NOT NULL"
 _HISTORY = "SELECT pg_read_file('pg_wal/{:08X}.history', 0, 1000000, true)"
 
 
-async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int) -> None:
-    """Store the server's timeline, with a promotion incident if it is new.
+async def accept_timeline(store: LogStore, location: PostgresURL, client: PostgresStore) -> int:
+    """Store and return the server's timeline, with a promotion incident if it is new.
 
     Raises:
         StoreRolledBack: A restore started the timeline.
@@ -57,10 +57,11 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
     """
     key = timeline_key(DECISION_LOG)
     stored = (await metadata.read_metadata(store)).get(key)
+    timeline = client.state.timeline  # after the read, which may have reached a newer server
     known = decode_timeline(stored).number
     (label,) = await store.read_keys(store.layout.identity)
     if known == timeline or label is None:
-        return
+        return timeline
     previous = max(known, read_label(label, location).restore_counter)
     promotion = None
     if previous < timeline:
@@ -79,7 +80,10 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
         promotion = promotion_incident(DECISION_LOG, evidence, now_ms())
     updated = advance_timeline(stored, timeline, promotion)
     with suppress(LogFull):  # a full log must still open
-        if await metadata.exchange(store, key, updated, stored) == updated and promotion:
+        current = await metadata.exchange(store, key, updated, stored)
+        if current not in (updated, stored):  # the other write may have kept the old timeline
+            return await accept_timeline(store, location, client)
+        if current == updated and promotion:
             emit(
                 logger,
                 logging.WARNING,
@@ -88,6 +92,7 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
                 incident=promotion.gid,
                 evidence=promotion.evidence,
             )
+    return timeline
 
 
 async def find_restore(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -17,7 +18,8 @@ from syncpoint.coordinator import metrics
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal, Recorded
-from syncpoint.coordinator.log.incidents import pending_promotions
+from syncpoint.coordinator.log.incidents import acknowledge_promotion, pending_promotions
+from syncpoint.coordinator.log.kv import metadata
 from syncpoint.coordinator.log.postgresql.timelines import find_recovery_target
 from syncpoint.coordinator.model import ABORT, Xid
 from tests.integration.conformance.log_suite import LogHarness
@@ -77,6 +79,61 @@ async def test_lossless_log_notices_a_restore_while_no_process_runs(server, targ
         await assert_fenced(harness, lost)
         await assert_fenced(harness, lost)  # a second process adds no incident
         await harness.close()
+
+
+async def start_timeline(server, log):
+    """Restart the server as a standby, promote it, and wait until the log has reconnected."""
+
+    async def is_connected():
+        with suppress(LogUnavailable):
+            return await log.read_metadata()
+
+    await asyncio.to_thread(server.stop)
+    (server._data / "standby.signal").touch()
+    await asyncio.to_thread(server.start)
+    query(server.url(), "SELECT pg_promote()")
+    await until(is_connected)
+
+
+def run_before_next_call(monkeypatch, name, action):
+    original = getattr(metadata, name)
+
+    async def delayed(*arguments):
+        monkeypatch.setattr(metadata, name, original)
+        await action()
+        return await original(*arguments)
+
+    monkeypatch.setattr(metadata, name, delayed)
+
+
+async def test_promotion_is_recorded_while_an_earlier_one_is_acknowledged(server, monkeypatch):
+    harness = create_harness(new_log(server) + LOSSLESS)
+    log = await harness.open()
+    await start_timeline(server, log)
+    await log.incidents()
+    (earlier,) = pending_promotions(await log.read_metadata())
+    await start_timeline(server, log)
+    run_before_next_call(monkeypatch, "exchange", lambda: acknowledge_promotion(log, earlier))
+    await log.incidents()
+    (promotion,) = pending_promotions(await log.read_metadata())
+    assert "from timeline 2 to 3" in promotion.evidence
+    await harness.close()
+
+
+async def test_slow_process_does_not_store_an_earlier_timeline(server, monkeypatch):
+    async def record_next_timeline():
+        await start_timeline(server, log)
+        await harness.open()
+
+    harness = create_harness(new_log(server) + LOSSLESS)
+    log = await harness.open()
+    await start_timeline(server, log)
+    run_before_next_call(monkeypatch, "read_metadata", record_next_timeline)
+    for _ in range(2):
+        await log.incidents()
+    (promotion,) = pending_promotions(await log.read_metadata())
+    assert "from timeline 1 to 3" in promotion.evidence
+    await harness.close()
 
 
 def test_timeline_history_names_only_recent_recovery_targets():
