@@ -37,6 +37,9 @@ SOURCE = """concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()),
     pg_relation_filenode({table}), pg_relation_filenode({sequence}))"""
 """An expression whose value changes when the server, the table or its sequence is replaced."""
 
+# A separate statement, because PostgreSQL checks this privilege before it evaluates any condition.
+_MAY_READ_SOURCE = "SELECT has_function_privilege('pg_postmaster_start_time()', 'EXECUTE')"
+
 # Returns no row if ids are not drawn in order, or if the role may not list locks.
 _INSPECT = f"""
 SELECT {SOURCE.format(table=f"'{TABLE}'", sequence="seqrelid")},
@@ -67,6 +70,7 @@ class OutboxFloor:
         self._participant = participant
         self._last_read = 0
         self._full_search_at = 0.0
+        self._may_read_source = False
         self._reset("")
 
     def _reset(self, source: str) -> None:
@@ -112,9 +116,10 @@ class OutboxFloor:
         }
         now = asyncio.get_running_loop().time()
         if now >= self._full_search_at:
+            ((self._may_read_source,),) = await fetch_rows(connection, _MAY_READ_SOURCE, {})
             self._full_search_at = now + FULL_SEARCH_SECONDS
             parameters["floor"] = MIN_ID
-        rows = await fetch_rows(connection, _INSPECT, parameters)
+        rows = await fetch_rows(connection, _INSPECT, parameters) if self._may_read_source else []
         source, oldest_xid, first, newest = rows[0] if rows else ("", 0, None, None)
         if source != self._source or (first is not None and first < self._floor):
             self._reset(source)
