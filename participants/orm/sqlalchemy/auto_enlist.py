@@ -440,14 +440,15 @@ def _join_earlier_connection(
     sqlalchemy_compat.replace_proxy(connection, proxy)
     reject_autocommit(is_autocommit(connection))
     state = ORMConnectionState.of(connection)
-    save_settings = state.save_settings
+    checkpoint: SessionCheckpoint | None = state.checkpoint
     with scope.lock_handover():
-        settings = hand_over_connection(connection, database, keeps_settings=bool(save_settings))
-    if save_settings is not None:
-        save_settings(settings)
+        settings = hand_over_connection(connection, database, keeps_settings=bool(checkpoint))
     options = connection.get_execution_options()
     modes = {key: options[key] for key in MODES if key in options}
     try:
+        if checkpoint is not None:
+            checkpoint.settings = settings
+            scope.release_at_end(checkpoint.resume, connection)
         name = database.participant.name
         if held_for and (own := find_conflicting_settings(connection, held_for, settings, name)):
             state.path_and_role = own
@@ -470,12 +471,12 @@ def _join_earlier_connection(
             with suppress(DBAPIError):  # must not hide the reason for the failure
                 apply_settings(connection, settings)
         raise
-    state.save_settings = None
+    state.checkpoint = None
     if held_for:
         _hold(scope, database, connection, settings)
     elif settings := settings or state.path_and_role:
         _restore_settings(guard, settings)
-    guard.has_session = save_settings is not None
+    guard.has_session = checkpoint is not None
     guard.handle.forget_work()  # it has only read
     if database.participant not in EngineState.of(connection.dialect).strict:
         guard.shared.abort_if_work = scope.abort_if_work
@@ -542,7 +543,7 @@ def join_session(
         scope.has_earlier_connections = True
     checkpoint = SessionCheckpoint(session, candidate, has_read=bool(connections), removed=removed)
     for connection in connections:
-        ORMConnectionState.of(connection).save_settings = partial(setattr, checkpoint, "settings")
+        ORMConnectionState.of(connection).checkpoint = checkpoint
     checkpoint.take_over()
     if checkpoint.is_in_block:  # in a retry, the ended block rejects these before any event
         call_before(session, dict.fromkeys(("add", "add_all", "merge"), join_session))

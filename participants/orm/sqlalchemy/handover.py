@@ -28,6 +28,7 @@ from syncpoint.coordinator.runtime.log_setup import emit
 from ..interface import SQLDatabase, open_transaction_error
 from . import sqlalchemy_compat
 from .expiry import copy_loaded, defer_expiry
+from .scope import guards
 from .shared_connection import LIBPQ_IDLE, MODES, ConnectionHandle
 from .state import (
     ConnectionOptions,
@@ -191,6 +192,21 @@ class SessionCheckpoint:
         if self._state.abort is not None:
             self._state.abort = None
             self._save_objects()
+
+    def resume(self, connection: Connection) -> None:
+        """Continue the session's transaction if only its connection's has ended.
+
+        That happens when the connection joins another global transaction, under `requires_new`.
+        """
+        if (
+            self._session in guards
+            and connection in sqlalchemy_compat.list_session_connections(self._session)
+            and not (connection.closed or connection.invalidated or connection.in_transaction())
+            and not sqlalchemy_compat.is_in_block(connection)
+        ):
+            sqlalchemy_compat.begin_again(self._session, connection)
+            ORMConnectionState.of(connection).checkpoint = self
+            apply_settings(connection, self.settings)
 
     def leave(self, is_committed: bool) -> None:
         """Finish after the session's transaction has ended, and prepare a retry after an abort."""

@@ -90,6 +90,13 @@ def list_session_connections(session: Session) -> list[Connection]:
     return [] if root is None else list_connections(root)
 
 
+def begin_again(session: Session, connection: Connection) -> None:
+    """Replace the ended transaction of a connection in the open transaction of its session."""
+    entries = cast(SessionTransaction, session.get_transaction())._connections
+    entry = connection, connection.begin(), *entries[connection][2:]
+    entries[connection] = entries[connection.engine] = entry
+
+
 def send_savepoint(nested: SessionTransaction, bind: Engine | Connection) -> None:
     """Send the SAVEPOINT that `begin_nested()` has delayed.
 

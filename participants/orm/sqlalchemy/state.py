@@ -79,8 +79,8 @@ class ORMConnectionState(EnlistableState[Connection]):
     Attributes:
         history: The statements of its open transaction, if that began while a participant was
             open. Its commit or rollback clears this.
-        save_settings: Stores its local settings for a retry of the session that has read on it.
-            Set when that session joins, and cleared when the connection does.
+        checkpoint: The `SessionCheckpoint` of the session that has read on it. Set when that
+            session joins or resumes, and cleared when the connection joins.
         wants_savepoint: True if a session with "create_savepoint" opened it outside a transaction.
         held: If other work has begun a branch on it, the checkout lock and the local settings
             for its own next use, which may come from any context. That use or the scope clears it.
@@ -92,7 +92,7 @@ class ORMConnectionState(EnlistableState[Connection]):
     """
 
     history: StatementHistory | None = None
-    save_settings: Callable[[LocalSettings], None] | None = None
+    checkpoint: Any = None
     wants_savepoint = False
     held: tuple[AbstractContextManager[None], LocalSettings] | None = None
     path_and_role: LocalSettings = ()

@@ -9,6 +9,7 @@ import asyncio
 import socket
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import permutations
@@ -160,7 +161,8 @@ async def test_path_without_the_shared_outbox_does_not_select_a_copy(make, caplo
 
 
 @sampled
-async def test_connection_that_cannot_send_keeps_its_tenant_under_requires_new(make):
+@pytest.mark.parametrize("commits", [False, True])
+async def test_connection_that_cannot_send_keeps_its_tenant_under_requires_new(make, commits):
     def audit(connection):
         app.send()  # begins the branch on another connection
         assert connection.execute(SETTINGS).one() == (app.role, TENANT)
@@ -172,8 +174,29 @@ async def test_connection_that_cannot_send_keeps_its_tenant_under_requires_new(m
         app.call(partial(audit, session.bind), propagation="requires_new")
 
     app = await make(pool_size=3)
-    await app.serve(endpoint, SET_PATH, f"SET ROLE {app.role}", commits=True)
+    await app.serve(endpoint, SET_PATH, f"SET ROLE {app.role}", commits=commits)
     assert app.count_rows("syncpoint_outbox") == [2]
+
+
+@sampled
+@pytest.mark.parametrize("aborts", [False, True])
+async def test_session_continues_after_requires_new_has_used_its_connection(app, aborts):
+    def audit(connection, key):
+        connection.execute(text(f"INSERT INTO note (id) VALUES ({key})"))
+        if aborts:
+            raise LookupError
+        connection.commit()
+
+    def endpoint(session):
+        session.add(Note(id=1))
+        for key in (2, 3):
+            with suppress(LookupError):
+                app.call(partial(audit, session.bind, key), propagation="requires_new")
+        session.commit()
+
+    _, path = await app.serve(endpoint, f"SET LOCAL search_path = {TENANT}")
+    assert path != TENANT
+    assert app.count_rows("note", f"{TENANT}.note") == [0, 1 if aborts else 3]
 
 
 @sampled
