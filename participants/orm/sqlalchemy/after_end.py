@@ -98,17 +98,15 @@ def _wait_for_commit(transaction: GlobalTransaction, *, is_async: bool) -> None:
     Refusing immediately would store only the task's earlier writes whenever the commit succeeds.
     """
     seconds = transaction.deadline + GRACE_SECONDS - transaction.loop.time()
-    if seconds <= 0:  # the caller has stopped waiting too
-        tasks.require_commit(transaction)
-        return
-    ended: Future[object] = Future()
-    transaction.after_end(ended.set_result, first=True)  # a later callback may await this task
-    # Checked again, because another thread may have run the callbacks just before.
-    if tasks.needs_outcome(transaction) and not transaction._has_ended:
-        if is_async:
-            load_await()(asyncio.wait({asyncio.wrap_future(ended)}, timeout=seconds))
-        elif running_loop() is not transaction.loop:  # or the wait would block the commit
-            wait([ended], seconds)
+    if seconds > 0:  # otherwise the caller has stopped waiting too
+        ended: Future[object] = Future()
+        transaction.after_end(ended.set_result, first=True)  # a later callback may await this task
+        # Checked again, because another thread may have run the callbacks just before.
+        if tasks.needs_outcome(transaction) and not transaction._has_ended:
+            if is_async:
+                load_await()(asyncio.wait({asyncio.wrap_future(ended)}, timeout=seconds))
+            elif running_loop() is not transaction.loop:  # or the wait would block the commit
+                wait([ended], seconds)
     tasks.require_commit(transaction)
 
 

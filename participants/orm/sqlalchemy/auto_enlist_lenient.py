@@ -99,14 +99,13 @@ class LenientSessionGuard(AutoSessionGuard):
         return Session.begin(self.session, nested)
 
     def _commit(self, root: SessionTransaction, **options: Any) -> None:
-        session = self.session
         super()._commit(root)
         for connection in sqlalchemy_compat.list_connections(root):
             if isinstance(guard := guards.get(connection), ConnectionGuard):
                 self._has_committed_work |= guard.handle.has_committed_work
                 self._has_committed_work |= guard.handle.has_uncommitted_writes
         self._options = get_options(root) or self._options
-        if options and sqlalchemy_compat.is_in_block(session):  # the block's exit passes none
+        if options and sqlalchemy_compat.is_in_block(self.session):  # the block's exit passes none
             self.override(root, commit=self.commit, rollback=self.abort)
             self.override(root, **sqlalchemy_compat.OPEN_BLOCK)
 

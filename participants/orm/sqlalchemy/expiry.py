@@ -37,7 +37,7 @@ def load_columns(
     With `is_stale`, also reload the loaded ones. `find_connection` takes a mapper and a shard.
     """
     groups: dict[tuple[Mapper[Any], object], list[InstanceState[Any]]] = {}
-    for state in _instance_states(session):
+    for state in session.identity_map.all_states():
         if (is_stale or state.expired_attributes) and not state.expired:
             groups.setdefault((state.mapper, state.identity_token), []).append(state)
     for (mapper, shard), states in groups.items():
@@ -176,7 +176,7 @@ def commit_without_expiry(session: Session) -> None:
     with suspend_expiry(session):
         Session.commit(session)
     if session.expire_on_commit and session.identity_map:
-        defer_expiry(session, list(_instance_states(session)))
+        defer_expiry(session, session.identity_map.all_states())
 
 
 def defer_expiry(session: Session, states: list[InstanceState[Any]]) -> None:
@@ -199,7 +199,7 @@ def expire_deferred(session: Session, *_: object) -> None:
 
 def expire_unmodified(session: Session, states: list[InstanceState[Any]] | None = None) -> None:
     """Expire those of the given objects, or of all, that have no unflushed changes."""
-    for state in states or list(_instance_states(session)):
+    for state in states or session.identity_map.all_states():
         if state.session is session and not state.modified:
             session.expire(state.obj())
 
@@ -208,7 +208,3 @@ def _expire_and_get(session: Session, *args: Any, **options: Any) -> Any:
     """Replace `Session.get`, which fires no `after_begin` for an object that it has cached."""
     expire_deferred(session)
     return session.get(*args, **options)
-
-
-def _instance_states(session: Session) -> Iterator[InstanceState[Any]]:
-    return (inspect(instance) for instance in session.identity_map.values())

@@ -52,7 +52,13 @@ from .after_end import watch_if_aborted
 from .enlisted_connection import ConnectionGuard, begin_guarded, listen
 from .enlisted_session import SessionGuard
 from .expiry import expire_deferred
-from .handover import SessionHandover, apply_settings, hand_over_connection, is_for_outbox
+from .handover import (
+    SessionHandover,
+    apply_settings,
+    hand_over_connection,
+    is_defined_in,
+    is_for_outbox,
+)
 from .participant_pool import ParticipantPool, get_own_pool
 from .scope import AUTOMATIC, Scope, SessionOver, find_guard, get_scope, reject_twophase
 from .shared_connection import MODES, doom, end_listeners_work, is_autocommit, refuse
@@ -193,7 +199,7 @@ class SQLAlchemyIntegration:
             if database.find_connection(transaction) is not None:
                 with scope.lock(database, "checkout"):  # another task may be applying settings
                     if (shared := scope.shared.get(database)) is not None:
-                        shared.wait_for_begin()
+                        shared.begin_lock.wait()
                 return
             if begin is None:
                 self._open(scope, database, lock)
@@ -376,9 +382,10 @@ class SQLAlchemyIntegration:
 
 def _is_dialect_setup(listener: Callable[..., Any]) -> bool:
     """Return True for the `connect` listeners with which SQLAlchemy sets up the engine's driver."""
-    module = getattr(listener, "__module__", "")
-    is_adapted = module.startswith("sqlalchemy.event.")  # an application's, with named=True
-    return module.startswith("sqlalchemy.") and not is_adapted
+    # SQLAlchemy's event package wraps an application's listener that has named=True.
+    return is_defined_in(listener, "sqlalchemy.") and not is_defined_in(
+        listener, "sqlalchemy.event."
+    )
 
 
 def _cannot_roll_back(bind: Engine | Connection) -> bool:
@@ -427,8 +434,7 @@ def _begin(
 def _enlist_session(
     scope: Scope, database: SQLDatabase, session: Session, bind: Engine | Connection, lock: Any
 ) -> SessionGuard:
-    transaction = scope.transaction
-    is_shared = find_guard(bind, transaction) is not None
+    is_shared = find_guard(bind, scope.transaction) is not None
     if isinstance(bind, Connection) and bind.in_transaction() and not is_shared:
         raise ConfigurationError(
             "the Connection to which the session is bound has an open transaction, whose work so "

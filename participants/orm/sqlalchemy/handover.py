@@ -373,7 +373,9 @@ def allows_sharing(engine: Engine) -> bool:
     Listeners of a checkout may select a tenant. On MySQL its caller may also choose an isolation
     level, which is too late once the branch has begun.
     """
-    only_counts = all(_is_from(each, "opentelemetry.") for each in engine.pool.dispatch.checkout)
+    only_counts = all(
+        is_defined_in(each, "opentelemetry.") for each in engine.pool.dispatch.checkout
+    )
     return engine.dialect.name == "postgresql" and only_counts
 
 
@@ -433,7 +435,7 @@ def _may_have_engine_path(held: Connection) -> bool:
     listeners = (*pool.dispatch.connect, *held.dialect.dispatch.do_connect)
     built_in = ("sqlalchemy.engine.", "sqlalchemy.util.", "syncpoint.")
     return sqlalchemy_compat.has_custom_creator(pool) or not all(
-        _is_from(each, *built_in) for each in listeners
+        is_defined_in(each, *built_in) for each in listeners
     )
 
 
@@ -448,7 +450,7 @@ def _is_idle(driver: Any) -> bool:
     return bool(driver.info.transaction_status == LIBPQ_IDLE)
 
 
-def _is_from(listener: object, *packages: str) -> bool:
+def is_defined_in(listener: object, *packages: str) -> bool:
     return str(getattr(listener, "__module__", "")).startswith(packages)
 
 

@@ -222,10 +222,6 @@ class Scope:
         """
         return self.lock(*_HANDOVER)
 
-    def _wait_for_handover(self) -> None:
-        with self.lock_handover():
-            pass
-
     def run(self, function: Callable[..., None], *args: object) -> Any:
         """Call a function from one of the transaction's callbacks."""
         return function(*args) if self.transaction.blocking else greenlet_spawn(function, *args)
@@ -259,7 +255,7 @@ class Scope:
                     stack.callback(setattr, state, "interrupted_by", ref(self.transaction))
                 stack.callback(guard.end, ending)
             if _HANDOVER in self._locks:
-                stack.callback(self._wait_for_handover)
+                stack.callback(self.lock_handover().wait)
 
 
 class Ending(Enum):

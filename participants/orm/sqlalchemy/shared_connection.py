@@ -142,6 +142,11 @@ class TransactionLock:
     def __exit__(self, *_: object) -> None:
         self._lock.release()
 
+    def wait(self) -> None:
+        """Wait until the current holder, if any, has released the lock."""
+        with self:
+            pass
+
 
 class SharedConnection:
     """The connection of one branch. `proxy` is the pool's proxy of its DBAPI connection.
@@ -180,7 +185,7 @@ class SharedConnection:
         """The latest streaming result and its handle, if another statement would cut it short."""
         self.statement_lock = threading.RLock()
         """Serializes threads, which some drivers do not. SQLAlchemy itself serializes tasks."""
-        self._begin_lock = TransactionLock(transaction)
+        self.begin_lock = TransactionLock(transaction)
         self._settings: Sequence[Statement] = ()
         self._is_provided = DISCARD_IF_CHANGED in proxy.info
         self._driver_uses = 0
@@ -212,7 +217,7 @@ class SharedConnection:
 
     def begin(self, lock: Any = None) -> ORMBranch:
         """Begin the branch unless it has begun, and check the fencing token of `lock`."""
-        with self._begin_lock:
+        with self.begin_lock:
             try:
                 self.branch = self._begin_branch(lock)
             except BaseException as error:
@@ -233,11 +238,6 @@ class SharedConnection:
         branch = self.branch or branch
         branch.is_provided = self._is_provided
         return branch
-
-    def wait_for_begin(self) -> None:
-        """Wait until another task's or thread's `begin` has sent all of its statements."""
-        with self._begin_lock:
-            pass
 
     def require_branch(self) -> ORMBranch:
         """Return the branch, for a statement."""
