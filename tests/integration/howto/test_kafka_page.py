@@ -1,4 +1,4 @@
-"""The code and commands of the guides to publishing and consuming, on real servers."""
+"""The code and commands of the Kafka guides and their operations page, on real servers."""
 
 from __future__ import annotations
 
@@ -27,10 +27,12 @@ from tests.support.servers.postgres import new_log, query
 from tests.support.waiting import until
 
 TEXT = page.guide("kafka")
-SHOP, RELAY, ORDERED, PREPARED, SASL, PARTITIONER = page.blocks(TEXT, "python")
+SHOP, RELAY, ORDERED, SASL, PARTITIONER = page.blocks(TEXT, "python")
+[PREPARED] = page.blocks(page.guide("kafka-without-outbox"), "python")
 HANDLER, LIFESPAN = page.blocks(page.guide("consuming"), "python")
 CREATE_TABLES, WORKER = page.blocks(page.guide("consuming"), "sh")[0].splitlines()
-OUTBOX_COMMANDS, ACLS, CHECK, RECOVERY = page.blocks(TEXT, "sh")
+OUTBOX_COMMANDS, ACLS = page.blocks(TEXT, "sh")
+CHECK, RECOVERY = page.blocks((page.DOCS / "operations/kafka.md").read_text("utf-8"), "sh")
 OUTBOX = 'events = Kafka("events", servers, outbox=ledger, ordered=True)\n'
 ENTRIES = "SELECT account, amount FROM entry"
 BACKLOG = "SELECT 1 FROM syncpoint_outbox"

@@ -21,6 +21,7 @@ from tests.support.coordinator.recording_shop import RecordingShop
 PAGES = (
     "dashboard",
     "deployment",
+    "kafka",
     "monitoring",
     "security",
     "stuck-sagas",
