@@ -34,6 +34,7 @@ TEXT = page.guide("postgresql-and-kafka")
 [INSTALL, *EXPORTS], [_, *CREATE_TABLES, _], SETUP, [WEB, WORKER], [CURL], [PYTEST] = map(
     str.splitlines, page.blocks(TEXT, "sh")
 )
+[[SHOW_INVOICES, INVOICE]] = map(str.splitlines, page.blocks(TEXT, "console"))
 FILES = dict(page.snippets(TEXT))
 BLOCKED = """
 SELECT 1 FROM pg_stat_activity JOIN pg_locks USING (pid)
@@ -128,7 +129,7 @@ def test_install_command_names_existing_extras() -> None:
 
 
 async def test_order_commits_with_its_record_or_not_at_all(
-    reader: Reader, brokers: Brokers
+    reader: Reader, brokers: Brokers, capfd: pytest.CaptureFixture[str]
 ) -> None:
     reader.set_up(brokers, brokers.create_topic("orders"))
     for command in SETUP:
@@ -139,6 +140,8 @@ async def test_order_commits_with_its_record_or_not_at_all(
         assert (await reader.order("a", 3)).json() == {"order": "a"}
     assert (await reader.order("b", 0)).status_code == 500
     await reader.assert_orders(a=3)
+    assert reader.start(SHOW_INVOICES.removeprefix("$ ")).wait(TIMEOUT) == 0
+    assert INVOICE.replace("42", "a") in capfd.readouterr().out
 
     # The request waits between its two writes.
     with psycopg.connect(reader.url) as conn:
