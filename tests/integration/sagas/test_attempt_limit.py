@@ -9,7 +9,8 @@ import asyncpg
 import psycopg
 import psycopg2
 import pytest
-from sqlalchemy import make_url
+from sqlalchemy import NullPool, make_url, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint import Coordinator, SagaCompensated, Sagas
 from syncpoint.postgres import PostgreSQL
@@ -101,3 +102,32 @@ async def test_attempts_limit_55000_in_a_transactional_step(database, attempts, 
         await (await shop.connection()).execute(STATEMENTS["55000"])
 
     assert await count_calls(shop, fail, transactional=True, attempts=attempts) == calls
+
+
+@pytest.mark.parametrize(
+    ("way", "transactional", "calls"),
+    [
+        ("own session", False, 2),
+        ("own session", True, 2),
+        ("connection", True, FAILURES + 1),
+        ("session", True, FAILURES + 1),
+    ],
+)
+async def test_attempts_limit_a_changed_password(database, way, transactional, calls):
+    role = f"app_{secrets.token_hex(4)}"
+    query(database, f"CREATE ROLE {role} LOGIN PASSWORD 'first'")
+    url = make_url(database).set("postgresql+psycopg", username=role, password="first")
+    engine = create_async_engine(url, poolclass=NullPool)
+    shop = PostgreSQL("shop", engine, auto_enlist="strict")
+
+    async def fail() -> None:
+        query(database, f"ALTER ROLE {role} PASSWORD 'second'")
+        if way == "connection":
+            await (await shop.connection()).execute("SELECT 1")
+        elif way == "session":
+            await (await shop.session()).execute(text("SELECT 1"))
+        else:
+            async with AsyncSession(engine) as session:
+                await session.execute(text("SELECT 1"))
+
+    assert await count_calls(shop, fail, transactional=transactional, attempts=2) == calls
