@@ -54,10 +54,13 @@ async def test_transfer_sends_documented_sql(monkeypatch: pytest.MonkeyPatch) ->
     assert sent == [accounts, ledger]
 
 
-def test_page_lists_exactly_the_wrapped_libraries() -> None:
-    listed = TEXT.partition("have imported: ")[2].partition(".")[0].lower()
+def test_linked_table_lists_exactly_the_wrapped_libraries() -> None:
+    assert "(settings.md#process-wide-hooks)" in TEXT
+    settings = (page.DOCS / "reference/settings.md").read_text("utf-8")
+    table = settings.partition("| Library | Functions |")[2].lower()
+    listed = " ".join(re.findall(r"^\| ([\w, ]+)", table, re.MULTILINE))
     wrapped = {module.partition(".")[0] for module in _ENTRY_POINTS}
-    assert set(re.findall(r"\w+", listed)) - {"and"} == wrapped
+    assert set(re.findall(r"\w+", listed)) == wrapped
 
 
 def test_page_gives_the_reserved_lock_keys() -> None:

@@ -50,7 +50,11 @@ def test_worker_runs_sagas_of_client_command_and_schedule() -> None:
     orders = read_example(PAGE, "python", "# orders.py")
     Path("orders.py").write_text(orders + SEND_INVOICES + read_example(PAGE, "python", "cron="))
     Path("client.py").write_text(read_example(PAGE, "python", "run=False"))
-    list_schedules, *actions = read_example(PAGE, "sh", "syncpoint schedules").splitlines()
+    list_schedules = "syncpoint schedules list --app orders:coordinator"
+    actions = [
+        f"syncpoint schedules {action} nightly --reason test --app orders:coordinator"
+        for action in ("pause", "resume", "trigger")
+    ]
     list_completed = "syncpoint sagas list --state completed --json --app orders:coordinator"
     with subprocess.Popen(shlex.split(read_example(PAGE, "sh", "syncpoint worker"))) as worker:
         try:

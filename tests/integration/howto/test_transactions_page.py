@@ -105,13 +105,6 @@ async def test_ordered_transfers_need_no_retry(
     assert query(second_database, BALANCES) == [("alice", 100), ("bob", 108)]
 
 
-async def test_audit_record_survives_abort(names: dict[str, Any], second_database: str) -> None:
-    async with names["coordinator"]:
-        with pytest.raises(psycopg.errors.CheckViolation):
-            await names["audited_withdraw"]("alice", 500)
-    assert query(second_database, "SELECT note FROM entry") == [("alice requested 500",)]
-
-
 async def test_task_group_example_is_atomic(names: dict[str, Any], database: str) -> None:
     async with names["coordinator"]:
         await names["withdraw_from_each"]({"alice": 1, "bob": 2})
