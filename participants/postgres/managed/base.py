@@ -187,6 +187,8 @@ class BaseManagedConnection(BaseConnection[Row]):
     _latest_cursor: weakref.ref[Any] | None = None
     _check_cursor: Any = None
     """The cursor of a write that ends in `RETURNING_ONE_PHASE_CHECK`."""
+    _checked_xid: int | None = None
+    """After the end, the xid if no further check must precede a one-phase commit."""
     _end_reason = ""
     _lost = False
     _is_end_known = False
@@ -377,6 +379,8 @@ class BaseManagedConnection(BaseConnection[Row]):
         self.deferred_begin = None
         self.pgconn.notice_handler = None
         self.pgconn.notify_handler = None
+        if self._check_cursor:  # it refers to this connection, so keeping it would leave a cycle
+            self._checked_xid = self._take_checked_xid()
         if not self._waiting:
             self._on_unused()
 

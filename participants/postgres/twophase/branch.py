@@ -840,7 +840,7 @@ class PostgresBranch:
                 return Verdict.COMMIT, "", False
             # Only the xid can tell the outcome of a lost COMMIT, so an earlier exchange reads it.
             managed = self._libpq.managed
-            if managed and managed._check_cursor and (xid8 := managed._take_checked_xid()):
+            if managed and (xid8 := managed._checked_xid):
                 state = PrecommitState(str(self.xid), xid8, replicated=True, login_role=False)
             else:  # the role may stay, since no prepared branch will need an owner
                 state = await self._run_precommit_check(session, keeps_role=True, is_one_phase=True)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import secrets
+import weakref
+from contextlib import suppress
 from urllib.parse import urlsplit
 
+import psycopg
 import pytest
 
 from syncpoint import TransactionAborted
@@ -16,6 +20,8 @@ from tests.support.participants.kafka.consuming import (
     ConsumingService,
 )
 from tests.support.proxy import Fault, Proxy
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("no_slow_transactions")
 
@@ -82,6 +88,46 @@ async def test_check_stays_separate(orders, proxy, service, before, after):
         proxy.requests.clear()
     assert proxy.count(SEPARATE_CHECK)
     assert orders.read_handled() == [0]
+
+
+async def test_check_stays_separate_behind_a_pooler(orders):
+    with Pgbouncer([orders.url], {"pool_mode": "transaction"}) as pooler:
+        (url,) = pooler.urls
+        async with (
+            Proxy(urlsplit(url).port) as proxy,
+            ConsumingService(orders, PostgreSQL("shop", proxy.url(url))) as service,
+        ):
+            async with service.coordinator.transaction():
+                await write_last(service)
+                proxy.requests.clear()
+            assert proxy.count(SEPARATE_CHECK)
+    assert orders.read_handled() == [0]
+
+
+async def test_failed_last_write_explains_the_abort(service):
+    @service.coordinator.transactional
+    async def write():
+        executor = await service.database._outbox_drivers.executor()
+        with suppress(psycopg.errors.UndefinedTable):
+            await executor.execute_last("DELETE FROM missing", [])
+
+    with pytest.raises(TransactionAborted, match='"missing" does not exist'):
+        await write()
+
+
+async def test_aborted_connection_is_freed_without_the_collector(service):
+    connections = weakref.WeakSet()
+    gc.disable()
+    try:
+        for _ in range(5):
+            with suppress(LookupError):
+                async with service.coordinator.transaction():
+                    connections.add(await service.database.connection())
+                    await write_last(service)
+                    raise LookupError
+        await until(lambda: len(connections) < 5)  # a background task may still refer to one
+    finally:
+        gc.enable()
 
 
 async def test_hidden_rollback_is_noticed(orders):
