@@ -39,6 +39,8 @@ DRIVER_TESTS = (
     "tests/integration/orm",
     "tests/integration/mysql",
     "tests/integration/conformance/test_mysql_participant.py",
+    "tests/integration/kafka/consuming/test_commit_check.py",
+    "tests/integration/kafka/consuming/test_position_rows.py",
     "tests/integration/kafka/test_consumer.py",
     "tests/integration/kafka/test_aiokafka_compat.py",
     "tests/integration/kafka/test_kafka_participant.py",
