@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 import psycopg
 from psycopg.abc import PQGen
-from psycopg.pq import ConnStatus, ExecStatus, PollingStatus
+from psycopg.pq import ConnStatus, ExecStatus, PollingStatus, TransactionStatus
 from psycopg.pq.abc import PGcancelConn, PGconn, PGresult
 
 from syncpoint.coordinator.runtime.scheduling import DeadlineTimer, get_deadline_timer
@@ -175,7 +175,7 @@ class SocketChannel:
             self._begin(loop, exchange, done, seconds)
         except StopIteration as stop:
             self._detach_if_lost()
-            await _yield_if_due()
+            await _yield_if_due(self.pgconn)
             result: _T = stop.value
             return result
         except psycopg.Error:
@@ -414,10 +414,12 @@ def _is_writable(socket: int) -> bool:
     return bool(poll.poll(0))
 
 
-async def _yield_if_due() -> None:
+async def _yield_if_due(pgconn: PGconn) -> None:
     """Yield to the loop periodically; a stream of buffered responses never suspends."""
     global _last_yield
     now = asyncio.get_running_loop().time()
     if now - _last_yield >= MAX_BUSY_SECONDS:
+        if pgconn.pipeline_status and pgconn.transaction_status != TransactionStatus.ACTIVE:
+            return  # psycopg does not leave a pipeline if it is cancelled just after entering it
         _last_yield = now
         await asyncio.sleep(0)

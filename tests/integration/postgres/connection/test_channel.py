@@ -8,6 +8,7 @@ import os
 import time
 import weakref
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from typing import Any
 
 import psycopg
@@ -263,6 +264,25 @@ async def test_ready_responses_yield_to_other_tasks(
                 await copy.write("1\n")
             assert turns >= before + 20
         background.cancel()
+    assert await accounts.rollback(transaction.branch) == FINISHED
+
+
+@pytest.mark.parametrize("is_explicit", [False, True])
+async def test_cancellation_at_start_of_pipeline_propagates_and_leaves_it(
+    accounts: PostgreSQL, monkeypatch: pytest.MonkeyPatch, is_explicit: bool
+) -> None:
+    monkeypatch.setattr(channel, "MAX_BUSY_SECONDS", 0.0)
+
+    async def run_cancelled() -> None:
+        asyncio.current_task().cancel()  # takes effect at the first suspension
+        async with connection.pipeline() if is_explicit else nullcontext():
+            await connection.cursor().executemany("SELECT %s", [(1,), (2,)])
+
+    async with open_branch(accounts) as (transaction, connection):
+        await connection.execute(UPDATE)
+        with pytest.raises(asyncio.CancelledError):
+            await asyncio.create_task(run_cancelled())
+        assert connection._pipeline is None
     assert await accounts.rollback(transaction.branch) == FINISHED
 
 
