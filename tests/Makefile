@@ -9,8 +9,8 @@ help-all:
 	@$(LIST_TARGETS) $(MAKEFILE_LIST)
 
 # The parts of `make test-long`. The last six run tests again on other server versions.
-LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak torture released \
-	previous-release conformance cancellation overlaps postgres orm kafka-requests consuming kafka \
+LONG_PARTS := models crash crash-asyncpg crash-psycopg2 crash-mariadb soak soak-kafka torture \
+	released previous-release conformance cancellation overlaps postgres orm kafka-requests consuming kafka \
 	operations other postgres-15 mysql crash-mysql etcd-current kafka-3.9 kafka-3.6
 
 ON_15 := $(addprefix tests/integration/postgres/,barriers diagnostics/test_postgres_preflight.py \
@@ -30,7 +30,7 @@ long-%:
 	@$(PYTEST) --suite=$*
 
 # Each torture starts a cluster and many clients, which leave no core idle.
-long-torture: PARALLEL = logical
+long-torture long-soak-kafka: PARALLEL = logical
 
 # RELEASE=0.4.0 selects an earlier release than the latest, and TESTS=tests/unit some of its tests.
 long-previous-release:
@@ -151,11 +151,12 @@ torture: setup  ## MINUTES=3 SEED=7 KAFKA=1|outbox STORE=etcd MYSQL=mariadb RELE
 	    $(if $(STORE),--store $(STORE)) $(if $(MYSQL),--mysql $(MYSQL)) \
 	    $(if $(RELEASE),--release $(RELEASE))
 
-soak: setup  ## LAYOUT=services LOG=etcd SCENARIO=paused,backlog MINUTES=120 SEED=7 RELEASE=0.4.0 SCREENSHOTS=dir: check progress and resources during lasting faults
+soak: setup  ## LAYOUT=services LOG=etcd SCENARIO=paused,backlog MINUTES=120 SEED=7 RELEASE=0.4.0 SCREENSHOTS=dir: check progress and resources during lasting faults; LAYOUT=kafka KAFKA=3.9 PLANTED=order: from a request to the consumer's row
 	@$(BIN)/python -m tests.faults.torture.soak $(if $(LAYOUT),--layout $(LAYOUT)) $(if $(LOG),--log $(LOG)) \
 	    $(if $(SCENARIO),--scenario $(SCENARIO)) $(if $(MINUTES),--minutes $(MINUTES)) \
 	    $(if $(SEED),--seed $(SEED)) $(if $(RELEASE),--release $(RELEASE)) \
-	    $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
+	    $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS)) \
+	    $(if $(KAFKA),--kafka $(KAFKA)) $(if $(PLANTED),--planted $(PLANTED))
 
 partitions: setup  ## LOG=paxos MINUTES=2 PLANTED=1: drop packets between network namespaces (root only)
 	@$(BIN)/python -m tests.faults.partitions --minutes $(or $(MINUTES),2) $(if $(LOG),--log $(LOG)) \

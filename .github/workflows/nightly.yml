@@ -25,6 +25,7 @@ jobs:
           - crash-psycopg2
           - crash-mariadb
           - soak
+          - soak-kafka
           - torture
           - released
           - previous-release

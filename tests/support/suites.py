@@ -184,6 +184,7 @@ LONG_PARTS = {
     ),
     "crash": ("faults/crash/",),
     "soak": ("faults/torture/test_soak.py",),  # alone, because its bounds are in real time
+    "soak-kafka": ("faults/torture/test_kafka_soak.py",),
     "torture": ("faults/",),
     "released": ("released/",),
     "conformance": ("integration/conformance/",),

@@ -25,6 +25,7 @@ from tests.faults.torture.soak.checker import (
     check_fault,
 )
 from tests.faults.torture.soak.model import EFFECTS, PAYMENT_LIMIT, Call, Response
+from tests.faults.torture.soak.options import Options
 from tests.faults.torture.soak.overview import (
     Alert,
     Expectation,
@@ -34,7 +35,7 @@ from tests.faults.torture.soak.overview import (
     check_overview,
     check_visits,
 )
-from tests.faults.torture.soak.run import Options, soak
+from tests.faults.torture.soak.run import soak
 from tests.faults.torture.soak.single.workload import SingleWorkload
 
 NOW = 100.0

@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import re
-import secrets
 import shlex
 import socket
 import subprocess
@@ -19,7 +18,6 @@ from pathlib import Path
 import httpx
 import psycopg
 import pytest
-from sqlalchemy import make_url
 
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
@@ -28,6 +26,7 @@ from tests.integration.howto.serving import ROOT, TIMEOUT, kill_all
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import NewBrokers, read_committed, read_visible
 from tests.support.servers.postgres import query
+from tests.support.servers.stock_postgres import create_owned_database
 from tests.support.waiting import until
 
 TEXT = page.guide("postgresql-and-kafka")
@@ -89,15 +88,6 @@ class Reader:
         invoices = [(id, 10 * quantity) for id, quantity in orders.items()]
         select = "SELECT * FROM invoices ORDER BY id"
         await until(lambda: query(self.billing_url, select) == invoices, timeout=TIMEOUT)
-
-
-def create_owned_database(stock_server: EmbeddedServer) -> str:
-    name = f"owner_{secrets.token_hex(4)}"
-    with psycopg.connect(stock_server.url(), autocommit=True) as conn:
-        conn.execute(f"CREATE ROLE {name} LOGIN PASSWORD 'secret'".encode())
-        conn.execute(f"CREATE DATABASE {name} OWNER {name}".encode())
-    url = make_url(stock_server.url(name)).set(username=name, password="secret")
-    return url.render_as_string(hide_password=False)
 
 
 @pytest.fixture

@@ -13,8 +13,13 @@ from pathlib import Path
 
 from tests.faults.torture.__main__ import print_line, print_violations
 from tests.faults.torture.soak.environment import LOGS
-from tests.faults.torture.soak.run import LAYOUTS, Options, soak
+from tests.faults.torture.soak.kafka import scenarios as kafka
+from tests.faults.torture.soak.kafka.planted import REMOVALS
+from tests.faults.torture.soak.kafka.run import soak_kafka
+from tests.faults.torture.soak.options import Options
+from tests.faults.torture.soak.run import LAYOUTS, soak
 from tests.released.versions import COMMITS, RELEASE_0_4_0
+from tests.support.servers.kafka_versions import VERSION, VERSIONS
 
 PROGRAM = "python -m tests.faults.torture.soak"
 
@@ -22,7 +27,7 @@ PROGRAM = "python -m tests.faults.torture.soak"
 def parse_options() -> Options:
     releases = [release.name for release in COMMITS]
     parser = argparse.ArgumentParser(prog=PROGRAM, description=__doc__)
-    parser.add_argument("--layout", choices=LAYOUTS, default="single")
+    parser.add_argument("--layout", choices=[*LAYOUTS, "kafka"], default="single")
     parser.add_argument("--log", choices=LOGS, default=LOGS[0])
     parser.add_argument("--scenario", help="separated by commas; an unknown one lists them all")
     parser.add_argument("--minutes", type=float, default=0, help="repeat for at least this long")
@@ -35,11 +40,20 @@ def parse_options() -> Options:
     parser.add_argument(
         "--screenshots", type=Path, metavar="DIRECTORY", help="save the pages of the dashboard"
     )
+    parser.add_argument("--kafka", choices=VERSIONS, help="the broker's version in layout kafka")
+    parser.add_argument("--planted", choices=REMOVALS, help="remove a repair in layout kafka")
     arguments = parser.parse_args()
     if arguments.release and arguments.screenshots:
         parser.error("--screenshots needs the daemon, which does not run with --release")
-    scenarios = LAYOUTS[arguments.layout].scenarios
-    valid = [name for name, scenario in scenarios.items() if arguments.log in scenario.logs]
+    if arguments.layout == "kafka":
+        if arguments.release or arguments.screenshots or arguments.log != LOGS[0]:
+            parser.error("--layout kafka follows the guide: omit --release, --screenshots, --log")
+        valid = list(kafka.SCENARIOS)
+    else:
+        if arguments.kafka or arguments.planted:
+            parser.error("--kafka and --planted need --layout kafka")
+        scenarios = LAYOUTS[arguments.layout].scenarios
+        valid = [name for name, scenario in scenarios.items() if arguments.log in scenario.logs]
     names = arguments.scenario.split(",") if arguments.scenario else valid
     for name in names:
         if name not in valid:
@@ -52,6 +66,8 @@ def parse_options() -> Options:
         seconds=60 * arguments.minutes,
         release=arguments.release or "",
         screenshots=arguments.screenshots,
+        kafka=arguments.kafka or VERSION,
+        planted=arguments.planted or "",
     )
 
 
@@ -59,9 +75,10 @@ def main() -> int:
     options = parse_options()
     directory = Path(tempfile.mkdtemp(prefix="syncpoint-soak-"))
     print_line(f"seed {options.seed}: the log is on {options.log}, and output in {directory}")
+    run = soak_kafka if options.layout == "kafka" else soak
     code = 1
     try:
-        code = print_violations(asyncio.run(soak(options, directory, print_line)))
+        code = print_violations(asyncio.run(run(options, directory, print_line)))
     finally:
         if code:
             arguments = shlex.join([*sys.argv[1:], "--seed", str(options.seed)])

@@ -58,6 +58,8 @@ ALLOWANCES = {
     "database connections": Allowance(ceiling=POOL_SIZE + 4),
     "descriptors": Allowance(ceiling=100, growth=8),
     "threads": Allowance(ceiling=30, growth=3),
+    "tasks": Allowance(ceiling=80, growth=6),
+    "sessions": Allowance(ceiling=2 * (15 + 4 + 8)),  # two processes: pool, recovery and log
     "memory in MB": Allowance(ceiling=300, growth=4),
     "prepared branches": Allowance(growth=4),
     "age of a prepared branch": Allowance(ceiling=RECOVERY_BOUND),

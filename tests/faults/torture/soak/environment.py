@@ -9,7 +9,7 @@ import signal
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -21,18 +21,11 @@ from syncpoint.participants.kafka.embedded import Brokers
 from tests.faults.torture.databases import PostgreSQLDatabase
 from tests.faults.torture.model import Exit
 from tests.faults.torture.network import Network
-from tests.faults.torture.slots import ROOT, Slot
+from tests.faults.torture.slots import ROOT
 from tests.faults.torture.soak.checker import Round
-from tests.faults.torture.soak.model import (
-    TABLES,
-    Leaks,
-    Message,
-    Ready,
-    decode_message,
-    encode_message,
-)
+from tests.faults.torture.soak.model import TABLES
+from tests.faults.torture.soak.process import ReportingSlot
 from tests.released import versions
-from tests.support.waiting import PATIENCE, until
 
 LOGS = ("postgresql", "etcd")
 LOG = "log"
@@ -47,10 +40,9 @@ GROUP BY t_attrs[1] ORDER BY 1 DESC LIMIT 1
 """
 
 
-class SoakSlot(Slot):
-    """One process of a service, with its networks and its connection to the run."""
+class SoakSlot(ReportingSlot):
+    """One process of a service, with its networks."""
 
-    has_history = False
     launcher: Sequence[str] = ()
     """The command that runs the interpreter, if any."""
     _stage: SoakEnvironment
@@ -61,11 +53,8 @@ class SoakSlot(Slot):
         super().__init__(stage, number)
         self.kind = kind
         self.release = stage.release
-        """The installed release on which the next process runs, or None for the source."""
         self.is_serving = False
         """Whether the clients send it requests."""
-        self.ready: Ready | None = None
-        self._leaks: Leaks | None = None
         self.networks = {name: Network(stage.ports()[name]) for name in (*databases, LOG)}
 
     @property
@@ -84,88 +73,38 @@ class SoakSlot(Slot):
     @asynccontextmanager
     async def listening(self) -> AsyncIterator[None]:
         """Open the networks and the run's port. Kill the process at the end."""
-        listener = await asyncio.start_server(self._serve, "127.0.0.1", 0)
-        self._port = listener.sockets[0].getsockname()[1]
         try:
             for network in self.networks.values():
                 await network.open()
-            yield
+            async with super().listening():
+                yield
         finally:
-            await self.stop(signal.SIGKILL)
-            listener.close()
             for network in self.networks.values():
                 network.close()
-
-    async def launch(self) -> None:
-        """Start the process, and wait until its coordinator is open."""
-        self.start()
-        await until(lambda: self.ready or self._stage.deaths())
-        assert self.ready, f"{self._stage.deaths()}: see {self.output.parent}"
-        assert Path(self.ready.package).is_relative_to(self.release or ROOT), self.ready
 
     async def stop(self, how: signal.Signals) -> None:
         self.is_serving = False
         self._stage.round.note_stop(self.name, how)
-        await self.end(how)
-        await until(lambda: self.ready is None)
+        await super().stop(how)
 
     async def restart(self) -> None:
         await self.stop(signal.SIGTERM)
         await self.launch()
         self.is_serving = True
 
-    def signal(self, number: signal.Signals) -> bool:
-        if self.ready is None or number == signal.SIGKILL:
-            return super().signal(number)
-        os.kill(self.ready.pid, number)  # `unshare` forwards no other signal
-        return True
-
-    def send(self, message: Message) -> None:
-        self._writer.write(encode_message(message))
-
-    async def find_leaks(self) -> Sequence[str]:
-        """Ask the process for violations of I14. An earlier release is not asked."""
-        if self.ready is None or Path(self.ready.package).parent != ROOT / "syncpoint":
-            return ()
-        self._leaks = None
-        self.send(Leaks())
-        await until(lambda: self._leaks or self.ready is None, timeout=2 * PATIENCE)
-        return self._leaks.held if self._leaks else ()
-
     def measure(self) -> dict[str, float]:
-        """Return the resources that the process uses, or nothing if it is not running."""
-        if self.ready is None:
+        if not (used := super().measure()):
             return {}
-        directory = Path(f"/proc/{self.ready.pid}")
         # In a black hole, cancel requests stay open too. Such links count only as descriptors.
         connections = {
             name: sum(link.client.is_open and not link.is_broken for link in network.links)
             for name, network in self.networks.items()
         }
-        with suppress(FileNotFoundError, ProcessLookupError):
-            pages = int((directory / "statm").read_text().split()[1])
-            return {
-                "log connections": connections.pop(LOG),
-                "database connections": max(connections.values()),
-                "descriptors": len(list((directory / "fd").iterdir())),
-                "threads": len(list((directory / "task").iterdir())),
-                "memory in MB": pages * os.sysconf("SC_PAGE_SIZE") / 1e6,
-            }
-        return {}
-
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._writer = writer
-        with suppress(ConnectionError):
-            async for line in reader:
-                self._receive(decode_message(line))
-        self.ready = None
-        writer.close()
-
-    def _receive(self, message: Message) -> None:
-        if isinstance(message, Ready):
-            self.ready = message
-        elif isinstance(message, Leaks):
-            self._leaks = message
+        return {
+            "log connections": connections.pop(LOG),
+            "database connections": max(connections.values()),
+            **used,
+        }
 
 
 @contextmanager

@@ -212,6 +212,7 @@ class Leaks(msgspec.Struct, frozen=True, tag=True):
     """The run's question, and a process's answer: the resources that it does not release."""
 
     held: tuple[str, ...] = ()
+    tasks: int = 0
 
 
 Message = Request | Configure | Ready | Response | Call | LoopEnded | Warned | Leaks

@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import threading
+from collections.abc import Callable, Coroutine
 
 import uvicorn
 
@@ -32,11 +33,13 @@ class Reporter(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         self.send(Warned(record.getMessage()))
 
-    def report_leaks(self, coordinator: syncpoint.Coordinator) -> None:
+    def report_leaks(
+        self, coordinator: syncpoint.Coordinator, find: Callable[..., Coroutine] = find_leaks
+    ) -> None:
         """Answer each message from the run, which asks for nothing else."""
         for _ in self._socket.makefile():
-            held = asyncio.run_coroutine_threadsafe(find_leaks(coordinator), coordinator.loop)
-            self.send(Leaks(tuple(held.result())))
+            held = asyncio.run_coroutine_threadsafe(find(coordinator), coordinator.loop)
+            self.send(Leaks(tuple(held.result()), len(asyncio.all_tasks(coordinator.loop))))
 
     def send(self, message: Ready | Warned | Leaks) -> None:
         with self.lock:
@@ -44,8 +47,8 @@ class Reporter(logging.Handler):
 
 
 class ReportingServer(uvicorn.Server):
-    def __init__(self, service: str, reporter: Reporter) -> None:
-        super().__init__(uvicorn.Config(f"{__package__}.{service}:app", log_config=None))
+    def __init__(self, app: str, reporter: Reporter) -> None:
+        super().__init__(uvicorn.Config(app, log_config=None))
         self._reporter = reporter
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -63,7 +66,8 @@ def bind_shared_port(port: int) -> socket.socket:
     return shared
 
 
-def main(service: str, http_port: str, run_port: str) -> None:
+def attach_to_run(run_port: str) -> Reporter:
+    """Send this process's warnings to the run, and let it die with the run."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # uvicorn raises it again at its end
     reporter = Reporter(int(run_port))
@@ -72,10 +76,17 @@ def main(service: str, http_port: str, run_port: str) -> None:
         handlers=[logging.StreamHandler(), reporter],
     )
     logging.getLogger("syncpoint").setLevel(logging.INFO)
+    return reporter
+
+
+def main(service: str, http_port: str, run_port: str) -> None:
+    reporter = attach_to_run(run_port)
     coordinator = importlib.import_module(f"{__package__}.{service}").coordinator
     threading.Thread(target=reporter.report_leaks, args=[coordinator], daemon=True).start()
     with tracking():
-        ReportingServer(service, reporter).run([bind_shared_port(int(http_port))])
+        ReportingServer(f"{__package__}.{service}:app", reporter).run(
+            [bind_shared_port(int(http_port))]
+        )
 
 
 if __name__ == "__main__":

@@ -1,0 +1,130 @@
+"""Extend the guide's FastAPI service by an endpoint that changes popular rows and sends them."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Annotated
+
+import msgspec
+from fastapi import Body, HTTPException, Response
+from shop import Key, Session, app, coordinator, events
+from sqlalchemy import select, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from starlette.datastructures import Headers
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from tests.faults.torture.soak.kafka.model import (
+    BAD_RECORDS,
+    CANCELLED_STATUS,
+    DEADLINE_HEADER,
+    MARKER_KEYS,
+    ORDERS,
+    PRODUCTS,
+    Change,
+    Kind,
+    Submission,
+)
+from tests.support.waiting import until
+
+STATEMENT_START_SECONDS = 0.02
+
+deadline: ContextVar[asyncio.Timeout] = ContextVar("deadline")
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Product(Base):
+    __tablename__ = "product"
+    key: Mapped[bytes] = mapped_column(primary_key=True)
+    state: Mapped[bytes | None]
+
+
+class DeadlineMiddleware:
+    """Cancels a request after the time in its header, wherever it is waiting."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        response: list[Message] = []
+
+        async def buffer(message: Message) -> None:
+            response.append(message)
+
+        seconds = Headers(scope=scope).get(DEADLINE_HEADER)
+        try:
+            async with asyncio.timeout(float(seconds) if seconds else None) as timeout:
+                deadline.set(timeout)
+                await self._app(scope, receive, buffer)
+        except TimeoutError:
+            if not timeout.expired():
+                raise
+            await Response(status_code=CANCELLED_STATUS)(scope, receive, send)
+            return
+        for message in response:
+            await send(message)
+
+
+app.add_middleware(DeadlineMiddleware)
+
+
+@app.post("/products")
+@coordinator.transactional(
+    timeout=5, attempts=3, idempotency_key=lambda key, **_: f"shop:{key}", record_result=True
+)
+async def change_products(body: Annotated[dict, Body()], session: Session, key: Key) -> None:
+    request = msgspec.convert(body, Submission)
+    products = {product.key: product for product in await session.scalars(select(Product))}
+    for change in request.changes:
+        product = products[change.key]
+        if request.kind in BAD_RECORDS:
+            await send_change(change, ORDERS if request.kind is Kind.INVALID_RECORD else PRODUCTS)
+        elif request.kind is Kind.SAVEPOINTS:
+            with suppress(IntegrityError):
+                async with session.begin_nested():
+                    await change_product(product, change)
+                    if change.id in request.rolled_back:
+                        product.state = b""  # violates the table's constraint
+        else:
+            await change_product(product, change)
+    if request.kind is Kind.OVERTAKEN:
+        await wait_for_other_update(session, request.changes[0].key)
+    await session.commit()
+    if request.kind is Kind.REFUSED:
+        raise HTTPException(404)
+    if request.kind is Kind.CANCELLED:
+        deadline.get().reschedule(asyncio.get_running_loop().time() + STATEMENT_START_SECONDS)
+        await session.execute(text("SELECT pg_sleep(3600)"))
+
+
+async def change_product(product: Product, change: Change) -> None:
+    """Assign and send. The row is locked only later, by the flush."""
+    product.state = msgspec.msgpack.encode(change)
+    await send_change(change, PRODUCTS)
+
+
+async def send_change(change: Change, topic: str) -> None:
+    partition = MARKER_KEYS.index(change.key) if change.key in MARKER_KEYS else None
+    await events.send(
+        topic, change.value, key=change.key, headers=list(change.headers), partition=partition
+    )
+
+
+async def wait_for_other_update(session: Session, key: bytes) -> None:
+    """Wait for two updates of the row, since the first may have sent its record before ours."""
+    statement = select(Product.state).filter_by(key=key).execution_options(autoflush=False)
+    states = set()
+
+    async def is_overtaken() -> bool:
+        states.add(await session.scalar(statement))
+        return len(states) > 2
+
+    await until(is_overtaken)

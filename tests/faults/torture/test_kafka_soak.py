@@ -1,0 +1,40 @@
+"""The soak's layout `kafka` passes, and fails without each of three repairs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.faults.torture.soak.kafka.run import soak_kafka
+from tests.faults.torture.soak.kafka.scenarios import SCENARIOS
+from tests.faults.torture.soak.options import Options
+from tests.support.servers.kafka_versions import LATEST
+
+pytestmark = pytest.mark.timeout(1200)
+
+SHORT_PASS = ("kill-billing-database", "kill-shop")
+
+
+async def test_short_pass_finds_no_violation(tmp_path: Path) -> None:
+    options = Options(seed=1, scenarios=SHORT_PASS)
+    assert await soak_kafka(options, tmp_path, print) == [], f"the evidence is in {tmp_path}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", [LATEST, "3.9"])
+async def test_full_pass_finds_no_violation(version: str, tmp_path: Path) -> None:
+    options = Options(seed=1, scenarios=tuple(SCENARIOS), kafka=version)
+    assert await soak_kafka(options, tmp_path, print) == [], f"the evidence is in {tmp_path}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("planted", "check"), [("order", "order"), ("savepoint", "once"), ("header-bytes", "bytes")]
+)
+async def test_removed_repair_is_detected(planted: str, check: str, tmp_path: Path) -> None:
+    options = Options(seed=1, scenarios=tuple(SCENARIOS), planted=planted)
+    violations = await soak_kafka(options, tmp_path, print)
+    print(*violations, sep="\n")
+    # The copy differs only if a row's last record is affected.
+    assert {violation.name for violation in violations} - {"copy"} == {check}
