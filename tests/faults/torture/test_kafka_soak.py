@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.faults.torture.soak.kafka import guides
 from tests.faults.torture.soak.kafka.run import soak_kafka
 from tests.faults.torture.soak.kafka.scenarios import SCENARIOS
 from tests.faults.torture.soak.options import Options
@@ -14,6 +15,22 @@ from tests.support.servers.kafka_versions import LATEST
 pytestmark = pytest.mark.timeout(1200)
 
 SHORT_PASS = ("kill-billing-database", "kill-shop")
+LEAKING_MIDDLEWARE = """
+import asyncio
+
+leaked = []
+
+def leak(app):
+    async def handle(scope, receive, send):
+        if scope["type"] == "lifespan" and engine.driver == "psycopg":
+            leaked.append(await engine.connect())
+            await leaked[0].exec_driver_sql("SELECT 1")
+            leaked.extend(asyncio.create_task(asyncio.Event().wait()) for _ in range(100))
+        await app(scope, receive, send)
+    return handle
+
+app.add_middleware(leak)
+"""
 
 
 async def test_short_pass_finds_no_violation(tmp_path: Path) -> None:
@@ -38,3 +55,20 @@ async def test_removed_repair_is_detected(planted: str, check: str, tmp_path: Pa
     print(*violations, sep="\n")
     # The copy differs only if a row's last record is affected.
     assert {violation.name for violation in violations} - {"copy"} == {check}
+
+
+@pytest.mark.long
+async def test_planted_leaks_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write_services = guides.write_services
+
+    def write_leaking_services(directory: Path) -> None:
+        write_services(directory)
+        with (directory / "shop.py").open("a") as shop:
+            shop.write(LEAKING_MIDDLEWARE)
+
+    monkeypatch.setattr(guides, "write_services", write_leaking_services)
+    options = Options(seed=1, scenarios=("restart-billing-database",))
+    found = "\n".join(map(str, await soak_kafka(options, tmp_path, print)))
+    assert "leak: shop: open transactions" in found
+    assert "leak: shop-0-0: connections of the engine" in found
+    assert "ceiling: shop-0-0: tasks" in found

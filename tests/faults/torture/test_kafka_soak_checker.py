@@ -9,6 +9,7 @@ from tests.faults.torture.soak.checker import Series, check_usage
 from tests.faults.torture.soak.kafka.checker import PAYLOADS, check_path, find_missing_load
 from tests.faults.torture.soak.kafka.model import (
     BAD_RECORDS,
+    BUG_STATUS,
     REFUSALS,
     Change,
     Exchange,
@@ -80,6 +81,7 @@ PLANTED = {
     "process: crash": lambda e: e.deaths.append("shop-0-0 died with 1"),
     "response: none": lambda e: e.exchanges.append(UNANSWERED),
     "response: invalid accepted": lambda e: find_exchange(e, Kind.REFUSED).statuses.append(200),
+    "response: bug": lambda e: e.exchanges[0].statuses.insert(0, BUG_STATUS),
     "source: lost change": lambda e: (e.source.history.pop(0), e.copy.history.pop(0)),
     "source: lost order": lambda e: (e.source.orders.clear(), e.copy.orders.clear()),
     "source: repeated": lambda e: store(e, GOOD),

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from tests.faults.torture.soak.checker import Violation
 from tests.faults.torture.soak.kafka.model import (
     BAD_RECORDS,
+    BUG_STATUS,
     CANCELLED_STATUS,
     REFUSALS,
     Change,
@@ -84,6 +85,8 @@ def _check_requests(evidence: PathEvidence) -> Iterator[Violation]:
         is_invalid = request.kind in REFUSALS
         if not exchange.is_finished or (is_invalid and exchange.is_acknowledged):
             yield Violation("response", f"{request.id} got {exchange.statuses[-5:]}")
+        if BUG_STATUS in exchange.statuses:
+            yield Violation("response", f"{request.id} raised an unexpected exception: see the log")
         if is_invalid or request.kind in BAD_RECORDS:
             continue
         writes = _count_ids(_list_kept_changes(exchange))

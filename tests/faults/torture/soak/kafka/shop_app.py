@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Annotated
 
 import msgspec
-from fastapi import Body, HTTPException, Response
+from fastapi import Body, HTTPException, Request, Response
 from shop import Key, Session, app, coordinator, events
 from sqlalchemy import select, text
 from sqlalchemy.exc import IntegrityError
@@ -18,6 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from tests.faults.torture.soak.kafka.model import (
     BAD_RECORDS,
+    BUG_STATUS,
     CANCELLED_STATUS,
     DEADLINE_HEADER,
     MARKER_KEYS,
@@ -74,6 +76,15 @@ class DeadlineMiddleware:
 
 
 app.add_middleware(DeadlineMiddleware)
+
+
+@app.exception_handler(AssertionError)
+@app.exception_handler(AttributeError)
+@app.exception_handler(LookupError)
+@app.exception_handler(TypeError)
+async def report_bug(request: Request, error: Exception) -> Response:
+    logging.getLogger(__name__).error("unexpected exception", exc_info=error)
+    return Response(status_code=BUG_STATUS)
 
 
 @app.post("/products")
