@@ -227,9 +227,14 @@ class AutoSessionGuard(SessionGuard):
 
     def _list_connection_guards(self) -> list[ConnectionGuard]:
         """Return the guards of the connections that the session's open transaction has opened."""
-        connections = sqlalchemy_compat.list_session_connections(self.session)
-        own = (guards.get(each) for each in connections if each is not self.session.bind)
-        return [guard for guard in own if isinstance(guard, ConnectionGuard)]
+        if (root := self.session.get_transaction()) is None:
+            return []
+        return [
+            guard
+            for connection in sqlalchemy_compat.list_connections(root)
+            if connection is not self.session.bind
+            and isinstance(guard := guards.get(connection), ConnectionGuard)
+        ]
 
     @property
     def _has_writes(self) -> bool:

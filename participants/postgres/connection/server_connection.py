@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import repeat
 from operator import attrgetter
 from time import monotonic
 from typing import Any, TypeVar
@@ -557,9 +558,7 @@ def _decode_rows(result: PGresult) -> tuple[tuple[str | None, ...], ...]:
     columns = range(result.nfields)
     rows = []
     for row in range(result.ntuples):
-        values: list[str | None] = []
-        for column in columns:
-            data = result.get_value(row, column)
-            values.append(None if data is None else str(data, "utf-8", "replace"))
+        fields = map(result.get_value, repeat(row), columns)
+        values = [None if data is None else str(data, "utf-8", "replace") for data in fields]
         rows.append(tuple(values))
     return tuple(rows)
