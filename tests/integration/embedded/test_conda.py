@@ -63,11 +63,17 @@ async def test_install_works_inside_running_event_loop(cache: Path) -> None:
 
 def test_interrupt_cancels_download(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def stall(*_: object) -> None:
-        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
-        await asyncio.Event().wait()
+        while True:  # a signal that arrives just before a lock's wait does not interrupt it
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+            await asyncio.sleep(0.05)  # timing: only paces the repeats
+
+    def interrupt_the_wait(_number, frame) -> None:
+        if (frame.f_back.f_code.co_name, frame.f_code.co_name) == ("result", "wait"):
+            signal.signal(signal.SIGUSR1, lambda *_: None)
+            raise KeyboardInterrupt
 
     monkeypatch.setattr(downloads, "_download_conda_package", stall)
-    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    previous = signal.signal(signal.SIGUSR1, interrupt_the_wait)
     try:
         with pytest.raises(KeyboardInterrupt):
             downloads.install_conda_package("db", "18", cache)
