@@ -67,9 +67,11 @@ def _load_batch(
     query = query.where(tuple_(*key).in_([state.identity for state in states]))
     rows = {tuple(row[: len(key)]): row[len(key) :] for row in connection.execute(query)}
     for state in states:
+        if (instance := state.obj()) is None:  # garbage collected during the query
+            continue
         for name, value in zip(columns, rows.get(tuple(state.identity or ()), ()), strict=False):
             if is_stale or name in state.expired_attributes:
-                set_committed_value(state.obj(), name, value)
+                set_committed_value(instance, name, value)
 
 
 def is_pydantic(instance: object) -> bool:
@@ -200,8 +202,9 @@ def expire_deferred(session: Session, *_: object) -> None:
 def expire_unmodified(session: Session, states: list[InstanceState[Any]] | None = None) -> None:
     """Expire those of the given objects, or of all, that have no unflushed changes."""
     for state in states or session.identity_map.all_states():
-        if state.session is session and not state.modified:
-            session.expire(state.obj())
+        instance = state.obj()
+        if instance is not None and state.session is session and not state.modified:
+            session.expire(instance)
 
 
 def _expire_and_get(session: Session, *args: Any, **options: Any) -> Any:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import AsyncIterator
 from datetime import datetime
 from typing import Any
 
 import pytest
 from fastapi.encoders import jsonable_encoder
-from sqlalchemy import ForeignKey, create_engine, func, select
+from sqlalchemy import ForeignKey, create_engine, event, func, select
 from sqlalchemy.exc import MissingGreenlet, StatementError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import (
@@ -109,6 +110,27 @@ async def test_objects_are_readable_after_commit(bank: Bank, engine: AsyncEngine
             await bank.accounts.enlist(session)
             member.grade = 2
         assert (member.name, member.grade, member.changed is not None) == ("ann", 2, True)
+
+
+async def test_commit_survives_garbage_collection_while_columns_load(
+    bank: Bank, engine: AsyncEngine
+) -> None:
+    members = [Member(name="ann", grade=1, pets=[Pet(name="rex")])]
+
+    def collect(*_: object) -> None:
+        members.clear()
+        gc.collect()
+
+    async with AsyncSession(engine) as session, bank.coordinator.transaction():
+        await bank.accounts.enlist(session)
+        session.add_all(members)
+        await session.flush()
+        members[0].grade = 2
+        await session.flush()
+        connection = await session.connection()
+        event.listen(connection.sync_connection, "after_cursor_execute", collect)
+    assert not members
+    assert query(bank.direct[0], "SELECT grade FROM person") == [(2,)]
 
 
 @pytest.mark.parametrize("is_read", [False, True])
