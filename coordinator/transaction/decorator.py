@@ -205,8 +205,7 @@ def _wrap_async(
             except Exception as error:
                 if not body.may_retry(action, attempt, error):
                     raise
-            # A deadlock aborts its youngest transaction, so a retry keeps its age.
-            options = msgspec.structs.replace(options, first_started=started)
+            options = body.options_for_retry(options, attempt + 1, started)
             await asyncio.sleep(backoff_delay(attempt))
             attempt += 1
 
@@ -272,7 +271,7 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
             except Exception as error:
                 if not body.may_retry(action, attempt, error):
                     raise
-            options = msgspec.structs.replace(options, first_started=started)
+            options = body.options_for_retry(options, attempt + 1, started)
             time.sleep(backoff_delay(attempt))
             attempt += 1
 
@@ -342,6 +341,15 @@ class _TransactionalFunction:
             description=self.name,
             name=self.display_name,
             labels=check_labels(labels(*args, **kwargs)) if callable(labels) else labels,
+            has_attempts_left=config.attempts > 1,
+        )
+
+    def options_for_retry(
+        self, options: TransactionOptions, attempt: int, started: float
+    ) -> TransactionOptions:
+        # A deadlock aborts its youngest transaction, so a retry keeps its age.
+        return msgspec.structs.replace(
+            options, first_started=started, has_attempts_left=attempt < self.config.attempts
         )
 
     def get_locks_to_acquire(

@@ -447,7 +447,7 @@ def _join_earlier_connection(
     modes = {key: options[key] for key in MODES if key in options}
     try:
         if checkpoint is not None:
-            checkpoint.settings = settings
+            checkpoint.save_settings(connection, settings)
             scope.release_at_end(checkpoint.resume, connection)
         name = database.participant.name
         if held_for and (own := find_conflicting_settings(connection, held_for, settings, name)):
@@ -543,7 +543,9 @@ def join_session(
         scope.has_earlier_connections = True
     checkpoint = SessionCheckpoint(session, candidate, has_read=bool(connections), removed=removed)
     for connection in connections:
-        ORMConnectionState.of(connection).checkpoint = checkpoint
+        state = ORMConnectionState.of(connection)
+        state.checkpoint = checkpoint
+        _, state.participant = _find(connection.dialect) or (None, None)
     checkpoint.take_over()
     if checkpoint.is_in_block:  # in a retry, the ended block rejects these before any event
         call_before(session, dict.fromkeys(("add", "add_all", "merge"), join_session))

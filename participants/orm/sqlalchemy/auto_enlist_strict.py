@@ -37,7 +37,7 @@ from .expiry import (
     refresh_kept,
     restore_values,
 )
-from .handover import SessionCheckpoint
+from .handover import SessionCheckpoint, save_unjoined_settings
 from .scope import EnlistMode, Scope, guards
 from .shared_connection import end_locally, refuse
 
@@ -310,7 +310,11 @@ class AutoSessionGuard(SessionGuard):
         session = self.session
         announces = self._ended and not session.in_transaction()
         try:
-            Session.rollback(session)
+            try:
+                if self.transaction._hooks.will_retry:  # type: ignore[attr-defined]
+                    save_unjoined_settings(session)
+            finally:
+                Session.rollback(session)
             if announces:
                 session.dispatch.after_rollback(session)
         except InvalidRequestError as error:

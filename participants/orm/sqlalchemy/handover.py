@@ -11,6 +11,7 @@ an asynchronous session cannot load on access.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -40,6 +41,8 @@ from .state import (
 )
 
 logger = logging.getLogger("syncpoint.postgres")
+
+_SETTING = re.compile(r"\bSET\b|\bset_config\b", re.IGNORECASE)
 
 
 def _find_read_connection(session: Session, bind: Engine | Connection) -> Connection | None:
@@ -144,14 +147,19 @@ class SessionCheckpoint:
     event afterwards, but that change belongs to the transaction.
 
     Raises:
-        ConfigurationError: An abort has discarded changes that preceded the previous `enlist`.
+        ConfigurationError: An abort has discarded changes or settings that preceded the previous
+            `enlist`.
     """
+
+    has_lost_settings = False
 
     def __init__(
         self, session: Session, dialect: Dialect, *, has_read: bool, removed: object = None
     ) -> None:
         root = session.get_transaction()
-        self.settings = () if root is None else RootState.of(root).settings
+        inherited = None if root is None else RootState.of(root).settings
+        self.settings = dict(inherited) if inherited else {}
+        """The local settings on each engine that has any."""
         self.is_in_block = sqlalchemy_compat.is_in_block(session)
         self.options = get_options(root)
         self._session = session
@@ -165,7 +173,17 @@ class SessionCheckpoint:
         self._state = SessionState.of(session)
         abort = self._state.abort
         self._has_read = has_read or (abort is not None and abort.has_read)
-        if abort is not None and self._changes < abort.lost_changes:
+        if abort is not None:
+            self._reject_incomplete_retry(abort)
+
+    def _reject_incomplete_retry(self, abort: SessionAbort) -> None:
+        if abort.has_lost_settings:
+            abort.has_lost_settings = False
+            raise ConfigurationError(
+                "the session lost its connection before its settings were read, so a retry would "
+                "run without them: repeat the request, or run SET inside the transactional function"
+            )
+        if self._changes < abort.lost_changes:
             abort.lost_changes = 0
             raise ConfigurationError(
                 "the session had unflushed changes when it was last enlisted, and that "
@@ -206,7 +224,17 @@ class SessionCheckpoint:
         ):
             sqlalchemy_compat.begin_again(self._session, connection)
             ORMConnectionState.of(connection).checkpoint = self
-            apply_settings(connection, self.settings)
+            self._apply_settings(connection)
+
+    def save_settings(self, connection: Connection, settings: LocalSettings) -> None:
+        """Remember the result of `hand_over_connection`."""
+        if settings:
+            self.settings[connection.dialect] = settings
+        else:
+            self.settings.pop(connection.dialect, None)
+
+    def _apply_settings(self, connection: Connection) -> None:
+        apply_settings(connection, self.settings.get(connection.dialect, ()))
 
     def leave(self, is_committed: bool) -> None:
         """Finish after the session's transaction has ended, and prepare a retry after an abort."""
@@ -237,7 +265,7 @@ class SessionCheckpoint:
                     set_committed_value(instance, name, value)
                 restored[state] = list(values)
         self._state.abort = SessionAbort(
-            restored, self._has_read, self._changes if self._has_read else 0
+            restored, self._has_read, self._changes if self._has_read else 0, self.has_lost_settings
         )
         if restored and not self._has_read:
             defer_expiry(session, list(restored))
@@ -264,12 +292,13 @@ class SessionHandover(SessionCheckpoint):
         self.connection = _find_read_connection(session, bind)
         super().__init__(session, bind.dialect, has_read=self.connection is not None)
         if self.connection is not None:
-            self.settings = _end_read(self.connection, database, keeps_settings=True)
+            settings = _end_read(self.connection, database, keeps_settings=True)
+            self.save_settings(self.connection, settings)
 
     def enter(self) -> None:
         """Apply the local settings in the branch first."""
         if self.connection is not None:
-            apply_settings(self.connection, self.settings)
+            self._apply_settings(self.connection)
         elif self.settings:
             self._session.connection()  # applies the deferred settings
         super().enter()
@@ -281,11 +310,27 @@ class SessionHandover(SessionCheckpoint):
             return
         if not connection.invalidated:
             with suppress(DBAPIError):  # must not hide the reason for the cancellation
-                apply_settings(connection, self.settings)
+                self._apply_settings(connection)
                 return
         self._save_objects()
         self._session.rollback()
         self.leave(is_committed=False)
+
+
+def save_unjoined_settings(session: Session) -> None:
+    """Before a rollback, save the local settings of connections that have yet to join."""
+    for connection in sqlalchemy_compat.list_session_connections(session):
+        state = ORMConnectionState.of(connection)
+        if state.checkpoint is None or state.participant is None or connection in guards:
+            continue
+        statements = (state.history and state.history.statements) or ()
+        with suppress(ConfigurationError, DBAPIError):  # it has done more than read, or is lost
+            database = state.participant._sql_database()
+            if settings := hand_over_connection(connection, database, keeps_settings=True):
+                state.checkpoint.save_settings(connection, settings)
+        is_known = connection.dialect in state.checkpoint.settings
+        if connection.invalidated and not is_known and connection.dialect.name == "postgresql":
+            state.checkpoint.has_lost_settings |= any(_SETTING.search(sql) for sql, _ in statements)
 
 
 def _is_only_change(state: Any, removed: object) -> bool:
@@ -322,7 +367,7 @@ def reuse_options(root: SessionTransaction, options: ConnectionOptions) -> None:
         sqlalchemy_compat.set_default_options(root, get_defaults)
 
 
-def _defer_settings(session: Session, settings: LocalSettings) -> None:
+def _defer_settings(session: Session, settings: dict[Dialect, LocalSettings]) -> None:
     """Begin a transaction on an idle session that applies the settings before its first statement.
 
     They end with that transaction, as the originals would have.
@@ -333,7 +378,8 @@ def _defer_settings(session: Session, settings: LocalSettings) -> None:
 
 
 def _apply_deferred(_: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    apply_settings(connection, RootState.of(transaction).settings)
+    if settings := RootState.of(transaction).settings:
+        apply_settings(connection, settings.get(connection.dialect, ()))
 
 
 # Handing the PostgreSQL connection that a session holds over to other work.

@@ -81,6 +81,7 @@ class ORMConnectionState(EnlistableState[Connection]):
             open. Its commit or rollback clears this.
         checkpoint: The `SessionCheckpoint` of the session that has read on it. Set when that
             session joins or resumes, and cleared when the connection joins.
+        participant: The participant that it would join. Set when that session joins.
         wants_savepoint: True if a session with "create_savepoint" opened it outside a transaction.
         held: If other work has begun a branch on it, the checkout lock and the local settings
             for its own next use, which may come from any context. That use or the scope clears it.
@@ -93,6 +94,7 @@ class ORMConnectionState(EnlistableState[Connection]):
 
     history: StatementHistory | None = None
     checkpoint: Any = None
+    participant: Any = None
     wants_savepoint = False
     held: tuple[AbstractContextManager[None], LocalSettings] | None = None
     path_and_role: LocalSettings = ()
@@ -122,7 +124,7 @@ class RootState(AttachedState[SessionTransaction]):
     """The options and local settings that a session's transaction inherits from an earlier one."""
 
     options: ConnectionOptions | None = None
-    settings: LocalSettings = ()
+    settings: dict[Dialect, LocalSettings] | None = None
 
 
 @dataclass
@@ -132,6 +134,7 @@ class SessionAbort:
     restored: dict[InstanceState[Any], list[str]]
     has_read: bool
     lost_changes: int
+    has_lost_settings: bool
 
 
 def get_state(target: Session | Connection) -> SessionState | ORMConnectionState:
