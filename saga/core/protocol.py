@@ -902,13 +902,14 @@ class SagaStateMachine:
             return  # already seen
         self._next_entry += 1
         self._read_times(event.entry)
+        is_overtaken = not is_own and self._is_overtaken_by(event.entry)
         appended = self._appending
         self._appending = ()
         if is_own:
             self._confirm(event.entry)
         elif (done := _get_termination(event.entry)) is not None:
             self._end(done)
-        elif self._is_overtaken_by(event.entry):
+        elif is_overtaken:
             self._yield_to(event.entry)
         else:
             # This entry took the append's number, so its events are written again. The final event
@@ -935,11 +936,28 @@ class SagaStateMachine:
         return not self._is_owner and not _has_only_external_events(entry)
 
     def _marks_dropped_step(self, event: JournalEvent) -> bool:
-        """Return whether an operator states the outcome of a step given up here as never called."""
+        """Return whether an operator states the outcome of a step that was given up here."""
         if not isinstance(event, StepMarked):
             return False
         step = self.journal_state.steps[event.step]
+        if event.result is not None and self._has_unwritten_failure(step):
+            return True  # the mark is first in the journal, so the failure must have no effect
         return not step.calls and (step.is_abandoned or self.phase is SagaPhase.BACKWARD)
+
+    def _has_unwritten_failure(self, step: StepState) -> bool:
+        """Return whether a step has failed for good, but the journal does not say so yet."""
+        has_failed = step.result is None and (step.declared or step.failure) is not None
+        if not has_failed or will_retry(self.journal_state, step):
+            return False
+        for event in (*self._appending, *self._pending):
+            match event:
+                case (
+                    AttemptFailed(step.id, OperationKind.STEP)
+                    | StepEnded(step.id)
+                    | CompensationStarted(step.id)
+                ):
+                    return True
+        return False
 
     def _on_entry_recorded_while_parked(self, event: EntryRecorded) -> None:
         """Release the saga once a park is durable, or once another entry has overtaken it."""
