@@ -191,6 +191,8 @@ class Application:
     async def _write(self, note: str, mode: str = "outbox") -> None:
         participants = self._participants[mode]
         self.transactions[note] = current()
+        if note == "lock":
+            _ = current().id  # otherwise a single database commits in one phase
         if note.endswith("after_call"):
             async with httpx.AsyncClient(transport=self._services.transport()) as client:
                 response = await client.post(f"{self._addresses.service}/{note}", timeout=None)
