@@ -26,6 +26,8 @@ NOT_RECORDED = ("howto/page.py", "howto/test_examples.py")
 """Present tests import the first, and the second reads the log through internal names."""
 PRESENT_DIRECTORIES = ("syncpoint", "coordinator", "participants", "saga", "operations", "tests")
 PRESENT_FILES = ("pyproject.toml", "hatch_build.py", "_syncpoint_alembic.py", "LICENSE")
+LATER_TABLES = {"public.syncpoint_position", "public.syncpoint_dead_letter"}
+"""The recorded tests of migrations list all of Syncpoint's tables, so they must expect these."""
 TIMEOUT = 880
 _CACHES = shutil.ignore_patterns("__pycache__")
 
@@ -44,7 +46,10 @@ def assemble_project(release: Path, parent: Path) -> Path:
     # The recorded tests import these fixtures by their path in 0.4.0.
     support = folder / "tests/support"
     shutil.copytree(support / "operations/lra", support / "coordinator/lra", dirs_exist_ok=True)
-    return unpack_data(folder, release, ARCHIVE)
+    project = unpack_data(folder, release, ARCHIVE)
+    with (project / "tests/integration/howto/test_migrations_page.py").open("a") as tests:
+        tests.write(f"TABLES |= {LATER_TABLES!r}\n")
+    return project
 
 
 def run_tests(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
