@@ -79,6 +79,8 @@ UNANSWERED = Exchange(Submission("late", Kind.CHANGE), [503])
 PLANTED = {
     "progress: hang": lambda e: e.stalls.append("a record"),
     "process: crash": lambda e: e.deaths.append("shop-0-0 died with 1"),
+    "process: stopped consumer": lambda e: e.warnings.add("billing: group copy has stopped: lost"),
+    "process: retried bug": lambda e: e.warnings.add("billing: offset 7 raised KeyError"),
     "response: none": lambda e: e.exchanges.append(UNANSWERED),
     "response: invalid accepted": lambda e: find_exchange(e, Kind.REFUSED).statuses.append(200),
     "response: bug": lambda e: e.exchanges[0].statuses.insert(0, BUG_STATUS),

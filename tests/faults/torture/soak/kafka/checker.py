@@ -9,6 +9,7 @@ from tests.faults.torture.soak.checker import Violation
 from tests.faults.torture.soak.kafka.model import (
     BAD_RECORDS,
     BUG_STATUS,
+    BUGS,
     CANCELLED_STATUS,
     REFUSALS,
     Change,
@@ -22,6 +23,8 @@ UNIT_PRICE = 10
 """The factor by which the guide's handler computes an invoice."""
 LEAK_WARNINGS = ("garbage collector is trying to clean up", "Task was destroyed", "Unclosed AIO")
 """SQLAlchemy, asyncio and aiokafka log these for a leak that the garbage collector has hidden."""
+FAILURE_WARNINGS = (" has stopped: ", *(bug.__name__ for bug in BUGS))
+"""Another member takes over from a stopped consumer, and a retry hides a bug."""
 PAYLOADS = {
     "tombstone": lambda change: change.value is None,
     "binary key": lambda change: b"\x00\xff" in change.key,
@@ -35,14 +38,13 @@ PAYLOADS = {
 def check_path(evidence: PathEvidence) -> Iterator[Violation]:
     for event in evidence.stalls:
         yield Violation("progress", f"timed out waiting for {event}")
-    for death in evidence.deaths:
-        yield Violation("process", death)
+    for failure in (*evidence.deaths, *_find_warnings(evidence, FAILURE_WARNINGS)):
+        yield Violation("process", failure)
     yield from _check_requests(evidence)
     yield from _check_copy(evidence.source, evidence.copy)
     yield from _check_bytes(evidence)
     yield from _check_dead_letters(evidence)
-    collected = [text for text in evidence.warnings if any(part in text for part in LEAK_WARNINGS)]
-    for leak in (*evidence.leaks, *sorted(collected)):
+    for leak in (*evidence.leaks, *_find_warnings(evidence, LEAK_WARNINGS)):
         yield Violation("leak", leak)
     for load in sorted(find_missing_load(evidence.exchanges)):
         yield Violation("evidence", f"the load had no {load}")
@@ -61,6 +63,10 @@ def find_missing_load(exchanges: Iterable[Exchange]) -> set[str]:
                 if any(map(PAYLOADS[name], _list_kept_changes(exchange))):
                     missing.discard(name)
     return missing
+
+
+def _find_warnings(evidence: PathEvidence, parts: tuple[str, ...]) -> list[str]:
+    return sorted(text for text in evidence.warnings if any(part in text for part in parts))
 
 
 def _has_every_byte(data: bytes | None) -> bool:

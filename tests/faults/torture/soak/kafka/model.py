@@ -13,8 +13,10 @@ POPULAR_KEYS = (b"it's", b"\x00\xff\\x27%s", 'größe,{"}'.encode())
 MARKER_KEYS = tuple(b"marker-%d" % partition for partition in range(PARTITIONS))
 DEADLINE_HEADER = "x-cancel-after"
 CANCELLED_STATUS = 504
+BUGS = (AssertionError, AttributeError, IndexError, KeyError, NameError, TypeError)
+"""Exceptions that no fault, cancellation or bad record explains."""
 BUG_STATUS = 599
-"""The response to an exception that neither a fault nor a cancellation explains."""
+"""The response to an unexplained exception."""
 
 
 class Kind(StrEnum):

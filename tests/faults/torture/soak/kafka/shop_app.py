@@ -20,6 +20,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from tests.faults.torture.soak.kafka.model import (
     BAD_RECORDS,
     BUG_STATUS,
+    BUGS,
     CANCELLED_STATUS,
     DEADLINE_HEADER,
     MARKER_KEYS,
@@ -78,13 +79,13 @@ class DeadlineMiddleware:
 app.add_middleware(DeadlineMiddleware)
 
 
-@app.exception_handler(AssertionError)
-@app.exception_handler(AttributeError)
-@app.exception_handler(LookupError)
-@app.exception_handler(TypeError)
 async def report_bug(request: Request, error: Exception) -> Response:
     logging.getLogger(__name__).error("unexpected exception", exc_info=error)
     return Response(status_code=BUG_STATUS)
+
+
+for unexplained in (*BUGS, LookupError, RuntimeError, ValueError):
+    app.add_exception_handler(unexplained, report_bug)
 
 
 @app.post("/products")
